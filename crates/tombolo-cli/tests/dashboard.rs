@@ -18,7 +18,7 @@ fn a_split_is_seen_and_healed_and_its_conflict_is_resolved_by_clicking() {
         return;
     };
     // Splits are found sooner than by default, so that the test is short.
-    let quick = ["--ping-interval", "100ms", "--suspicion-timeout", "300ms"];
+    let quick = ["--ping-interval", "200ms", "--suspicion-timeout", "300ms"];
     let nodes = trio(&[&["--drills"][..], &quick].concat());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/dashboard.js");
     let mut command = Command::new("node");

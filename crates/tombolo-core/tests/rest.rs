@@ -1,10 +1,11 @@
-//! A node may have thousands of tables at rest, and its ticks look at none of them.
+//! A node may have thousands of tables and dozens of peers at rest. Its ticks look at none of the
+//! tables, and it sends its peers few messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use tombolo_core::{
-    BTreeStore, BeginRule, Change, Declaration, DeclareError, Event, Limits, Millis, NewTable,
-    Node, NodeId, Settings, Table, TableId, Tables,
+    BTreeStore, BeginRule, Change, Declaration, DeclareError, Effect, Event, Incarnation, Limits,
+    Message, Millis, NewTable, Node, NodeId, Settings, Table, TableId, Tables,
 };
 
 /// Tables that count the steps that the node takes on them.
@@ -89,4 +90,54 @@ fn fragments_count_towards_the_most_tables() {
     let refused = node.create(Millis(0), "one more", Declaration::default());
     assert_eq!(refused.map(drop), Err(DeclareError::TooMany("one more".into())));
     assert!(node.create(Millis(0), "t0", large).is_ok(), "it is there");
+}
+
+fn id(name: &str) -> NodeId {
+    NodeId { name: name.into(), started: 1 }
+}
+
+/// Returns the messages among the effects, with their receivers.
+fn sent(effects: Vec<Effect>) -> Vec<(Incarnation, Message)> {
+    let message = |effect| match effect {
+        Effect::Send { to, message } => Some((to, message)),
+        _ => None,
+    };
+    effects.into_iter().filter_map(message).collect()
+}
+
+#[test]
+fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
+    let mut node = begun();
+    let peer = id("n1");
+    second(&mut node, 0);
+    assert!(node.is_at_rest());
+    node.handle(Millis(1_000), Event::Linked { peer: peer.clone(), members: Vec::new() });
+    node.create(Millis(1_000), "t", Declaration::default()).expect("there is room");
+    assert!(!node.is_at_rest(), "the table is filled first");
+    let declared = Message::Join(tombolo_core::JoinState::Searching);
+    node.handle(Millis(1_000), Event::Received { from: peer.incarnation(), message: declared });
+    second(&mut node, 2_000);
+    second(&mut node, 3_000);
+    assert!(node.is_at_rest());
+    node.handle(Millis(4_000), Event::Unlinked { peer, closed: true });
+    assert!(!node.is_at_rest(), "the peer may come back, or be down");
+}
+
+#[test]
+fn a_node_with_many_peers_asks_each_of_them_once_a_second() {
+    let mut node = begun();
+    let peers: Vec<NodeId> = (0..80).map(|number| id(&format!("n{number}"))).collect();
+    for peer in &peers {
+        node.handle(Millis(0), Event::Linked { peer: peer.clone(), members: Vec::new() });
+    }
+    let mut asked: BTreeMap<Incarnation, usize> = BTreeMap::new();
+    for now in (50..=10_000).step_by(50).map(Millis) {
+        for (to, message) in sent(node.handle(now, Event::Tick { wall: now })) {
+            if matches!(message, Message::AskClock { .. }) {
+                *asked.entry(to).or_default() += 1;
+            }
+        }
+    }
+    assert_eq!(asked.len(), 80);
+    assert!(asked.values().all(|count| *count == 10), "{asked:?}");
 }

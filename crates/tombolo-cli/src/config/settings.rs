@@ -161,8 +161,8 @@ settings! {
     /// Time after which all nodes forget a member that is down, as by `tombolo forget`.
     "forget-after" forget_after: Duration = DURATION, default "1h";
 
-    /// Time between two pings of every other node.
-    "ping-interval" ping_interval: Duration = DURATION, default "500ms";
+    /// Time between two questions to every other node for a sign of life.
+    "ping-interval" ping_interval: Duration = DURATION, default "1s";
 
     /// Time without any input after which a link is closed; at least twice --ping-interval.
     "silence-timeout" silence_timeout: Duration = DURATION, default "3s";

@@ -7,6 +7,7 @@
 
 use super::{Node, Tables};
 use crate::id::TableId;
+use crate::members::{Known, MemberState};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
@@ -73,12 +74,22 @@ impl<T: Tables> Node<T> {
         let mut awake = core::mem::take(&mut self.attention.awake);
         // A leader that is asked first collects the leases of its peers.
         let asked: BTreeSet<TableId> = self.pending.values().map(|pending| pending.table).collect();
-        awake.retain(|id| asked.contains(id) || !self.is_at_rest(*id));
+        awake.retain(|id| asked.contains(id) || !self.is_table_at_rest(*id));
         self.attention.awake = awake;
     }
 
+    /// Returns true if ticks may come at longer intervals: the tables are at rest, and each member
+    /// is linked or is known to be gone.
+    pub fn is_at_rest(&self) -> bool {
+        let missed = |known: &Known| known.state == MemberState::Up && !known.linked;
+        self.joined
+            && self.attention.awake.is_empty()
+            && !self.members.others().any(missed)
+            && self.dials.is_patient()
+    }
+
     /// Returns true if only another event can make a tick do anything for a table.
-    fn is_at_rest(&self, id: TableId) -> bool {
+    fn is_table_at_rest(&self, id: TableId) -> bool {
         let Some(state) = self.tables.get(&id) else { return true };
         let leads = self.table_leader(id).is_some_and(|leader| *leader == self.settings.id);
         state.writable

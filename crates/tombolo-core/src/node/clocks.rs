@@ -1,7 +1,8 @@
 //! Measuring the clocks of the peers, and naming those that are wrong.
 //!
-//! A question goes to every linked peer once in `clock_interval`. It is answered as an NTP server
-//! would: half of the round trip is taken for the way of the answer.
+//! Each linked peer is asked again and again. It answers as an NTP server would: half of the round
+//! trip is taken for the way of the answer. These messages are also the signs of life on a link at
+//! rest.
 
 use super::{Effect, Node, Notice, Tables};
 use crate::clock::ClusterClock;
@@ -16,14 +17,14 @@ use alloc::vec::Vec;
 #[derive(Debug)]
 pub(super) struct Clocks {
     pub(super) time: ClusterClock,
-    last_asked: Millis,
+    last_judged: Millis,
     /// The nodes that were named because their clocks are wrong.
     wrong: BTreeSet<NodeId>,
 }
 
 impl Clocks {
     pub(super) fn new(max_drift: u64, now: Millis) -> Clocks {
-        Clocks { time: ClusterClock::new(max_drift), last_asked: now, wrong: BTreeSet::new() }
+        Clocks { time: ClusterClock::new(max_drift), last_judged: now, wrong: BTreeSet::new() }
     }
 }
 
@@ -45,11 +46,13 @@ impl<T: Tables> Node<T> {
     /// Takes the wall clock's word, and measures and names the clocks when it is time to.
     pub(super) fn tend_clocks(&mut self, now: Millis, wall: Millis) {
         self.clocks.time.tick(now, wall);
-        if now.since(self.clocks.last_asked) >= self.settings.clock_interval {
-            self.clocks.last_asked = now;
-            for peer in self.links.keys().copied().collect::<Vec<_>>() {
-                self.ask_clock(now, peer);
-            }
+        let interval = self.settings.clock_interval;
+        let due = self.links.iter().filter(|(_, link)| now.since(link.clock_asked) >= interval);
+        for peer in due.map(|(peer, _)| *peer).collect::<Vec<_>>() {
+            self.ask_clock(now, peer);
+        }
+        if now.since(self.clocks.last_judged) >= interval {
+            self.clocks.last_judged = now;
             self.name_wrong_clocks();
         }
     }
@@ -70,6 +73,8 @@ impl<T: Tables> Node<T> {
     }
 
     pub(super) fn ask_clock(&mut self, now: Millis, to: Incarnation) {
+        let Some(link) = self.links.get_mut(&to) else { return };
+        link.clock_asked = now;
         self.effects.push(Effect::Send { to, message: Message::AskClock { asked: now } });
     }
 
@@ -77,6 +82,11 @@ impl<T: Tables> Node<T> {
         // The wall clock, not the cluster time: nodes would otherwise confirm each other's errors.
         let message = Message::Clock { asked, wall: self.clock().wall(now) };
         self.effects.push(Effect::Send { to: from, message });
+        // The own question goes with the answer, so that three packets do for both directions.
+        let asked = self.links.get(&from).map(|link| link.clock_asked);
+        if asked.is_some_and(|asked| 2 * now.since(asked) >= self.settings.clock_interval) {
+            self.ask_clock(now, from);
+        }
     }
 
     pub(super) fn on_clock(&mut self, now: Millis, from: Incarnation, asked: Millis, wall: Millis) {

@@ -247,6 +247,13 @@ impl Dials {
         .collect()
     }
 
+    /// True if every wanted address is linked, or was tried in vain for so long that the pauses
+    /// have become the longest.
+    pub(super) fn is_patient(&self) -> bool {
+        let is_wanted = |dial: &&Dial| dial.is_wanted() && !dial.linked;
+        self.addresses.values().filter(is_wanted).all(|dial| dial.pause >= self.pause.1)
+    }
+
     /// True once every discovery back-end has answered.
     pub(super) fn is_complete(&self) -> bool {
         self.complete

@@ -78,7 +78,7 @@ pub struct Settings {
     pub removed_ahead: usize,
     /// By how much right clocks may differ.
     pub max_drift: u64,
-    /// The pause between two measurements of the peers' clocks.
+    /// The pause between two measurements of a peer's clock.
     pub clock_interval: u64,
 }
 
@@ -116,6 +116,8 @@ struct Link {
     /// are sent.
     told: Vec<Member>,
     told_version: u64,
+    /// The time at which the peer's clock was last asked for.
+    clock_asked: Millis,
 }
 
 /// One node of the cluster.
@@ -267,6 +269,7 @@ impl<T: Tables> Node<T> {
             told_join: None,
             told: Vec::new(),
             told_version: 0,
+            clock_asked: now,
         };
         self.links.insert(incarnation, link);
         if !self.dropped.is_empty() {

@@ -82,6 +82,10 @@ impl<T: Tables> Node<T> {
     }
 
     fn pass_on_reports(&mut self, awake: &[TableId]) {
+        // Most ticks find all tables at rest. They must not look at each peer for that.
+        if awake.is_empty() {
+            return;
+        }
         // This includes reports that came from other nodes. So the two ends of a chain of nodes
         // hear of each other.
         let awaited = self.members.awaited();

@@ -23,13 +23,26 @@ pub enum Answer {
 }
 
 impl<T: Tables> Node<T> {
+    /// Returns true if there is anything to do for [`Node::answer_some`] or [`Node::finish_some`].
+    pub fn has_syncs(&self) -> bool {
+        !self.answering.is_empty() || !self.finishing.is_empty()
+    }
+
+    /// The peers that wait for the response to a sync, or for more of it.
+    pub fn asking_peers(&self) -> BTreeSet<Incarnation> {
+        self.links.keys().copied().filter(|peer| self.next_answer(*peer).is_some()).collect()
+    }
+
+    /// The table whose response to `to` is to be worked on next.
+    fn next_answer(&self, to: Incarnation) -> Option<TableId> {
+        let mut tables = self.answering.range((to, TableId(0))..=(to, TableId(u64::MAX)));
+        tables.next().map(|(_, table)| *table)
+    }
+
     /// Does a bounded step of the responses to `to`. The driver calls this when there is room to
     /// send.
     pub fn answer_some(&mut self, to: Incarnation) -> Answer {
-        let end = (to, TableId(u64::MAX));
-        let Some((_, table)) = self.answering.range((to, TableId(0))..=end).next().copied() else {
-            return Answer::Idle;
-        };
+        let Some(table) = self.next_answer(to) else { return Answer::Idle };
         match self.host.with(table, |machine| machine.answer_step(to)) {
             Answered::Nothing => {
                 self.answering.remove(&(to, table));

@@ -75,6 +75,7 @@ impl NodeBuilder {
             forget_after: self.forget_after.as_millis() as u64,
             max_drift,
             begin: self.begin,
+            clock_interval: self.detector.clock_interval().as_millis() as u64,
             ..Settings::new(id.clone(), address.clone())
         };
         let node = tombolo_core::Node::new(settings, host, steady());

@@ -279,8 +279,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the interval between pings of each peer, from 50 ms to 1 h. The membership protocol
-    /// probes members a little less often. Default: 500 ms.
+    /// Sets how often each peer is asked for a sign of life, from 50 ms to 1 h. It is asked once a
+    /// second at least. The membership protocol probes a member a little more often. Default: 1 s.
     #[must_use]
     pub fn ping_interval(mut self, interval: Duration) -> Self {
         self.detector.ping_interval = interval;

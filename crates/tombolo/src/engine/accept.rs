@@ -127,7 +127,7 @@ fn link(
     mut lanes: BTreeMap<Lane, (Connection, Peer)>,
 ) {
     let mut take = |lane| lanes.remove(&lane);
-    let (Some((data, _)), Some((control, _)), Some((topics, peer))) =
+    let (Some((data, peer)), Some((control, _)), Some((topics, _))) =
         (take(Lane::Data), take(Lane::Control), take(Lane::Topics))
     else {
         return;
@@ -175,5 +175,6 @@ fn admit(engine: &Arc<Engine>, hello: &Hello) -> Result<Vec<Member>, Refusal> {
     if held_back {
         return Err(Refusal::CleaningUp);
     }
-    Ok(node.members().to_tell())
+    drop(node);
+    Ok(engine.members_for(hello.lane))
 }

@@ -158,8 +158,8 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<TcpStream, Hand
 async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
     // The number tells the other side which lanes make up one link.
     let number: u64 = rand::random();
-    let members = || Ok(engine.members());
-    let (data, peer) = dial_lane(engine, address, Lane::Data, number, members).await?;
+    let members = |lane| move || Ok(engine.members_for(lane));
+    let (data, peer) = dial_lane(engine, address, Lane::Data, number, members(Lane::Data)).await?;
     if engine.mesh.link(peer.id.incarnation()).is_some() {
         // The peer is linked under another address already. The result says that both belong to it.
         return Ok(peer.id);
@@ -178,7 +178,8 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
         // Another task is making a link to the same process under another address.
         return Ok(peer.id);
     };
-    let (control, second) = dial_lane(engine, address, Lane::Control, number, members).await?;
+    let (control, second) =
+        dial_lane(engine, address, Lane::Control, number, members(Lane::Control)).await?;
     let last = dial_lane(engine, address, Lane::Topics, number, || turn.confirm()).await;
     let (topics, third) = match last {
         Err(error) if matches!(error.refusal(), Some(Refusal::AlreadyLinked)) => {
@@ -236,7 +237,7 @@ impl<'a> Turn<'a> {
         }
         self.engine.linking_with.lock().insert(self.peer, Stage::Confirmed);
         drop(linking);
-        Ok(self.engine.members())
+        Ok(self.engine.members_for(Lane::Topics))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tasks that drive a node: ticks, timers of the membership protocol, syncs and upkeep.
 
 use crate::clock::{now, steady, wall};
-use crate::engine::Engine;
+use crate::engine::{Engine, rounds};
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::swim::Token;
@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::MissedTickBehavior;
 use tombolo_core::{Answer, Event};
 use tombolo_wire::hello::Refusal;
 
 /// Interval of the node machine's ticks.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Interval of the pings on the data lane. Their answers tell how old the tables' data can be.
+/// Interval of additional pings on the data lane while the program asks how old the data is.
 const FRESH: Duration = Duration::from_millis(200);
 
 /// Time after which a link is given up whose data lane has bytes to send and writes none. The
@@ -28,27 +27,21 @@ const STALL: Duration = Duration::from_secs(10);
 /// it is gone then.
 const REFUSAL_OVER: Duration = Duration::from_secs(6);
 
-/// Ticks the node machine, pings the peers, and gives up links that are silent.
+/// Ticks the node machine, and gives up links that are silent.
 pub(crate) async fn run_ticker(engine: Arc<Engine>) {
-    let mut ticks = tokio::time::interval(TICK);
-    // After a suspension of the process one tick is enough. By default all missed ones would follow
-    // at once.
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let rest = engine.detector.rest();
     let mut last = Instant::now();
-    let mut last_ping = last;
     let mut last_fresh = last;
     loop {
-        ticks.tick().await;
+        rounds::next(TICK, rest, busy(&engine)).await;
         let paused = last.elapsed();
         last = Instant::now();
         watch_links(&engine, paused);
-        if last_ping.elapsed() >= engine.detector.ping_interval {
-            last_ping = last;
-            engine.mesh.links().iter().for_each(|link| link.ping());
-        }
-        if last_fresh.elapsed() >= FRESH {
+        if last_fresh.elapsed() >= FRESH && engine.is_freshness_watched() {
             last_fresh = last;
-            engine.mesh.links().iter().for_each(|link| link.ask_fresh());
+            for link in engine.mesh.links().iter() {
+                link.ask_fresh();
+            }
         }
         engine.forget_name_refusal(REFUSAL_OVER);
         engine.handle(Event::Tick { wall: wall() });
@@ -57,6 +50,15 @@ pub(crate) async fn run_ticker(engine: Arc<Engine>) {
         awaited.iter().for_each(|table| table.nudge());
         engine.mesh.batching.tick();
         engine.mesh.schedule_flush();
+    }
+}
+
+/// Waits until there is something to do in a tick.
+async fn busy(engine: &Engine) {
+    tokio::select! {
+        () = engine.lists.stirred.filled() => {}
+        () = engine.lists.awaited.filled() => {}
+        () = engine.roused.notified() => {}
     }
 }
 
@@ -139,12 +141,11 @@ const REST: usize = 100;
 /// Drops stable tombstones and ends expired values, in short steps. A table with more to do goes to
 /// the end of the queue, so that it does not hold up the others.
 pub(crate) async fn run_upkeep(engine: Arc<Engine>) {
-    let mut rounds = tokio::time::interval(UPKEEP);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let rest = engine.detector.rest();
     let mut resting = Vec::new();
     let mut share = 0;
     loop {
-        rounds.tick().await;
+        rounds::next(UPKEEP, rest, engine.lists.unkept.filled()).await;
         let may_sweep = engine.node.lock().may_sweep(steady());
         engine.wipe_dropped();
         let unkept = engine.registry.tables(&engine.lists.unkept.take());
@@ -184,10 +185,11 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
         let mut node = engine.node.lock();
         // Ends of syncs to this node (step 4d of rule 4) need no room on a link.
         if let Some(effects) = node.finish_some(steady()) {
-            engine.carry_out(effects);
+            engine.carry_out(&node, effects);
             busy = true;
         }
     }
+    let asking = engine.node.lock().asking_peers();
     for link in engine.mesh.links().iter() {
         // The queue had overflowed, and its rest has been written. Now each table tells the peer
         // with which op it continues (rule 13).
@@ -195,6 +197,9 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             engine.registry.all().iter().for_each(|table| table.resume(link));
             engine.handle(Event::Resumed { peer: link.incarnation });
             engine.mesh.flush_data(link);
+        }
+        if !asking.contains(&link.incarnation) {
+            continue;
         }
         // The queue may only be full because no flush has come yet.
         if !link.data.has_room() {

@@ -9,6 +9,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tombolo_core::{Incarnation, MemberState};
 
+/// Milliseconds for which peers are pinged often after the program asked for the age of the data.
+const WATCHED: u64 = 10_000;
+
+impl Engine {
+    /// Returns true if the program has asked lately how old the data is.
+    pub(crate) fn is_freshness_watched(&self) -> bool {
+        steady().0.saturating_sub(self.freshness_read.load(Relaxed)) < WATCHED
+    }
+}
+
 /// State of a member that is the same for all tables.
 struct Peer {
     incarnation: Incarnation,
@@ -43,6 +53,16 @@ fn peers(engine: &Engine) -> Vec<Peer> {
         }
     }
     peers
+}
+
+/// Returns the same as [`of`] to the program. It may ask again soon, so the peers are pinged often
+/// for a while.
+pub(crate) fn watched<'t>(
+    engine: &Engine,
+    tables: impl Iterator<Item = &'t Arc<SharedTable>>,
+) -> Freshness {
+    engine.freshness_read.store(steady().0, Relaxed);
+    of(engine, tables)
 }
 
 /// Returns for each member the age of its data in `tables`, or `None` if that is not known.

@@ -2,13 +2,12 @@
 //! joins and has too little.
 
 use crate::clock::now;
-use crate::engine::Engine;
+use crate::engine::{Engine, rounds};
 use crate::model::error::StopReason;
 use crate::model::memory::MemoryStatus;
 use crate::model::table::ProgressStatus;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::MissedTickBehavior;
 use tombolo_core::JoinState;
 
 /// Interval at which the memory is looked at.
@@ -33,12 +32,12 @@ const TELLING: u64 = 20;
 
 /// Watches the memory until the node ends.
 pub(crate) async fn run(engine: Arc<Engine>) {
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let rest = engine.detector.rest();
     let mut alarm = Alarm::default();
     let mut slack = Slack::default();
     loop {
-        looks.tick().await;
+        // Memory grows with the tables.
+        rounds::next(LOOK, rest, engine.lists.unkept.filled()).await;
         let memory = engine.memory_status();
         if slack.is_due(memory.used) {
             // Returning memory can take long, and would hold up the other tasks of this thread.

@@ -18,6 +18,7 @@ mod reader;
 mod refusals;
 pub(crate) mod registry;
 mod requests;
+mod rounds;
 mod serving;
 mod strangers;
 mod trace;
@@ -50,7 +51,7 @@ use crate::swim::{Output, Swim, SwimError, Token};
 use crate::topics::Topics;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
@@ -60,6 +61,7 @@ use tombolo_core::{
     Declaration, DeclareError, Effect, Event, Incarnation, Member, Message, Millis, Node, NodeId,
     TableId,
 };
+use tombolo_wire::hello::Lane;
 
 /// Number of tables for each peer that are kept for the status because they cannot be created here.
 const KEPT_TABLES: usize = 32;
@@ -100,6 +102,10 @@ pub(crate) struct Engine {
     pub(crate) throttle: Option<Throttle>,
     /// The times of the failure detector.
     pub(crate) detector: Detector,
+    /// The time at which the program last asked how old the data is.
+    freshness_read: AtomicU64,
+    /// Wakes the ticker: the node machine is not at rest.
+    roused: Notify,
     swim_timers: UnboundedSender<(Instant, Token)>,
     pub(crate) runtime: tokio::runtime::Handle,
     /// Notified when a table was dropped.
@@ -163,6 +169,8 @@ impl Engine {
             refused_tables: Mutex::default(),
             throttle: parts.throttle,
             detector: parts.detector,
+            freshness_read: AtomicU64::new(0),
+            roused: Notify::new(),
             swim_timers,
             runtime,
             dropped: Notify::new(),
@@ -188,7 +196,7 @@ impl Engine {
         trace::event(&event);
         let effects = node.handle(steady(), event);
         clock::follow(node.clock());
-        self.carry_out(effects);
+        self.carry_out(&node, effects);
     }
 
     /// Declares a table, and returns its first fragment.
@@ -199,7 +207,7 @@ impl Engine {
     ) -> Result<Arc<SharedTable>, DeclareError> {
         let mut node = self.node.lock();
         let (id, effects) = node.create(steady(), name, declaration)?;
-        self.carry_out(effects);
+        self.carry_out(&node, effects);
         Ok(self.table(id).expect("it was made above"))
     }
 
@@ -210,21 +218,27 @@ impl Engine {
     ) -> Result<(), E> {
         let mut node = self.node.lock();
         let effects = ask(&mut node, steady())?;
-        self.carry_out(effects);
+        self.carry_out(&node, effects);
         Ok(())
     }
 
-    /// Carries out effects. The caller holds the node's lock, so that the effects of two events do
-    /// not mix.
-    pub(crate) fn carry_out(self: &Arc<Self>, effects: Vec<Effect>) {
+    /// Carries out effects of `node`, which stays locked, so that the effects of two events do not
+    /// mix.
+    pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<Host>, effects: Vec<Effect>) {
         let mut sent = false;
+        let mut told = false;
+        let mut timed = Vec::new();
         for effect in effects {
             trace::effect(&effect);
             match effect {
                 Effect::Send { to, message } => {
-                    if let Some(link) = self.mesh.link(to) {
-                        link.send(&message);
-                        sent = true;
+                    let Some(link) = self.mesh.link(to) else { continue };
+                    link.send(&message);
+                    told |= link.control.waiting() > 0;
+                    if let Message::AskClock { .. } | Message::Clock { .. } = message {
+                        timed.push(link);
+                    } else {
+                        sent |= link.data.waiting() > 0;
                     }
                 }
                 Effect::Attach { table, to } => {
@@ -259,18 +273,29 @@ impl Engine {
                 Effect::Notice(notice) => self.notice(notice),
             }
         }
+        // All messages to a peer share a packet.
+        if told {
+            self.mesh.flush_control();
+        }
+        // These would be late if they waited for a scheduled flush.
+        timed.iter().for_each(|link| self.mesh.flush_data(link));
         if sent {
             self.mesh.schedule_flush();
         }
-        // A request for a sync has no effect of its own: the pump makes the pieces of the response.
-        self.pump.notify_one();
+        // These have no effects of their own.
+        if node.has_syncs() {
+            self.pump.notify_one();
+        }
+        if !node.is_at_rest() {
+            self.roused.notify_one();
+        }
     }
 
     /// Tells the peers that this node is leaving.
     pub(crate) fn say_goodbye(self: &Arc<Self>) {
         let mut node = self.node.lock();
         let effects = node.leave();
-        self.carry_out(effects);
+        self.carry_out(&node, effects);
     }
 
     /// Stops the node. Only the first reason is kept.
@@ -294,9 +319,14 @@ impl Engine {
         self.topics.end();
     }
 
-    /// Returns the members, to send to a peer in the handshake.
-    pub(crate) fn members(&self) -> Vec<Member> {
-        self.node.lock().members().to_tell()
+    /// Returns the members to tell a peer in the handshake of a lane, this node first. The data lane
+    /// brings all of them, and the others need not repeat that.
+    pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
+        let node = self.node.lock();
+        match lane {
+            Lane::Data => node.members().to_tell(),
+            Lane::Control | Lane::Topics => vec![node.members().me().member.clone()],
+        }
     }
 
     /// Adds a link whose lanes are all connected.
@@ -492,6 +522,7 @@ impl Engine {
                 Output::Send { to, data } => {
                     if let Some(link) = self.mesh.named(&to) {
                         link.send(&Message::Swim(data));
+                        link.flush_control();
                     }
                 }
                 Output::Timer { after, token } => {

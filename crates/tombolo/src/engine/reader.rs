@@ -69,6 +69,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
     let began = Instant::now();
     let (frames, consumed) = frames(bytes)?;
     let mut touched: Vec<Arc<SharedTable>> = Vec::new();
+    let mut answers = false;
     let mut rest = &frames[..];
     while let Some(first) = rest.first() {
         let table_of = |frame: &[u8]| tombolo_wire::op_key(frame).map(|(table, _)| table);
@@ -85,7 +86,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
         } else if tombolo_wire::batch_table(first).is_some() {
             take_in_batch(engine, link, first)?
         } else {
-            on_data_frame(engine, link, first)?;
+            answers |= on_data_frame(engine, link, first)?;
             None
         };
         let Some(table) = taken else { continue };
@@ -101,6 +102,8 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
     }
     if !touched.is_empty() {
         engine.applied.add(began.elapsed());
+    }
+    if answers || !touched.is_empty() {
         engine.mesh.flush_data(link);
     }
     Ok(consumed)
@@ -163,20 +166,17 @@ fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &Arc<SharedTable>, arr
     }
 }
 
-/// Takes in a frame of the data lane that is not an op.
-fn on_data_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<(), LaneError> {
+/// Takes in a frame of the data lane that is not an op. Returns true if the answer is to be flushed.
+fn on_data_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<bool, LaneError> {
     match tombolo_wire::decode_frame(frame, link.incarnation, &mut Vec::new()) {
         Ok(Frame::Ping { sent }) => {
             link.say_fresh(sent);
-            engine.mesh.flush_data(link);
-            Ok(())
+            return Ok(true);
         }
-        Ok(Frame::Pong { sent }) => {
-            link.on_fresh(sent);
-            Ok(())
-        }
-        _ => on_frame(engine, link, frame),
+        Ok(Frame::Pong { sent }) => link.on_fresh(sent),
+        _ => on_frame(engine, link, frame)?,
     }
+    Ok(false)
 }
 
 /// Takes in a frame that is not an op.
@@ -294,6 +294,8 @@ async fn run_frames(
             Err(error) => return error,
         };
         input.consume(consumed);
+        // The answers to all pings of one read share a packet.
+        link.flush_control();
         if let Err(error) = input.read(link).await {
             return error;
         }

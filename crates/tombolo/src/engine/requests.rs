@@ -119,7 +119,7 @@ impl Engine {
         let request = Request { id, floor, attempt, operation, copies, patience };
         let (answer, crowd) = self.callers.join(id);
         let effects = node.request(steady(), table, request);
-        self.carry_out(effects);
+        self.carry_out(&node, effects);
         drop(node);
         self.mesh.batching.note(crowd);
         if crowd == 1 {

@@ -20,6 +20,12 @@ const MUCH: u64 = 128 * 1024;
 /// Number of waiting bytes of published messages from which on they are sent at once.
 const MUCH_PUBLISHED: u64 = 64 * 1024;
 
+/// Number of bytes in the data lane up to which a message that is added arrives at once.
+const LITTLE: u64 = 1024;
+
+/// Milliseconds without an answer after which the data lane may be stuck.
+const LATE: u64 = 500;
+
 /// Initial capacity for an atomic request or its reply. Most of them fit into it.
 const USUAL_MESSAGE: usize = 256;
 
@@ -80,6 +86,11 @@ pub(crate) struct Counters {
     /// peer's ops. So this node has all that the peer had written until then, unless ops are
     /// missing in between. 0 before the first answer.
     pub(crate) fresh: AtomicU64,
+    /// The time of the oldest ping on the data lane without an answer, in microseconds, or 0.
+    unanswered: AtomicU64,
+    /// The time of the last one that was sent while nothing else waited there, in microseconds. Its
+    /// answer tells the round trip.
+    timed: AtomicU64,
     pub(crate) round_trip_micros: AtomicU64,
     pub(crate) bytes_in: AtomicU64,
     /// The part of `bytes_in` that pieces of syncs make up.
@@ -127,7 +138,7 @@ impl Link {
         steady().0.saturating_sub(self.counters.heard.load(Relaxed))
     }
 
-    /// Queues a message on its lane, and flushes the control lane. Returns the length of its frame.
+    /// Queues a message on its lane. Returns the length of its frame.
     pub(crate) fn send(&self, message: &Message) -> usize {
         let table = message.table().map(|id| id.0);
         tracing::trace!(peer = self.peer.name, table, "send: {message}");
@@ -141,14 +152,20 @@ impl Link {
                 length
             }
             // These must arrive in time also while a large sync fills the data lane.
-            Message::Members(_)
-            | Message::Report { .. }
-            | Message::AskClock { .. }
-            | Message::Clock { .. }
-            | Message::Swim(_) => {
-                let bytes = self.control.push_message(encode);
-                self.flush_control();
-                bytes
+            Message::Members(_) | Message::Report { .. } | Message::Swim(_) => {
+                self.control.push_message(encode)
+            }
+            Message::Clock { .. } if self.is_data_idle() => self.data.push_message(encode),
+            Message::Clock { .. } => self.control.push_message(encode),
+            // The pings measure the age of the data and the round trip.
+            Message::AskClock { .. } if self.is_data_idle() => {
+                self.counters.timed.store(self.ask_fresh(), Relaxed);
+                self.data.push_message(encode)
+            }
+            Message::AskClock { .. } => {
+                self.ask_fresh();
+                self.push_ping(steady_micros());
+                self.control.push_message(encode)
             }
             Message::Declare { .. }
             | Message::Dropped(_)
@@ -167,10 +184,15 @@ impl Link {
         self.data.waiting() > MUCH || half.is_some_and(|half| self.data.waiting_entries() >= half)
     }
 
-    /// Pings the peer on the control lane, which also measures the round trip.
-    pub(crate) fn ping(&self) {
-        self.control.push_message(|out| tombolo_wire::encode_ping(out, steady_micros()));
-        self.flush_control();
+    /// Returns true if the data lane brings a small message at once. A link at rest needs no other
+    /// lane, so that its messages share packets.
+    fn is_data_idle(&self) -> bool {
+        // After a large packet that was lost, no small one arrives either.
+        self.data.waiting() < LITTLE && self.unanswered_millis() < LATE
+    }
+
+    fn push_ping(&self, sent: u64) {
+        self.control.push_message(|out| tombolo_wire::encode_ping(out, sent));
     }
 
     /// Pings the peer. The receiver resolves when the answer arrives.
@@ -178,15 +200,19 @@ impl Link {
         let (answered, answer) = oneshot::channel();
         let sent = steady_micros();
         self.pinging.lock().push((sent, answered));
-        self.control.push_message(|out| tombolo_wire::encode_ping(out, sent));
+        self.push_ping(sent);
         self.flush_control();
         answer
     }
 
-    /// Pings the peer on the data lane. The answer comes behind the ops that wait there for this
-    /// node.
-    pub(crate) fn ask_fresh(&self) {
-        self.data.push_message(|out| tombolo_wire::encode_ping(out, steady().0));
+    /// Pings the peer on the data lane, and returns the time. The answer comes behind the ops that
+    /// wait there for this node.
+    pub(crate) fn ask_fresh(&self) -> u64 {
+        let sent = steady_micros();
+        // This fails if an older ping is unanswered, which is the one that counts.
+        let _ = self.counters.unanswered.compare_exchange(0, sent, Relaxed, Relaxed);
+        self.data.push_message(|out| tombolo_wire::encode_ping(out, sent));
+        sent
     }
 
     /// Queues a piece of a sync. Returns its length.
@@ -241,16 +267,31 @@ impl Link {
     /// Notes the answer to a data lane ping of the time `sent`: all that the peer had written until
     /// then is here.
     pub(crate) fn on_fresh(&self, sent: u64) {
-        self.slowest.note(steady().0.saturating_sub(sent));
         // The peer only echoes `sent`, and must not be able to claim a time in the future.
-        self.counters.fresh.fetch_max(sent.min(steady().0), Relaxed);
+        let now = steady_micros();
+        let sent = sent.min(now);
+        self.slowest.note((now - sent) / 1_000);
+        self.counters.fresh.fetch_max(sent / 1_000, Relaxed);
+        if sent >= self.counters.unanswered.load(Relaxed) {
+            self.counters.unanswered.store(0, Relaxed);
+        }
+        if sent == self.counters.timed.load(Relaxed) {
+            self.counters.round_trip_micros.store(now - sent, Relaxed);
+        }
         self.refreshed.notify_waiters();
     }
 
-    /// Answers a ping on the control lane.
+    /// Returns the number of milliseconds for which a ping on the data lane has had no answer.
+    pub(crate) fn unanswered_millis(&self) -> u64 {
+        match self.counters.unanswered.load(Relaxed) {
+            0 => 0,
+            since => steady_micros().saturating_sub(since) / 1_000,
+        }
+    }
+
+    /// Queues the answer to a ping on the control lane.
     pub(crate) fn pong(&self, sent: u64) {
         self.control.push_message(|out| tombolo_wire::encode_pong(out, sent));
-        self.flush_control();
     }
 
     /// Takes in the answer to a control lane ping of the time `sent`.

@@ -148,6 +148,13 @@ impl Mesh {
         }
     }
 
+    /// Writes the queues of the control lanes, as far as the sockets take them.
+    pub(crate) fn flush_control(&self) {
+        for link in self.links.load().iter().filter(|link| link.control.waiting() > 0) {
+            link.flush_control();
+        }
+    }
+
     /// Writes the queue of a link's data lane, as far as the socket takes it.
     pub(crate) fn flush_data(&self, link: &Link) {
         match link.data.flush() {

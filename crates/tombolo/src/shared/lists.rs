@@ -4,6 +4,7 @@
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::sync::Notify;
 use tombolo_core::TableId;
 
 /// The lists of a node.
@@ -21,6 +22,8 @@ pub(crate) struct Lists {
 #[derive(Clone, Default)]
 pub(crate) struct List {
     places: Arc<Mutex<Vec<Arc<Place>>>>,
+    /// Notified when a table enters the empty list.
+    entered: Arc<Notify>,
 }
 
 /// The place of one table in a list.
@@ -48,6 +51,15 @@ impl List {
         places.into_iter().map(leave).collect()
     }
 
+    /// Waits until there is a table in the list.
+    pub(crate) async fn filled(&self) {
+        // Created before the look, so that an entrance between the two is not missed.
+        let entered = self.entered.notified();
+        if self.places.lock().is_empty() {
+            entered.await;
+        }
+    }
+
     pub(super) fn entrance(&self, table: TableId) -> Entrance {
         let place = Arc::new(Place { table, is_taken: AtomicBool::new(false) });
         Entrance { place, list: self.clone() }
@@ -61,7 +73,12 @@ impl Entrance {
     pub(super) fn enter(&self) {
         // Most calls end at the load. A swap would take the cache line from the other writers.
         if !self.place.is_taken.load(Relaxed) && !self.place.is_taken.swap(true, Relaxed) {
-            self.list.places.lock().push(Arc::clone(&self.place));
+            let mut places = self.list.places.lock();
+            places.push(Arc::clone(&self.place));
+            if places.len() == 1 {
+                drop(places);
+                self.list.entered.notify_waiters();
+            }
         }
     }
 }

@@ -49,7 +49,7 @@ impl Keeper {
             let mut node = engine.node.lock();
             // The drops come first, so that the snapshots of dropped tables are refused below.
             let effects = node.restore_dropped(found.dropped);
-            engine.carry_out(effects);
+            engine.carry_out(&node, effects);
         }
         for (path, checked) in found.checked {
             let at = checked.header.written;
@@ -97,7 +97,7 @@ fn load(
         let mut node = engine.node.lock();
         let restored = node.restore(steady(), &name, declaration, epochs, &members);
         let (id, effects) = restored.map_err(Unusable::Declaration)?;
-        engine.carry_out(effects);
+        engine.carry_out(&node, effects);
         id
     };
     let Some(table) = engine.table(id) else {

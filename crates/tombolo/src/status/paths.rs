@@ -1,10 +1,8 @@
 //! Peers that are slow to answer, or whose links keep breaking.
 
-use crate::clock::steady;
 use crate::engine::Engine;
 use crate::mesh::link::Link;
 use crate::model::node::PathStatus;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// Milliseconds from which on an answer counts as slow.
 const SLOW: u64 = 1_000;
@@ -30,12 +28,8 @@ pub(crate) fn of(engine: &Engine) -> Vec<PathStatus> {
 
 /// Describes the slowness of a peer. `None` if it answers in time.
 fn slowness(link: &Link) -> Option<String> {
-    // `fresh` is 0 until the first answer.
-    let fresh = link.counters.fresh.load(Relaxed);
-    let open = if fresh == 0 { 0 } else { steady().0.saturating_sub(fresh) };
-    // A peer that hangs sends no answer to measure. So the time since the last answered ping counts
-    // as well.
-    let took = link.slowest.took().max(open);
+    // A peer that hangs sends no answer to measure. So the time without one counts as well.
+    let took = link.slowest.took().max(link.unanswered_millis());
     (took >= SLOW).then(|| {
         format!(
             "answers took up to {}.{} s in the last minute, and writes wait for them: check the \

@@ -14,10 +14,13 @@ const LINGER: Duration = Duration::from_secs(2);
 /// has the name may have died without closing its links.
 const NAME_PATIENCE: Duration = Duration::from_secs(5);
 
+/// Longest interval at which clocks are compared, so that one that jumps is noticed soon.
+const CLOCKS: Duration = Duration::from_secs(1);
+
 /// Times after which links and members are given up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Detector {
-    /// Time between two pings of a peer.
+    /// Time between two questions to a peer.
     pub(crate) ping_interval: Duration,
     /// Time without any byte after which a link is given up.
     pub(crate) silence_timeout: Duration,
@@ -28,7 +31,7 @@ pub(crate) struct Detector {
 impl Default for Detector {
     fn default() -> Detector {
         Detector {
-            ping_interval: Duration::from_millis(500),
+            ping_interval: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(3),
             suspicion_timeout: Duration::from_millis(2_400),
         }
@@ -41,6 +44,17 @@ impl Detector {
         let times = [self.ping_interval, self.silence_timeout, self.suspicion_timeout];
         times.iter().all(|time| RANGE.contains(time))
             && self.silence_timeout >= 2 * self.ping_interval
+    }
+
+    /// Returns the interval at which the clock of a peer is asked for. The answers are also the
+    /// signs of life on a link at rest.
+    pub(crate) fn clock_interval(&self) -> Duration {
+        self.ping_interval.min(CLOCKS)
+    }
+
+    /// Returns the interval at which a node at rest looks after its links and tables.
+    pub(crate) fn rest(&self) -> Duration {
+        self.clock_interval() / 4
     }
 
     /// Returns the time after which the system gives up a connection on which nothing is
@@ -59,8 +73,8 @@ impl Detector {
     /// Returns the settings of the membership protocol that fit these times.
     pub(crate) fn swim(&self) -> swim::Settings {
         swim::Settings {
-            probe_period: self.ping_interval * 6 / 5,
-            probe_round_trip: self.ping_interval / 2,
+            probe_period: self.ping_interval * 3 / 5,
+            probe_round_trip: self.ping_interval / 4,
             suspicion: self.suspicion_timeout,
         }
     }

@@ -9,7 +9,7 @@ impl RawTable {
     /// Returns upper bounds on the age of this node's copy of the table. It locks the node and the
     /// table for a moment: not for every read.
     pub fn freshness(&self) -> Freshness {
-        freshness::of(self.engine(), self.parts().iter())
+        freshness::watched(self.engine(), self.parts().iter())
     }
 
     /// Returns `Ok` if this node's copy is known to have everything that any member had written
@@ -17,7 +17,8 @@ impl RawTable {
     ///
     /// A member that is down counts, because it may be alive on the other side of a split, until it
     /// says goodbye or a newer process of its name comes. Where that is too strict, compare with
-    /// [`Freshness::reachable`]. A bound below 300 ms is missed now and then in a healthy cluster.
+    /// [`Freshness::reachable`]. In a healthy cluster, a bound below 300 ms is missed now and then,
+    /// and one below 1.3 s may be missed by the first call in 10 s: see [`Freshness`].
     ///
     /// # Errors
     ///
