@@ -246,6 +246,9 @@ impl Members {
         if member.left {
             known.keep(&Member { left: true, ..known.member.clone() }, now);
         }
+        if member.forgotten <= known.member.forgotten {
+            return false;
+        }
         let told = Member { forgotten: member.forgotten, ..known.member.clone() };
         self.learn(&told, now)
     }

@@ -11,6 +11,10 @@ use crate::members::{Known, MemberState};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
+/// Most tables that one tick looks at. A new link wakes all tables. If each tick looked at
+/// thousands of them, no time would be left for their syncs.
+const ATTENDED: usize = 512;
+
 /// The tables that need attention.
 #[derive(Default, Debug)]
 pub(super) struct Attention {
@@ -18,6 +22,8 @@ pub(super) struct Attention {
     awake: BTreeSet<TableId>,
     /// The tables that something happened to since the node last took steps that follow from it.
     concerned: BTreeSet<TableId>,
+    /// The id from which on tables have their turn, if more are awake than a tick looks at.
+    turn: u64,
 }
 
 impl<T: Tables> Node<T> {
@@ -57,11 +63,15 @@ impl<T: Tables> Node<T> {
         self.attention.awake.iter().copied().collect()
     }
 
-    /// Returns the tables that are awake, for an event that concerns all of them: time has passed.
+    /// Returns the tables that are awake and have their turn, for a tick.
     pub(super) fn attend(&mut self) -> Vec<TableId> {
         self.wake_stirred();
-        self.attention.concerned.clone_from(&self.attention.awake);
-        self.awake()
+        let Attention { awake, concerned, turn } = &mut self.attention;
+        let first = TableId(if awake.len() > ATTENDED { *turn } else { 0 });
+        let in_turn = awake.range(first..).chain(awake.range(..first));
+        let attended: Vec<TableId> = in_turn.take(ATTENDED).copied().collect();
+        concerned.extend(&attended);
+        attended
     }
 
     /// Takes the tables that something happened to since the last call.
@@ -69,13 +79,17 @@ impl<T: Tables> Node<T> {
         core::mem::take(&mut self.attention.concerned).into_iter().collect()
     }
 
-    /// Puts the tables to rest for which a tick has nothing left to do.
-    pub(super) fn let_rest(&mut self) {
-        let mut awake = core::mem::take(&mut self.attention.awake);
+    /// Ends the turn of the `attended` tables, and puts those to rest for which a tick has nothing
+    /// left to do.
+    pub(super) fn let_rest(&mut self, attended: &[TableId]) {
         // A leader that is asked first collects the leases of its peers.
         let asked: BTreeSet<TableId> = self.pending.values().map(|pending| pending.table).collect();
-        awake.retain(|id| asked.contains(id) || !self.is_table_at_rest(*id));
-        self.attention.awake = awake;
+        for id in attended {
+            if !asked.contains(id) && self.is_table_at_rest(*id) {
+                self.attention.awake.remove(id);
+            }
+            self.attention.turn = id.0.wrapping_add(1);
+        }
     }
 
     /// Returns true if ticks may come at longer intervals: the tables are at rest, and each member

@@ -136,6 +136,13 @@ impl Dials {
         {
             return;
         }
+        // Every peer tells of every member, so most calls bring nothing new.
+        let is_current = |dial: &Dial| {
+            dial.owner.as_ref() == Some(&member.id) && dial.advertised && !dial.forgotten
+        };
+        if !member.left && self.addresses.get(&member.address).is_some_and(is_current) {
+            return;
+        }
         // Nobody is expected any more where an older process of the name was.
         for dial in self.addresses.values_mut() {
             if dial.owner.as_ref().is_some_and(|owner| member.id.supersedes(owner)) {

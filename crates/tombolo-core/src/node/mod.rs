@@ -9,6 +9,7 @@ mod dial;
 mod dropping;
 mod event;
 mod gone;
+mod gossip;
 mod hold;
 mod join;
 mod leader;
@@ -112,10 +113,7 @@ struct Link {
     join: Option<JoinState>,
     /// This node's way into its cluster, as the peer was told last.
     told_join: Option<JoinState>,
-    /// The members as this peer was told of them last, and their version at that time. Only changes
-    /// are sent.
-    told: Vec<Member>,
-    told_version: u64,
+    told: gossip::Told,
     /// The time at which the peer's clock was last asked for.
     clock_asked: Millis,
 }
@@ -267,8 +265,7 @@ impl<T: Tables> Node<T> {
             since: now,
             join: None,
             told_join: None,
-            told: Vec::new(),
-            told_version: 0,
+            told: gossip::Told::default(),
             clock_asked: now,
         };
         self.links.insert(incarnation, link);
@@ -380,7 +377,7 @@ impl<T: Tables> Node<T> {
             self.last_report = now;
             self.report(&awake);
             self.judge_siblings(&awake);
-            self.let_rest();
+            self.let_rest(&awake);
         }
     }
 
@@ -477,25 +474,6 @@ impl<T: Tables> Node<T> {
     fn stays(&self, peer: &NodeId) -> bool {
         let known = self.members.named(&peer.name).filter(|known| known.member.id == *peer);
         known.is_none_or(|known| known.state != MemberState::Left)
-    }
-
-    /// Tells every peer the members that it was not told yet.
-    fn tell_members(&mut self) {
-        let version = self.members.version();
-        if self.links.values().all(|link| link.told_version == version) {
-            return;
-        }
-        let all = self.members.to_tell();
-        for (to, link) in &mut self.links {
-            link.told_version = version;
-            let news: Vec<Member> =
-                all.iter().filter(|member| !link.told.contains(member)).cloned().collect();
-            if !news.is_empty() {
-                link.told.clone_from(&all);
-                let message = Message::Members(news);
-                self.effects.push(Effect::Send { to: *to, message });
-            }
-        }
     }
 
     fn dial(&mut self, now: Millis) {

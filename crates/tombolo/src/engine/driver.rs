@@ -113,6 +113,10 @@ pub(crate) async fn run_swim_timers(engine: Arc<Engine>, mut timers: Timers) {
     }
 }
 
+/// Time for which syncs are advanced without yielding. A step on a small table takes less time than
+/// yielding does.
+const SYNC_TURN: Duration = Duration::from_micros(100);
+
 /// Advances the syncs under way in short steps, while the links have room for more pieces.
 pub(crate) async fn run_syncs(engine: Arc<Engine>) {
     loop {
@@ -120,11 +124,14 @@ pub(crate) async fn run_syncs(engine: Arc<Engine>) {
             () = engine.pump.notified() => {}
             () = engine.mesh.room.notified() => {}
         }
+        let mut turn = Instant::now();
         while advance_syncs(&engine) {
             match engine.throttle.as_ref().and_then(Throttle::wait) {
                 Some(wait) => tokio::time::sleep(wait).await,
+                None if turn.elapsed() < SYNC_TURN => continue,
                 None => give_way().await,
             }
+            turn = Instant::now();
         }
     }
 }

@@ -1,0 +1,104 @@
+//! Gossip about members: each peer is sent the entries that have changed since it was last told.
+//!
+//! An entry also lists the links of its member. When `n` nodes start at once, each of these lists
+//! changes `n` times. If every node passed every change on to every peer, that would be `n⁴`
+//! entries. So changes of links are collected for a while, and are passed on only to peers that
+//! cannot hear them from the member itself.
+
+use super::{Effect, Node, Tables};
+use crate::id::Incarnation;
+use crate::members::Member;
+use crate::message::Message;
+use crate::time::Millis;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+/// Number of peers for each of which changes of links are collected one report interval longer.
+const PEERS_PER_INTERVAL: u64 = 8;
+
+/// The entries that one peer was sent.
+#[derive(Default, Debug)]
+pub(super) struct Told {
+    entries: BTreeMap<Incarnation, Entry>,
+    /// Version of the member list at the last comparison.
+    version: u64,
+    /// True if changes of links were left for later then.
+    lacks_links: bool,
+    /// The time before which changes of links are only collected.
+    quiet_until: Millis,
+}
+
+/// The fields by which two entries of one process can be compared.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    left: bool,
+    forgotten: u32,
+    links_version: u64,
+}
+
+impl Told {
+    fn is_due(&self, version: u64, now: Millis) -> bool {
+        self.version != version || self.lacks_links && now >= self.quiet_until
+    }
+
+    /// Returns the entries to send now, and notes them as sent. `hears` says if the peer learns the
+    /// links of a process without this node.
+    fn take_news(
+        &mut self,
+        all: &[(Incarnation, Member)],
+        hears: impl Fn(Incarnation) -> bool,
+        now: Millis,
+    ) -> Vec<Member> {
+        self.lacks_links = false;
+        let mut news = Vec::new();
+        for (process, member) in all {
+            let Member { left, forgotten, links_version, .. } = *member;
+            let told = self.entries.get(process);
+            if let Some(told) = told.filter(|it| it.left == left && it.forgotten == forgotten) {
+                if told.links_version == links_version || hears(*process) {
+                    continue;
+                }
+                if now < self.quiet_until {
+                    self.lacks_links = true;
+                    continue;
+                }
+            }
+            self.entries.insert(*process, Entry { left, forgotten, links_version });
+            news.push(member.clone());
+        }
+        if self.entries.len() > all.len() {
+            self.entries.retain(|told, _| all.iter().any(|(process, _)| process == told));
+        }
+        news
+    }
+}
+
+impl<T: Tables> Node<T> {
+    /// Tells every peer the members that it was not told yet.
+    pub(super) fn tell_members(&mut self) {
+        // Commands of the operator come without a time. The last round of reports is recent enough.
+        let now = self.last_report;
+        let version = self.members.version();
+        if !self.links.values().any(|link| link.told.is_due(version, now)) {
+            return;
+        }
+        let me = self.settings.id.incarnation();
+        let pause = self.links.len() as u64 / PEERS_PER_INTERVAL * self.settings.report_interval;
+        let members = self.members.to_tell().into_iter();
+        let all: Vec<_> = members.map(|member| (member.id.incarnation(), member)).collect();
+        for (to, link) in self.links.iter_mut().filter(|(_, link)| link.told.is_due(version, now)) {
+            let peer = all.iter().find(|(process, _)| process == to);
+            let linked = peer.map_or(&[][..], |(_, member)| &member.linked_to);
+            let hears = |process| process == *to || process != me && linked.contains(&process);
+            let news = link.told.take_news(&all, hears, now);
+            link.told.version = version;
+            if news.is_empty() {
+                continue;
+            }
+            if now >= link.told.quiet_until {
+                link.told.quiet_until = now.plus(pause);
+            }
+            self.effects.push(Effect::Send { to: *to, message: Message::Members(news) });
+        }
+    }
+}
