@@ -78,13 +78,15 @@ impl RawTable {
     }
 
     /// Adds members to the conflict ledger that were deleted because readers see another type under
-    /// their key. `dropped` is the collection before the delete.
-    pub fn note_dropped(&self, dropped: &Collection, shown: Option<CollectionType>) {
+    /// their key. `dropped` is the collection before the delete, which took the first `count` of
+    /// these members.
+    pub fn note_dropped(&self, dropped: &Collection, shown: Option<CollectionType>, count: usize) {
         let now = crate::clock::now();
         self.shared.peek(|table| {
-            for (part, entry) in dropped.entries() {
+            let hidden = dropped.entries().filter(|(part, _)| part.role.of() != shown);
+            for (part, entry) in hidden.take(count) {
                 // Sums mean nothing to a reader of the ledger.
-                if part.role.of() != shown && !part.role.is_sum() {
+                if !part.role.is_sum() {
                     table.note_hidden(now, &part.to_bytes(), entry.to_entry());
                 }
             }

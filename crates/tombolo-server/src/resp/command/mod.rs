@@ -102,6 +102,8 @@ pub(crate) enum Slow {
         /// True if the answer has the form of that of SCAN.
         as_scan: bool,
     },
+    /// DEL or UNLINK of large collections.
+    Delete(Command),
     /// FLUSHDB.
     Flush,
     FlushAll,
@@ -207,6 +209,7 @@ pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply)
         Slow::Keys { pattern, as_scan } => {
             scan::keys_in_steps(session, &pattern, as_scan, reply).await
         }
+        Slow::Delete(keys) => types::deleting::delete_in_steps(session, keys.args(), reply).await,
         Slow::Flush => flush::flush_selected(session, reply).await,
         Slow::WrongPassword => greeting::refuse_login(session).await,
         Slow::Users(change) => acl::change_now(session, change, reply).await,

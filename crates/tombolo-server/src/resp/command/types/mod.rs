@@ -8,6 +8,7 @@ mod bit_fields;
 mod bits;
 pub(crate) mod cleaning;
 pub(crate) mod content;
+pub(crate) mod deleting;
 mod field_expiry;
 mod fields;
 pub(crate) mod generic;
@@ -38,7 +39,7 @@ use tombolo::raw::{Collection, CollectionType, Members, RESERVED, Transaction};
 
 use super::{
     super::{failure::Failure, parser::Args, reply::Reply, session::Session},
-    CommandResult, Flow, bags, inside, lookup,
+    CommandResult, Flow, Slow, bags, inside, lookup,
     spec::{self, Spec},
 };
 
@@ -77,6 +78,9 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     }
     if spec.has(spec::LEADER) && !replaces(spec, args) {
         return waiting::execute(session, spec, args, reply);
+    }
+    if deleting::is_large(session, spec, args) {
+        return Ok(Flow::Slow(Slow::Delete(args.from(0).collect())));
     }
     // This write needs no leader: it takes effect here, and replicates like any other.
     let limit = session.shared.settings.max_reply;
