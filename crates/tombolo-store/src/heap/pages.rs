@@ -81,6 +81,13 @@ pub(super) fn give_back() {
         // SAFETY: It was allocated above with this size and alignment.
         unsafe { HEAP.lock().free(block, size, ALIGN) };
     }
+    // Tombstones and the indexes of collections are with the system's allocator. That of glibc keeps
+    // free pages unless it is asked.
+    #[cfg(target_env = "gnu")]
+    // SAFETY: The call has no conditions.
+    unsafe {
+        libc::malloc_trim(0);
+    }
 }
 
 /// Returns the pages within a block to the system. Nobody may need the content of the block.

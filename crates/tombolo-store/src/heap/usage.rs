@@ -69,30 +69,27 @@ fn count(bytes: usize) {
 #[derive(Clone, Copy, Debug)]
 pub struct CountedSystem;
 
+// Without `#[inline]`: the calls would be compiled with the program, which may not be optimised.
 // SAFETY: Every call is passed on to the system's allocator as it is.
 unsafe impl GlobalAlloc for CountedSystem {
-    #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(gross(layout));
         // SAFETY: The caller keeps the contract.
         unsafe { System.alloc(layout) }
     }
 
-    #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(gross(layout));
         // SAFETY: As above.
         unsafe { System.alloc_zeroed(layout) }
     }
 
-    #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         count(gross(layout).wrapping_neg());
         // SAFETY: As above.
         unsafe { System.dealloc(block, layout) }
     }
 
-    #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // SAFETY: The size was checked by the caller; the alignment is that of a layout.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };

@@ -86,14 +86,28 @@ fn clients(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result {
 
 fn memory(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
     let used = status.memory.used;
-    write!(text, "used_memory:{used}\r\n")?;
-    write!(text, "used_memory_rss:{}\r\n", resident_bytes().unwrap_or(used))?;
-    write!(text, "maxmemory:{}\r\n", status.memory.limit.unwrap_or(0))?;
+    let resident = resident_bytes().unwrap_or(used);
+    let limit = status.memory.limit.unwrap_or(0);
+    for (name, bytes) in
+        [("used_memory", used), ("used_memory_rss", resident), ("maxmemory", limit)]
+    {
+        write!(text, "{name}:{bytes}\r\n{name}_human:{}\r\n", for_people(bytes))?;
+    }
+    write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
     let policy = shared.default_table.declaration().evict;
     write!(text, "maxmemory_policy:{policy}\r\n")?;
     let (libraries, functions) = shared.function_counts();
     write!(text, "number_of_cached_scripts:{}\r\n", shared.script_count())?;
     write!(text, "number_of_functions:{functions}\r\nnumber_of_libraries:{libraries}\r\n")
+}
+
+/// Writes a size as Redis does: `512B`, `1.50M`.
+fn for_people(bytes: u64) -> String {
+    let units = [('T', 1u64 << 40), ('G', 1 << 30), ('M', 1 << 20), ('K', 1 << 10)];
+    match units.into_iter().find(|(_, size)| bytes >= *size) {
+        Some((unit, size)) => format!("{:.2}{unit}", bytes as f64 / size as f64),
+        None => format!("{bytes}B"),
+    }
 }
 
 /// Resident memory of the process. Known on Linux only.
