@@ -75,6 +75,17 @@ impl Reader {
         if let Some(record) = self.in_page(key) {
             return self.records.lens.look(now).show(key, Some(&record), look);
         }
+        self.read_plain(key, now, look)
+    }
+
+    /// Does the same as [`Reader::read`] for a record that belongs to no collection.
+    #[inline]
+    pub fn read_plain<R>(
+        &self,
+        key: &[u8],
+        now: impl Fn() -> Millis,
+        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
         let pin = self.records.map.pin();
         let record = pin.get(key);
         self.note_use(record.as_deref());

@@ -201,7 +201,7 @@ impl Collection {
     pub fn fingerprint(&self) -> u64 {
         let mark = |(_, entry): (PartKey<'_>, EntryRef<'_>)| {
             let Dot { origin, seq } = entry.dot;
-            xxh3_64(&[origin.0.to_be_bytes(), seq.to_be_bytes()].concat())
+            xxh3_64([origin.0.to_be_bytes(), seq.to_be_bytes()].as_flattened())
         };
         let lifetime = self.lifetime().map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()));
         self.entries().map(mark).fold(lifetime, |all, one| all ^ one)

@@ -109,11 +109,13 @@ impl Collections {
     }
 
     /// Number of pages.
+    #[inline]
     pub(crate) fn packed(&self) -> usize {
         self.packed.load(Ordering::Acquire)
     }
 
     /// Number of collections that are in no page.
+    #[inline]
     fn spread(&self) -> usize {
         self.spread.load(Ordering::Acquire)
     }

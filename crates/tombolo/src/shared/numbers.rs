@@ -10,6 +10,20 @@ impl SharedTable {
     /// Calls `look` with the entry that readers see of `key`, increments included.
     #[inline]
     pub(crate) fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<EntryRef<'_>>) -> R) -> R {
+        if self.records.collections().is_empty() {
+            return self.records.read_plain(key, now, look);
+        }
+        self.read_among_collections(key, look)
+    }
+
+    // Kept apart, because a short lookup lets the processor begin the next one while it waits for
+    // memory.
+    #[inline(never)]
+    fn read_among_collections<R>(
+        &self,
+        key: &[u8],
+        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
         match self.records.number(key, now) {
             Some(number) => look(Some(number.entry())),
             None => self.records.read(key, now, look),
