@@ -126,6 +126,12 @@ pub enum AlterError {
     /// caller checks them.
     #[error("{0}")]
     Field(String),
+    /// The table has collections, which could not be read under the new declaration.
+    #[error(
+        "table {0:?} has hashes, sets, sorted sets, lists or counters, which need policy=newest \
+         without ttl or owner_down=hide; delete them first, or create another table"
+    )]
+    Collections(String),
     /// Every alteration is remembered, and there is room for 255.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),

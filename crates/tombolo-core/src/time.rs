@@ -10,6 +10,11 @@ impl Millis {
         self.0.saturating_sub(earlier.0)
     }
 
+    /// Returns true if this moment is so long after `now` that a wrong clock must have read it.
+    pub fn is_far_after(self, now: Millis) -> bool {
+        self.since(now) > 60_000
+    }
+
     /// The moment `span` milliseconds later; the end of time stays the end of time.
     pub fn plus(self, span: u64) -> Millis {
         Millis(self.0.saturating_add(span))

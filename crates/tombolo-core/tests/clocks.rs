@@ -86,3 +86,20 @@ fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value()
     node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
     assert_eq!(values_left(&node), 0);
 }
+
+#[test]
+fn stamps_return_to_the_present_after_a_wrong_clock_unless_they_decide_about_deletes() {
+    use tombolo_core::{BTreeStore, Change, Declaration, Epochs, Limits, Policy, Table};
+    let right = Millis(1_000_000);
+    let wrong = right.plus(86_400_000);
+    for (policy, expected) in [(Policy::Newest, right), (Policy::LastWriterWins, wrong)] {
+        let declaration = Declaration { policy, ..Declaration::default() };
+        let me = tombolo_core::Incarnation(1);
+        let store = BTreeStore::default();
+        let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
+        let put = |value| Change::Put { value, expires: None, owner: None };
+        table.write(wrong, b"k", put(b"early"));
+        assert_eq!(table.write(right, b"k", put(b"late")).unwrap().stamp.millis(), expected);
+        assert_eq!(table.visible(b"k", right).len(), 1);
+    }
+}

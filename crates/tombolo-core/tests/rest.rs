@@ -141,3 +141,74 @@ fn a_node_with_many_peers_asks_each_of_them_once_a_second() {
     assert_eq!(asked.len(), 80);
     assert!(asked.values().all(|count| *count == 10), "{asked:?}");
 }
+
+#[test]
+fn a_tick_looks_at_some_of_many_tables_and_all_get_their_turn() {
+    let steps_of_a_tick = |tables: usize| {
+        let mut node = begun();
+        for number in 0..tables {
+            node.create(Millis(0), &format!("t{number}"), Declaration::default()).unwrap();
+        }
+        node.tables().steps.take();
+        node.handle(Millis(100), Event::Tick { wall: Millis(100) });
+        let steps = node.tables().steps.take();
+        second(&mut node, 200);
+        assert!(node.is_at_rest());
+        steps
+    };
+    assert_eq!(steps_of_a_tick(4_000), steps_of_a_tick(1_000));
+}
+
+#[test]
+fn the_links_of_a_member_are_passed_on_only_to_peers_without_a_link_to_it() {
+    let mut node = begun();
+    let mut now = Millis(0);
+    for name in ["x", "y"] {
+        node.handle(now, Event::Linked { peer: id(name), members: Vec::new() });
+    }
+    // Returns the members that the node passes on after `name` has told its links.
+    let mut tells = |name: &str, links: &[&str]| -> Vec<String> {
+        now = now.plus(100);
+        let member = tombolo_core::Member {
+            id: id(name),
+            address: String::new(),
+            left: false,
+            forgotten: 0,
+            linked_to: links.iter().map(|name| id(name).incarnation()).collect(),
+            links_version: now.0,
+        };
+        let message = Message::Members(vec![member]);
+        node.handle(now, Event::Received { from: id(name).incarnation(), message });
+        let messages = sent(node.handle(now, Event::Tick { wall: now })).into_iter();
+        let members = messages.flat_map(|(_, message)| match message {
+            Message::Members(members) => members,
+            _ => Vec::new(),
+        });
+        members.map(|member| member.id.name).collect()
+    };
+    tells("x", &["y"]);
+    assert!(tells("y", &["x"]).is_empty());
+    assert_eq!(tells("x", &[]), ["y"], "x has not heard of the links of y from this node");
+}
+
+#[test]
+fn a_new_table_that_waits_for_a_silent_peer_leaves_the_node_ready() {
+    let mut node = begun();
+    node.handle(Millis(0), Event::Linked { peer: id("n1"), members: Vec::new() });
+    node.create(Millis(0), "t", Declaration::default()).unwrap();
+    assert_eq!(node.unready(Millis(1)), []);
+}
+
+#[test]
+fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
+    let mut node = begun();
+    let linked = || Event::Linked { peer: id("n1"), members: Vec::new() };
+    node.handle(Millis(0), linked());
+    for broken in [Millis(5_000), Millis(10_000)] {
+        node.handle(broken, Event::Unlinked { peer: id("n1"), closed: false });
+        node.handle(broken.plus(200), linked());
+    }
+    assert_eq!(node.doubted_peers().len(), 1);
+    node.handle(Millis(10_250), Event::Tick { wall: Millis(10_250) });
+    assert_eq!(node.doubted_peers(), []);
+}

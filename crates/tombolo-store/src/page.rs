@@ -186,7 +186,7 @@ impl<'a> Page<'a> {
     pub(crate) fn is_over(self, lifetime: Lifetime, now: Millis) -> bool {
         let first = self.packed().find(Packed::is_value);
         let written = first.map(|event| self.entry(event).stamp.millis());
-        lifetime.deadline <= now || written.is_some_and(|written| written < lifetime.floor)
+        lifetime.deadline <= now || written.is_some_and(|written| written < lifetime.cutoff(now))
     }
 
     /// True if the lifetime hides either all members or none, until its deadline and afterwards.

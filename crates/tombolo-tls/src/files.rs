@@ -154,7 +154,9 @@ impl<C> Current<C> {
     ) -> Result<Current<C>, TlsError> {
         // `read_all` returns the certificate first, then the key, and the authority last.
         let chain = certificates(file, &bytes[0])?;
-        let expires = expiry(&chain[0]);
+        // Peers refuse the certificate as soon as one of its issuers has ended.
+        let issuers = chain[1..].iter().map(expiry).filter(|end| *end > 0);
+        let expires = issuers.fold(expiry(&chain[0]), u64::min);
         let private = PrivateKeyDer::from_pem_slice(&bytes[1]);
         let wrong = |error| TlsError::Pem { file: key.to_owned(), what: "private key", error };
         let content = Content {

@@ -18,6 +18,13 @@ impl Clock {
         self.last
     }
 
+    /// Forgets all stamps if the highest one comes from a clock that was far ahead.
+    pub fn rewind_to(&mut self, now: Millis) {
+        if self.last.millis().is_far_after(now) {
+            self.last = Stamp::default();
+        }
+    }
+
     /// The highest stamp given out or observed.
     pub fn last(&self) -> Stamp {
         self.last

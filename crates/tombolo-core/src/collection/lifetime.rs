@@ -50,7 +50,14 @@ impl Lifetime {
 
     /// Members that were written before this time are hidden at `now`.
     pub fn cutoff(self, now: Millis) -> Millis {
-        if self.deadline <= now { self.floor.max(self.deadline) } else { self.floor }
+        // A floor that a wrong clock has set would hide all that is written until its time.
+        let floor = if self.floor.is_far_after(now) { Millis(0) } else { self.floor };
+        if self.deadline <= now { floor.max(self.deadline) } else { floor }
+    }
+
+    /// Returns true for the result of [`Lifetime::ended`].
+    pub fn has_ended(self) -> bool {
+        self.floor > self.version
     }
 
     /// The lifetime after a command at `now` that sets the deadline, or takes it away. Members that

@@ -38,11 +38,7 @@ impl Place {
         let step = if right { 1 } else { -1 };
         let last = end.and_then(Place::parse);
         let is_own_run = end.is_some_and(|end| end.len() == PUSHED)
-            && last.is_some_and(|last| {
-                last.writer == writer
-                    && last.anchor.signum() == step
-                    && last.number.signum() == step
-            });
+            && last.is_some_and(|last| last.writer == writer && last.number.signum() == step);
         let anchor = last.map_or(0, |last| last.anchor);
         let anchor = if is_own_run { anchor } else { anchor + step };
         Place { anchor, writer, number: step * unique as i64 }.to_bytes()

@@ -196,6 +196,16 @@ pub enum DeclarationError {
 }
 
 impl Declaration {
+    /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
+    pub fn takes_collections(&self) -> bool {
+        self.kind == Kind::Set
+            // Only this policy keeps values that the writer of a delete or of a sum had not seen.
+            && self.policy == Policy::Newest
+            && self.owner_down == OwnerDown::Keep
+            && self.fragments < 2
+            && self.ttl_millis().is_none()
+    }
+
     /// The most fragments that a table can have.
     pub const MOST_FRAGMENTS: u16 = 64;
 

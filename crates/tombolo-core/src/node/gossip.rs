@@ -55,11 +55,11 @@ impl Told {
             let Member { left, forgotten, links_version, .. } = *member;
             let told = self.entries.get(process);
             if let Some(told) = told.filter(|it| it.left == left && it.forgotten == forgotten) {
-                if told.links_version == links_version || hears(*process) {
+                if told.links_version == links_version {
                     continue;
                 }
-                if now < self.quiet_until {
-                    self.lacks_links = true;
+                self.lacks_links |= now < self.quiet_until;
+                if self.lacks_links || hears(*process) {
                     continue;
                 }
             }

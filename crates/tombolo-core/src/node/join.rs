@@ -84,12 +84,14 @@ impl<T: Tables> Node<T> {
         for (id, state) in self.tables.iter().filter(|(_, state)| state.fragment == 0) {
             // Fragment 0 speaks for the table, which is open only when all fragments are.
             let open = |id: &TableId| self.tables.get(id).is_some_and(|state| state.writable);
+            // A new table waits for all peers. One that hangs must not make the others unready.
+            let is_new = || self.joined && self.is_silent(state, now);
             if !state.mismatches.is_empty() {
                 missing.push(Unready::Mismatch(*id));
             }
             if self.is_paused(*id) {
                 missing.push(Unready::Paused(*id));
-            } else if !state.fragments.iter().all(open) {
+            } else if !state.fragments.iter().all(open) && !is_new() {
                 missing.push(Unready::Filling(*id));
             }
         }

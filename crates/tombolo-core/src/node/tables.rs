@@ -487,7 +487,7 @@ impl<T: Tables> Node<T> {
     }
 
     /// True if some linked peer has not yet said how it has the table, and still may.
-    fn is_silent(&self, state: &TableState, now: Millis) -> bool {
+    pub(super) fn is_silent(&self, state: &TableState, now: Millis) -> bool {
         self.links.iter().any(|(peer, link)| {
             // While a hold is undecided, the peer may turn out to be the one that fills this table.
             let known = state.peers.contains_key(peer)

@@ -99,6 +99,11 @@ impl<S: Store> Replica<S> {
         outcome: bool,
         owner: Option<Incarnation>,
     ) -> EntryRef<'v> {
+        // In tables with siblings, dots alone say what a write replaces. So stamps can return to
+        // the present after a wrong clock, and do not have to wait for the time that it showed.
+        if !self.precedence.removes_unseen(self.precedence.epoch()) {
+            self.clock.rewind_to(now);
+        }
         // The dot names this process already.
         let owner = owner.filter(|owner| *owner != self.me);
         EntryRef {

@@ -52,7 +52,7 @@ impl<S: Store> Table<S> {
         self.content.replica().last_written()
     }
 
-    /// The highest stamp given out or observed. The next write gets a higher one.
+    /// The highest stamp given out or observed.
     pub fn last_stamp(&self) -> Stamp {
         self.content.replica().last_stamp()
     }

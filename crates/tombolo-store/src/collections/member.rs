@@ -8,7 +8,7 @@ use crate::record::Record;
 use std::fmt;
 use std::ops::Range;
 use std::sync::LazyLock;
-use tombolo_core::{CollectionType, EntryRef, Millis, PartKey, Role, Sum, Total};
+use tombolo_core::{CollectionType, EntryRef, Millis, PartKey, Role, Stamp, Sum, Total};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A member of a collection: a field with its value, a member with its score, or an element.
@@ -17,6 +17,7 @@ pub struct Member<'a> {
     name: &'a [u8],
     value: &'a [u8],
     expires: Option<Millis>,
+    stamp: Stamp,
 }
 
 impl<'a> Member<'a> {
@@ -46,7 +47,12 @@ impl<'a> Member<'a> {
     }
 
     fn new(name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
-        Member { name, value: entry.value.unwrap_or_default(), expires: entry.expires }
+        Member {
+            name,
+            value: entry.value.unwrap_or_default(),
+            expires: entry.expires,
+            stamp: entry.stamp,
+        }
     }
 }
 
@@ -201,6 +207,13 @@ impl Members {
         self.range(0..self.len())
     }
 
+    /// All members in the order of their last writes, which is the same on every node.
+    pub fn by_age(&self) -> Vec<Member<'_>> {
+        let mut all: Vec<Member<'_>> = self.iter().collect();
+        all.sort_unstable_by_key(|member| (member.stamp, member.name));
+        all
+    }
+
     /// Goes on with a scan from `cursor` (0 starts one). Shows some `count` members, and returns
     /// the next cursor, 0 at the end. Members that are there throughout a scan are shown once. The
     /// members of a small collection are shown together.
@@ -243,6 +256,14 @@ impl Members {
         sums.filter_map(|sum| {
             Some((PartKey::parse(sum.key())?.name, Sum::parse(sum.entry().value?)?))
         })
+    }
+
+    /// The value that a member was set to last, without its increments.
+    pub fn set_value(&self, name: &[u8]) -> Option<&[u8]> {
+        match self.summed.find((order_of_name(self.of, name), name)) {
+            Some(summed) => summed.base_value(),
+            None => self.get(name).map(Member::value),
+        }
     }
 
     /// The value that a member of a collection of type `of` will have after another increment.

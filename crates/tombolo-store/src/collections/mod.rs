@@ -301,7 +301,9 @@ impl Collections {
 
 /// The collection in a page. Whoever asked for it decides if its lifetime is over.
 fn as_collection(page: &Record) -> Option<Arc<Collection>> {
-    Collection::of_page(page.shown().first()?.clone(), || Millis(0)).map(Arc::new)
+    let page = page.shown().first()?;
+    let before_deadline = || Page::of(page).lifetime().unwrap_or_default().floor;
+    Collection::of_page(page.clone(), before_deadline).map(Arc::new)
 }
 
 /// Adds to a counter what is there now, and subtracts what was there before.

@@ -123,13 +123,18 @@ impl Spread {
 
     /// The time before which members are hidden now.
     pub(super) fn cutoff_at(&self, now: Millis) -> Millis {
-        self.lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(now.max(self.seen_at)))
+        self.lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(self.latest(now)))
+    }
+
+    /// The latest time that any reader has seen, unless its clock was wrong.
+    fn latest(&self, now: Millis) -> Millis {
+        if self.seen_at.is_far_after(now) { now } else { now.max(self.seen_at) }
     }
 
     /// Hides the members that are over at `now`, and shows the others.
     pub(super) fn settle(&mut self, now: Millis) {
         let cutoff = self.cutoff_at(now);
-        self.seen_at = self.seen_at.max(now);
+        self.seen_at = self.latest(now);
         if self.cutoff == cutoff {
             return;
         }

@@ -81,8 +81,8 @@ pub(super) fn give_back() {
         // SAFETY: It was allocated above with this size and alignment.
         unsafe { HEAP.lock().free(block, size, ALIGN) };
     }
-    // Tombstones and the indexes of collections are with the system's allocator. That of glibc keeps
-    // free pages unless it is asked.
+    // Tombstones and the indexes of collections are with the system's allocator. That of glibc
+    // keeps free pages unless it is asked.
     #[cfg(target_env = "gnu")]
     // SAFETY: The call has no conditions.
     unsafe {

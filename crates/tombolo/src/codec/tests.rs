@@ -344,3 +344,15 @@ fn parts_that_may_be_unreadable_are_doubtful() {
     }
     assert!(encode(Vec::new(), &Event::Other(tagged)).unwrap().is_doubtful);
 }
+
+#[test]
+fn a_value_with_a_skipped_field_is_tried_before_it_is_stored() {
+    #[derive(serde::Serialize)]
+    struct Cart {
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        items: Vec<u32>,
+    }
+    let is_doubtful =
+        |items| super::msgpack::encode(Vec::new(), &Cart { items }).unwrap().is_doubtful;
+    assert!(is_doubtful(Vec::new()) && !is_doubtful(vec![1]));
+}

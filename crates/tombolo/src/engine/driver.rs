@@ -71,10 +71,15 @@ fn watch_links(engine: &Arc<Engine>, paused: Duration) {
             // `heard` must not pass the present, or it would hide a silence that begins now.
             let paused = (paused.as_millis() as u64).min(link.silent_millis());
             link.counters.heard.fetch_add(paused, Relaxed);
+            link.counters.heard_data.store(steady().0, Relaxed);
         }
         let silent = link.silent_millis();
         if Duration::from_millis(silent) >= engine.detector.silence_timeout {
             engine.link_down(link, &format!("nothing was heard for {silent} ms"));
+        }
+        let quiet = steady().0.saturating_sub(link.counters.heard_data.load(Relaxed));
+        if Duration::from_millis(quiet) >= STALL + engine.detector.silence_timeout {
+            engine.link_down(link, "the data lane brings nothing that can be read");
         }
         if link.data.stalled() >= STALL {
             engine.link_down(link, "the data lane takes nothing");

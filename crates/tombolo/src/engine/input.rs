@@ -13,6 +13,9 @@ use tombolo_wire::{MAX_PACKET, PACKET_HEAD, PacketError};
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
 const READ: usize = 64 * 1024;
 
+/// Least number of bytes in which a large record arrives, however slow the path is.
+const SEGMENT: usize = 512;
+
 /// Reasons for the end of a lane.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LaneError {
@@ -71,18 +74,20 @@ impl Input {
     }
 
     /// Reads once from the socket. The buffer grows only for a packet that does not fit, up to the
-    /// packet's length.
-    pub(crate) async fn read(&mut self, link: &Link) -> Result<(), LaneError> {
+    /// packet's length. Returns false if a few bytes came that could not be decrypted yet. That
+    /// goes on for minutes if the length of a record was changed on its way.
+    pub(crate) async fn read(&mut self, link: &Link) -> Result<bool, LaneError> {
+        let before = self.unread().len();
         let read = self.read_some(link).await;
         match &read {
             Err(LaneError::Closed) => link.data.note_error(&io::ErrorKind::UnexpectedEof.into()),
             Err(LaneError::Io(error)) => link.data.note_error(error),
             _ => {}
         }
-        read
+        Ok(read? >= SEGMENT || self.unread().len() > before)
     }
 
-    async fn read_some(&mut self, link: &Link) -> Result<(), LaneError> {
+    async fn read_some(&mut self, link: &Link) -> Result<usize, LaneError> {
         if self.start == self.end {
             self.start = 0;
             self.end = 0;
@@ -119,7 +124,7 @@ impl Input {
         }
         link.counters.bytes_in.fetch_add(count as u64, Relaxed);
         link.counters.heard.store(steady().0, Relaxed);
-        Ok(())
+        Ok(count)
     }
 
     pub(crate) fn unread(&self) -> &[u8] {

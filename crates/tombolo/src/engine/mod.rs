@@ -319,8 +319,8 @@ impl Engine {
         self.topics.end();
     }
 
-    /// Returns the members to tell a peer in the handshake of a lane, this node first. The data lane
-    /// brings all of them, and the others need not repeat that.
+    /// Returns the members to tell a peer in the handshake of a lane, this node first. The data
+    /// lane brings all of them, and the others need not repeat that.
     pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
         let node = self.node.lock();
         match lane {

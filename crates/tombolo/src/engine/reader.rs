@@ -58,8 +58,10 @@ pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: Readin
         if link.counters.pieces_in.load(Relaxed) != pieces {
             give_way().await;
         }
-        if let Err(error) = input.read(link).await {
-            return error;
+        match input.read(link).await {
+            Ok(true) => link.counters.heard_data.store(link.counters.heard.load(Relaxed), Relaxed),
+            Ok(false) => {}
+            Err(error) => return error,
         }
     }
 }
@@ -166,7 +168,8 @@ fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &Arc<SharedTable>, arr
     }
 }
 
-/// Takes in a frame of the data lane that is not an op. Returns true if the answer is to be flushed.
+/// Takes in a frame of the data lane that is not an op. Returns true if the answer is to be
+/// flushed.
 fn on_data_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<bool, LaneError> {
     match tombolo_wire::decode_frame(frame, link.incarnation, &mut Vec::new()) {
         Ok(Frame::Ping { sent }) => {

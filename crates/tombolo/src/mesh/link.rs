@@ -82,6 +82,8 @@ pub(crate) type ReadingEnd = (OwnedReadHalf, Option<Opener>);
 pub(crate) struct Counters {
     /// The time at which bytes last arrived, by the steady clock.
     pub(crate) heard: AtomicU64,
+    /// The time at which the data lane last made progress. A peer pings there every second.
+    pub(crate) heard_data: AtomicU64,
     /// Time at which the last answered ping was sent on the data lane. The answer follows the
     /// peer's ops. So this node has all that the peer had written until then, unless ops are
     /// missing in between. 0 before the first answer.
@@ -112,6 +114,7 @@ impl Link {
         let counters = Counters::default();
         // A new link counts as heard, or the watch over silence would close it at once.
         counters.heard.store(steady().0, Relaxed);
+        counters.heard_data.store(steady().0, Relaxed);
         let link = Link {
             incarnation: peer.incarnation(),
             peer,

@@ -10,8 +10,8 @@ use std::time::Duration;
 ///
 /// This node sends every peer pings on the data connection, and the peer answers behind its ops. So
 /// when the answer arrives, everything that the peer had written before the ping is here, and the
-/// age of the ping bounds the age of the data. In a healthy cluster that is some 250 ms at most while
-/// the program asks for it, and 1.3 s if it has not for 10 s. As text it reads like
+/// age of the ping bounds the age of the data. In a healthy cluster that is some 250 ms at most
+/// while the program asks for it, and 1.3 s if it has not for 10 s. As text it reads like
 /// `every reachable member heard within 140 ms; n7 silent for 12 s`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Freshness {

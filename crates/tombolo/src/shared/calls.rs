@@ -315,7 +315,10 @@ impl SharedTable {
 
 /// Returns the time of now, or that of the latest stamp if that is ahead.
 fn latest(machine: &Machine) -> Millis {
-    now().max(machine.table.last_stamp().millis())
+    let time = now();
+    let stamped = machine.table.last_stamp().millis();
+    // By the stamp of a wrong clock, every value with an expiry would count as expired.
+    if stamped.is_far_after(time) { time } else { time.max(stamped) }
 }
 
 /// Returns the reason for which an operation on one key is refused. Such a transaction is too small

@@ -208,6 +208,25 @@ impl Transaction {
         self.put_part(part, value, expires)
     }
 
+    /// Sets the expiry of a member, or takes it away. Its increments stay increments, so that those
+    /// of another island are still added.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError`].
+    pub fn expire_member(
+        &mut self,
+        members: &Members,
+        part: PartKey<'_>,
+        expires: Option<u64>,
+    ) -> Result<(), TransactionError> {
+        for (name, sum) in members.increments(part.name) {
+            let record = PartKey::increments(members.of(), part.key, name);
+            self.put_part(record, &sum.to_bytes(), expires)?;
+        }
+        members.set_value(part.name).map_or(Ok(()), |value| self.put_part(part, value, expires))
+    }
+
     /// Deletes a member. Returns true if it was there.
     ///
     /// # Errors
@@ -274,8 +293,7 @@ impl Transaction {
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
         let (name, sum) = Sum::add(number.name, seen, self.table.me, unique(), by);
-        let record = PartKey { name: &name, ..number }.to_bytes();
-        self.write(&record, Some(sum.to_bytes().into()), expires)
+        self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires.map(|at| at.0))
     }
 
     /// Writes a record of a collection.
@@ -289,6 +307,9 @@ impl Transaction {
         value: &[u8],
         expires: Option<u64>,
     ) -> Result<(), TransactionError> {
+        if !self.table.takes_collections() {
+            return Err(TransactionError::OnlyStrings);
+        }
         self.write(&part.to_bytes(), Some(value.into()), expires.map(Millis))
     }
 
@@ -327,11 +348,7 @@ impl Transaction {
     /// [`TransactionError`].
     pub fn set_expiry(&mut self, key: &[u8], expires: Option<u64>) -> Result<(), TransactionError> {
         let expires = expires.map(Millis);
-        let set =
-            self.show_record(key, |entry| entry.and_then(|entry| entry.value.map(Arc::from)))?;
-        if set.is_some() {
-            self.write(key, set, expires)?;
-        }
+        self.rewrite(key, expires)?;
         match self.collection(key)? {
             Some(found) if found.members().is_some() => self.put_lifetime(key, expires),
             _ => Ok(()),

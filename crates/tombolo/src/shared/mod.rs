@@ -45,8 +45,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Arrival, Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, OpRef, OwnerDown,
-    Policy, RequestId, Sweep, Table, TableId, TooOld, full_name,
+    Arrival, Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, OpRef, RequestId,
+    Sweep, Table, TableId, TooOld, full_name,
 };
 use tombolo_store::{Collection, ConcurrentStore, Reader};
 use write::Outgoing;
@@ -250,13 +250,7 @@ impl SharedTable {
 
     /// Returns true if the table can have collections.
     pub(crate) fn takes_collections(&self) -> bool {
-        let declaration = self.declaration.load();
-        self.kind == Kind::Set
-            // Only this policy keeps values that the writer of a delete or of a sum had not seen.
-            && declaration.policy == Policy::Newest
-            && declaration.owner_down == OwnerDown::Keep
-            && declaration.fragments < 2
-            && declaration.ttl_millis().is_none()
+        self.declaration.load().takes_collections()
     }
 
     /// Continues a scan of the collections at `cursor`, or starts one at 0. It calls `see` with

@@ -31,7 +31,7 @@ pub enum TransactionError {
     #[error("{0}")]
     Refused(#[from] Refused),
     /// The transaction would read or write too many keys. Make several transactions.
-    #[error("the transaction uses more than {limit} keys")]
+    #[error("the transaction uses more than {limit} keys and members")]
     TooMany {
         /// Most keys that a transaction may read, or write.
         limit: usize,
@@ -49,6 +49,12 @@ pub enum TransactionError {
     /// The transaction may only read.
     #[error("the transaction may only read")]
     ReadOnly,
+    /// The declaration of the table allows no collections.
+    #[error(
+        "this table holds only strings; collections need kind=set policy=newest, without ttl, \
+         fragments or owner_down=hide"
+    )]
+    OnlyStrings,
 }
 
 /// Reads and writes of several keys of one table that take effect together, or not at all.
@@ -105,6 +111,8 @@ pub struct Savepoint {
 pub(super) struct NewValue {
     value: Option<Arc<[u8]>>,
     expires: Option<Millis>,
+    /// The process that the record stays with, if only its expiry changes.
+    owner: Option<Incarnation>,
     /// Number of savepoints before it was written.
     savepoints: usize,
 }
@@ -317,9 +325,9 @@ impl Transaction {
         &self,
         owner: Option<Incarnation>,
     ) -> impl Iterator<Item = (&[u8], Change<'_>)> {
-        self.writes.iter().map(move |(key, NewValue { value, expires, .. })| {
+        self.writes.iter().map(move |(key, NewValue { value, expires, owner: kept, .. })| {
             let change = match value {
-                Some(value) => Change::Put { value, expires: *expires, owner },
+                Some(value) => Change::Put { value, expires: *expires, owner: kept.or(owner) },
                 None => Change::Delete,
             };
             (&key[..], change)
@@ -333,7 +341,8 @@ impl Transaction {
         look: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> Result<R, TransactionError> {
         if let Some((value, expires)) = self.number(key)? {
-            let number = NewValue { value: Some(value.into()), expires, savepoints: 0 };
+            let number =
+                NewValue { value: Some(value.into()), expires, owner: None, savepoints: 0 };
             return Ok(look(number.entry(self.now)));
         }
         self.show_record(key, look)
@@ -400,6 +409,22 @@ impl Transaction {
         self.write(key, value, expires)
     }
 
+    /// Writes the record of `key` again with another expiry. Its value and its owner stay.
+    pub(super) fn rewrite(
+        &mut self,
+        key: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let copy = |entry: EntryRef<'_>| Some((Arc::from(entry.value?), entry.owner()));
+        let Some((value, stored)) = self.show_record(key, |entry| entry.and_then(copy))? else {
+            return Ok(());
+        };
+        let owner = self.writes.get(key).map_or(Some(stored), |written| written.owner);
+        self.write(key, Some(value), expires)?;
+        self.writes.get_mut(key).into_iter().for_each(|written| written.owner = owner);
+        Ok(())
+    }
+
     /// Writes one record.
     pub(super) fn write(
         &mut self,
@@ -413,7 +438,7 @@ impl Transaction {
         }
         let default = || self.ttl.map(|ttl| self.now.plus(ttl));
         let expires = if value.is_some() { expires.or_else(default) } else { None };
-        let value = NewValue { value, expires, savepoints: self.savepoints };
+        let value = NewValue { value, expires, owner: None, savepoints: self.savepoints };
         let size = key.len() + value.size();
         if size > MAX_RECORD {
             return Err(WriteError::TooLarge { size, limit: MAX_RECORD }.into());

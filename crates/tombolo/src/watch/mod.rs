@@ -2,6 +2,7 @@
 
 mod content;
 mod cursor;
+mod deadlines;
 mod stream;
 mod typed;
 
@@ -101,7 +102,7 @@ impl RawTable {
     /// begins anew.
     ///
     /// Readers do not see a value after its expiry. Its [`WatchEvent::Delete`] comes some seconds
-    /// later, when the value is swept.
+    /// later, when the value is swept, or [on time](Watch::with_prompt_expiry).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

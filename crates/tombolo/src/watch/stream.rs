@@ -2,6 +2,7 @@
 //! feed.
 
 use super::content::Content;
+use super::deadlines::Deadlines;
 use super::{Cursor, WatchEvent};
 use crate::clock::{moment, now};
 use crate::codec::composite;
@@ -39,6 +40,8 @@ pub struct Watch {
     content: Option<Content>,
     /// Changes that are told after those events, each with the index of its place.
     changes: VecDeque<(usize, Arc<KeyChange>)>,
+    deadlines: Option<Deadlines>,
+    runtime: tokio::runtime::Handle,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
@@ -105,6 +108,8 @@ impl Watch {
             tells_content: !matches!(start, Start::Now),
             content: None,
             changes: VecDeque::new(),
+            deadlines: None,
+            runtime: engine.runtime.clone(),
             ended: Box::pin(raw.shared.running.clone().cancelled_owned()),
         };
         match start {
@@ -114,6 +119,15 @@ impl Watch {
             Start::After(_) => watch.reset(),
         }
         watch
+    }
+
+    /// Has the watch tell [`WatchEvent::Delete`] at the moment at which a value expires, and not
+    /// seconds later. This covers the values that it tells from now on. The watch keeps a copy of
+    /// each one that has an expiry.
+    #[must_use]
+    pub fn with_prompt_expiry(mut self) -> Watch {
+        self.deadlines.get_or_insert_with(|| Deadlines::new(&self.runtime));
+        self
     }
 
     /// Returns the next event, or `None` once the node has ended or the table was dropped. Dropping
@@ -160,6 +174,7 @@ impl Watch {
     /// Begins with the content of the table, or with the next change.
     fn begin(&mut self) {
         self.changes.clear();
+        self.deadlines.iter_mut().for_each(Deadlines::clear);
         for place in &mut self.places {
             place.inbox.give_up();
             // Changes are numbered from before the content is read, so that none falls in between.
@@ -194,7 +209,9 @@ impl Watch {
                 let place = &mut self.places[index];
                 place.told = change.number;
                 let event = shown(&place.table, &change, self.shape);
-                return Poll::Ready(Some(event));
+                let record = counted_key(&change.key).unwrap_or(&change.key);
+                self.told.extend(follow(&mut self.deadlines, record, event));
+                continue;
             }
             // The hub hands out nothing after the end. What it had not handed out is in the feed.
             let is_over = self.ended.as_mut().poll(context).is_ready();
@@ -204,21 +221,27 @@ impl Watch {
             match self.look(context, is_over) {
                 Looked::Progress => {}
                 Looked::Idle if is_over => return Poll::Ready(None),
-                Looked::Idle => return Poll::Pending,
+                Looked::Idle => return self.poll_expired(context).map(Some),
                 Looked::TooOld => self.reset(),
             }
         }
     }
 
+    fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<WatchEvent> {
+        let Watch { deadlines: Some(deadlines), places, .. } = self else { return Poll::Pending };
+        let shows = |record: &[u8]| places.iter().any(|place| place.table.get(record).is_some());
+        deadlines.next_due(context, shows).map_or(Poll::Pending, Poll::Ready)
+    }
+
     fn read_content(&mut self) {
-        let Watch { content, places, span, told, shape, .. } = self;
+        let Watch { content, places, span, told, shape, deadlines, .. } = self;
         let Some(reading) = content else { return };
         let part = |part: usize| places.get(part).map(|place| &*place.table);
-        let all = reading.step(part, span, |key, entry| {
+        let all = reading.step(part, span, |record, entry| {
             if let Some(value) = entry.value {
-                let (key, value) = named(&key.into(), value.into(), *shape);
+                let (key, value) = named(&record.into(), value.into(), *shape);
                 let expires = entry.expires.map(moment);
-                told.push_back(WatchEvent::Insert { key, value, expires });
+                told.extend(follow(deadlines, record, WatchEvent::Insert { key, value, expires }));
             }
         });
         if all {
@@ -273,6 +296,17 @@ impl Drop for Watch {
         for place in &self.places {
             place.table.hub.remove(&self.span, &place.inbox);
         }
+    }
+}
+
+fn follow(
+    deadlines: &mut Option<Deadlines>,
+    record: &[u8],
+    event: WatchEvent,
+) -> Option<WatchEvent> {
+    match deadlines {
+        Some(deadlines) => deadlines.follow(record, event),
+        None => Some(event),
     }
 }
 

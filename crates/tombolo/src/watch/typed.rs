@@ -30,6 +30,13 @@ impl<K: DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         TableWatch { watch, codec: raw.codec(), types: PhantomData }
     }
 
+    /// Has the watch tell the end of a value at the moment of its expiry; see
+    /// [`Watch::with_prompt_expiry`].
+    #[must_use]
+    pub fn with_prompt_expiry(self) -> TableWatch<K, V> {
+        TableWatch { watch: self.watch.with_prompt_expiry(), ..self }
+    }
+
     /// Returns the next event, or `None` once the node has ended. Dropping the future loses no
     /// event.
     ///

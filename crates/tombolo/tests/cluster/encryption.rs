@@ -50,7 +50,8 @@ async fn with_a_secret_nothing_readable_passes_unless_both_nodes_want_plain_link
 async fn what_a_relay_changes_repeats_or_leaves_out_ends_an_encrypted_link() {
     let (nodes, relay) = cluster(|node| node.secret("hush")).await;
     let tables = tables(&nodes, "t").await;
-    let attacks: [(&str, Attack); 3] = [
+    let attacks: [(&str, Attack); 4] = [
+        ("a length grows", |bytes| bytes[1] |= 0x80),
         ("a bit changes", |bytes| *bytes.last_mut().unwrap() ^= 1),
         ("bytes come twice", |bytes| bytes.extend_from_within(..)),
         ("bytes are missing", Vec::clear),

@@ -290,7 +290,8 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
     tables[0].delete(b"before").unwrap();
     write(&tables[1], b"both", b"of the larger").await;
     write(&tables[2], b"other", b"of the larger").await;
-    heal_all(&nodes);
+    // n3 comes later: a result that a sync with it brings first leaves no entry on n1.
+    heal_all(&nodes[..2]);
     until("the larger island's word counts", || {
         read_everywhere(&tables, b"both", Some(b"of the larger"))
             && read_everywhere(&tables, b"exclusive", None)
@@ -298,6 +299,7 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
             && read_everywhere(&tables, b"other", Some(b"of the larger"))
     })
     .await;
+    heal_all(&nodes);
     whole(&nodes).await;
     equal(&tables).await;
     let ledger = tables[0].conflicts();
@@ -305,7 +307,7 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
     let lost = about(b"exclusive").expect("the exclusive write is listed");
     assert_eq!(lost.lost[0].value.as_deref(), Some(&b"of the smaller"[..]));
     assert_eq!(about(b"before").map(|one| one.outcome), Some(Outcome::Overruled));
-    assert!(about(b"both").is_some() && about(b"other").is_none());
+    assert!(about(b"both").is_some() && about(b"other").is_none(), "{ledger:?}");
     tables[0].undo(&lost.id).unwrap();
     until("the exclusive write is back", || {
         read_everywhere(&tables, b"exclusive", Some(b"of the smaller"))

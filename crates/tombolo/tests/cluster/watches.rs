@@ -486,3 +486,24 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     let unordered = node.table::<String, u8>("unordered").await.unwrap();
     assert!(matches!(unordered.prefix("a"), Err(RangeError::NotOrdered(_))));
 }
+
+#[tokio::test]
+async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
+    let node = start("a", &[]).await;
+    let table = node.create_table("typing", Declaration::default()).await.unwrap();
+    let mut follower = Follower::new(table.watch(Filter::All).with_prompt_expiry());
+    assert_eq!(follower.next().await, WatchEvent::Current);
+    let soon = Some(tombolo::raw::unix_millis() + 1_000);
+    table.put(b"ada", b"renewed", soon).unwrap();
+    table.put(b"ada", b"renewed", None).unwrap();
+    table.put(b"bob", b"typing", soon).unwrap();
+    // A paused table sweeps nothing.
+    let pause = table.pause();
+    follower.until(|event| matches!(event, WatchEvent::Delete { .. })).await;
+    assert!(table.get(b"bob").is_none());
+    assert_eq!(follower.copy.keys().collect::<Vec<_>>(), [b"ada"]);
+    drop(pause);
+    until("the value is swept", || node.status().tables[0].expired == 1).await;
+    table.put(b"eve", b"typing", None).unwrap();
+    assert!(matches!(follower.next().await, WatchEvent::Insert { .. }));
+}

@@ -241,8 +241,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "1: a node is ready before its tables are filled",
         seeds: 0,
         file: "node/join.rs",
-        right: "} else if !state.fragments.iter().all(open) {",
-        wrong: "} else if false && !state.fragments.iter().all(open) {",
+        right: "} else if !state.fragments.iter().all(open) &&",
+        wrong: "} else if false && !state.fragments.iter().all(open) &&",
     },
     Mutant {
         name: "1: half of the peers are most of them",
@@ -345,7 +345,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "8: siblings are resolved unstable",
-        seeds: 1000,
+        seeds: 0,
         file: "conflict/siblings.rs",
         right: "siblings.len() > 1 && all_stable && !settled",
         wrong: "siblings.len() > 1 && (true || all_stable) && !settled",
@@ -413,6 +413,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "sync/response.rs",
         right: "self.purpose != Purpose::Look && batches",
         wrong: "false && self.purpose != Purpose::Look && batches",
+    },
+    Mutant {
+        name: "9: stamps stay where a wrong clock has left them",
+        seeds: 0,
+        file: "replica/write.rs",
+        right: "if !self.precedence.removes_unseen(self.precedence.epoch()) {",
+        wrong: "if false {",
+    },
+    Mutant {
+        name: "7: stamps go back where the last writer wins",
+        seeds: 0,
+        file: "replica/write.rs",
+        right: "if !self.precedence.removes_unseen(self.precedence.epoch()) {",
+        wrong: "if true {",
     },
     Mutant {
         name: "batches: each key brings all that they connect",

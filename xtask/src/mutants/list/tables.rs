@@ -91,8 +91,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "9: one round sweeps all of a table",
         seeds: 0,
         file: "table/upkeep.rs",
-        right: "may_sweep && self.sweep(time) && self.upkeep.left > 0",
-        wrong: "may_sweep && self.sweep(time)",
+        right: "self.sweep(time, may_sweep) && self.upkeep.left > 0",
+        wrong: "self.sweep(time, may_sweep)",
     },
     Mutant {
         name: "10: records go with the process that wrote them, not with their owner",

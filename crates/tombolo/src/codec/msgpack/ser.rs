@@ -425,6 +425,12 @@ macro_rules! structs {
                 value.serialize(&mut *self.writer)
             }
 
+            fn skip_field(&mut self, _: &'static str) -> Written {
+                // Without a default for the field, the value cannot be read again.
+                self.writer.is_doubtful = true;
+                Ok(())
+            }
+
             fn end(self) -> Written {
                 self.finish()
             }

@@ -1,0 +1,87 @@
+//! Expiries of the values that a watch has told, so that it can tell their end on time.
+
+use super::WatchEvent;
+use crate::clock::{moment, now};
+use std::collections::{BTreeSet, HashMap};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::time::{Duration, SystemTime};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Longest sleep. Expiries go by the cluster's time, which may be corrected meanwhile.
+const LONGEST: Duration = Duration::from_secs(1);
+
+/// The values with an expiry, by the keys of their records.
+pub(super) struct Deadlines {
+    /// The expiry of each record, and the event that tells it. No event is left once it was told.
+    by_key: HashMap<Arc<[u8]>, (SystemTime, Option<WatchEvent>)>,
+    by_time: BTreeSet<(SystemTime, Arc<[u8]>)>,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Deadlines {
+    pub(super) fn new(runtime: &Handle) -> Deadlines {
+        // The program may poll the watch without a runtime of its own.
+        let _inside = runtime.enter();
+        let timer = Box::pin(sleep(LONGEST));
+        Deadlines { by_key: HashMap::new(), by_time: BTreeSet::new(), timer }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.by_key.clear();
+        self.by_time.clear();
+    }
+
+    /// Notes an event of a record, and returns the event to tell. `None` for the delete of a value
+    /// whose end was told already.
+    pub(super) fn follow(&mut self, record: &[u8], event: WatchEvent) -> Option<WatchEvent> {
+        let mut has_ended = false;
+        if let Some((record, (at, end))) = self.by_key.remove_entry(record) {
+            self.by_time.remove(&(at, record));
+            has_ended = end.is_none();
+        }
+        if let WatchEvent::Insert { key, value, expires: Some(at) }
+        | WatchEvent::Update { key, value, expires: Some(at) }
+        | WatchEvent::Shown { key, value, expires: Some(at) }
+        | WatchEvent::Conflict { key, value, expires: Some(at) } = event.clone()
+        {
+            let record: Arc<[u8]> = record.into();
+            self.by_time.insert((at, Arc::clone(&record)));
+            let end = WatchEvent::Delete { key, value, expires: Some(at) };
+            self.by_key.insert(record, (at, Some(end)));
+        }
+        match event {
+            WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if has_ended => None,
+            WatchEvent::Update { key, value, expires } if has_ended => {
+                Some(WatchEvent::Insert { key, value, expires })
+            }
+            event => Some(event),
+        }
+    }
+
+    /// Returns the end of a value whose time is over. Otherwise has the task woken at the next one.
+    /// `shows` says if a record has a value now: the event of a renewal may still be on its way.
+    pub(super) fn next_due(
+        &mut self,
+        context: &mut Context<'_>,
+        shows: impl Fn(&[u8]) -> bool,
+    ) -> Option<WatchEvent> {
+        loop {
+            let (at, _) = self.by_time.first()?;
+            let left = at.duration_since(moment(now())).unwrap_or_default();
+            if !left.is_zero() {
+                self.timer.as_mut().reset(Instant::now() + left.min(LONGEST));
+                if self.timer.as_mut().poll(context).is_pending() {
+                    return None;
+                }
+                continue;
+            }
+            let (_, record) = self.by_time.pop_first()?;
+            if !shows(&record) {
+                return self.by_key.get_mut(&record)?.1.take();
+            }
+        }
+    }
+}
