@@ -39,13 +39,13 @@ def command(*words):
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in words)
 
 
-def fill(keys, *options):
-    """Writes so many keys to the first node."""
+def fill(keys, *options, write=("SET",)):
+    """Writes so many keys, or fields, to the first node."""
     with connect(port(0, "resp")) as client:
         replies = client.makefile("rb")
         for start in range(0, keys, 1000):
             some = range(start, min(start + 1000, keys))
-            client.sendall(b"".join(command("SET", f"key:{n}", "value", *options) for n in some))
+            client.sendall(b"".join(command(*write, f"key:{n}", "value", *options) for n in some))
             for _ in some:
                 replies.readline()
 
@@ -143,6 +143,13 @@ def events(cluster, keys):
     fill(keys, "PXAT", at)
     time.sleep(max(0, at / 1000 - time.time()))
     yield measure("all keys expire at one moment", until_empty)
+
+    fill(keys // 3, write=("HSET", "hash"))
+    yield measure("DEL of a hash, a third as large", lambda: ask(port(0, "resp"), "DEL", "hash"))
+
+    fill(keys // 3, write=("HSET", "hash"))
+    ask(port(0, "resp"), "PEXPIRE", "hash", 500)
+    yield measure("such a hash expires", until_empty)
 
     fill(keys)
     url = f"http://127.0.0.1:{port(0, 'http')}/api/v1/backup"

@@ -27,7 +27,10 @@ pub fn run(args: &ServeArgs) -> ExitCode {
     };
     doors(&config).iter().for_each(print_line);
     let mut weak = weaknesses(&config);
-    weak.extend(args.config.as_deref().and_then(|file| readable(file, &config)));
+    let has_credentials = !config.secrets.is_empty() || config.password.is_some();
+    let settings = args.config.as_deref().filter(|_| has_credentials);
+    let private = [settings, config.tls_key.as_deref(), config.link_key.as_deref()];
+    weak.extend(private.into_iter().flatten().filter_map(readable));
     weak.extend(certificates(&config));
     match users(&config) {
         Ok(users) => users.iter().flat_map(AclFile::summary).for_each(print_line),
@@ -105,6 +108,12 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
     let clients = is_outside(config.resp) || is_outside(config.http);
     let nodes = is_outside(config.listen);
+    let is_secret = |flag: &str| matches!(flag.split('=').next(), Some("--password" | "--secret"));
+    note(
+        std::env::args_os().any(|word| word.to_str().is_some_and(is_secret)),
+        "--password or --secret is on the command line, which every user of this machine can read. \
+         Use the configuration file, or TOMBOLO_PASSWORD and TOMBOLO_SECRET",
+    );
     note(
         config.insecure,
         "--insecure: whoever reaches this node's ports can read, write and join. Set --password \
@@ -114,6 +123,11 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
         config.secrets.iter().any(|secret| secret.len() < WEAK_SECRET),
         "a secret has fewer than 16 characters and could be guessed: `tombolo secret` prints a \
          strong one",
+    );
+    note(
+        config.password.as_ref().is_some_and(|password| config.secrets.contains(password)),
+        "the password is also the secret, so every client can join as a node: `tombolo secret` \
+         prints another one",
     );
     let short = |password: &String| password.len() < WEAK_PASSWORD;
     note(
@@ -141,14 +155,12 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     weak
 }
 
-/// Says if other users of the machine can read the credentials in the configuration file.
-fn readable(file: &Path, config: &Config) -> Option<String> {
+/// Says if other users of the machine can read a file.
+fn readable(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
-    let has_credentials = !config.secrets.is_empty() || config.password.is_some();
     let file = file.display();
     // The bits with which the group and all others may read.
-    (has_credentials && mode & 0o044 != 0)
-        .then(|| format!("other users can read {file}: run `chmod 600 {file}`"))
+    (mode & 0o044 != 0).then(|| format!("other users can read {file}: run `chmod 600 {file}`"))
 }
 
 /// Lists the certificates that are unusable or expire soon.

@@ -127,6 +127,13 @@ pub(crate) fn check_ttl(millis: u64) -> Result<u64, String> {
     }
 }
 
+/// Refuses another table while the memory is full: even an empty one takes some 40 KB.
+pub(crate) fn check_room(node: &Node, name: &str) -> Result<(), tombolo::WriteError> {
+    let is_full = node.memory().percent().is_some_and(|percent| percent >= 100);
+    let is_refused = is_full && node.raw_table(name).is_none();
+    if is_refused { Err(tombolo::WriteError::MemoryFull) } else { Ok(()) }
+}
+
 /// Declares a table and waits until it takes writes, for at most `patience`. After that the table
 /// is returned as it is: it may still wait for its first sync.
 pub(crate) async fn declare(

@@ -89,6 +89,23 @@ pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, OperationError>
     })
 }
 
+/// Looks up a table to read it.
+pub(crate) fn filled_table(node: &Node, name: &str) -> Result<RawTable, OperationError> {
+    let table = table(node, name)?;
+    check_filled(&table).map(|()| table)
+}
+
+/// Refuses a table that waits for its first sync. It would show too few records.
+pub(crate) fn check_filled(table: &RawTable) -> Result<(), OperationError> {
+    if table.is_writable() {
+        return Ok(());
+    }
+    Err(OperationError::Conflict(format!(
+        "this node has not loaded table {:?} from its cluster yet: try again, or ask another node",
+        table.name()
+    )))
+}
+
 /// Looks up one table, or returns all if no name is given.
 pub(crate) fn tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, OperationError> {
     name.map_or_else(|| Ok(node.raw_tables()), |name| Ok(vec![table(node, name)?]))

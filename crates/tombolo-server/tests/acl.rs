@@ -374,3 +374,56 @@ fn http_has_the_same_users() {
     assert_eq!(request(server.http, "GET", "/login", "", "").0, 401);
     assert_eq!(request(server.http, "GET", "/login", reader, "").0, 303);
 }
+
+const TWO_USERS: &str = "user bob on >old ~* +@all\nuser eve on >pw ~* +@all\n";
+
+#[test]
+fn the_first_change_on_another_island_brings_back_no_user_of_the_file() {
+    let file = File::new("islands", TWO_USERS);
+    let one = Server::start(file.settings());
+    let two = Server::named("n2", &[&one], file.settings(), true);
+    let servers = [one, two];
+    whole(&servers);
+    cut(&servers);
+    servers[0].connect().ask("acl deluser eve", ":1|");
+    servers[0].connect().ask("acl setuser bob resetpass >new", "+OK|");
+    servers[1].connect().ask("acl setuser carl on >x", "+OK|");
+    heal(&servers);
+    for server in &servers {
+        let merged = json!(["bob", "carl", "default"]);
+        until("the users are merged", || server.connect().call("acl users") == merged);
+        server.connect().refused("auth bob old", &["WRONGPASS"]);
+        connect_as(server, "bob", "new");
+    }
+}
+
+#[test]
+fn a_login_before_the_join_is_checked_again_after_it() {
+    let file = File::new("early", TWO_USERS);
+    let one = Server::start(file.settings());
+    one.connect().ask("acl setuser bob resetpass >new", "+OK|");
+    drop(Server::named("n2", &[&one], file.settings(), true).connect().call("select 1"));
+    one.node.admin().cut("n2").unwrap();
+    let two = Server::named("n2", &[&one], file.settings(), true);
+    let mut bob = connect_as(&two, "bob", "old");
+    let mut eve = connect_as(&two, "eve", "pw");
+    web::refused(web::get(two.http, "/api/v1/records?table=default"), 409, &["not loaded"]);
+    one.node.admin().heal();
+    until("the node has joined", || eve.call("get a").is_null());
+    bob.refused("get a", &["NOAUTH"]);
+}
+
+#[test]
+fn a_watch_over_http_ends_with_its_user() {
+    use std::io::{BufRead, BufReader, Write};
+    let (server, mut admin) = server();
+    admin.ask("acl setuser ada on >pw ~* +@read", "+OK|");
+    let mut stream = std::net::TcpStream::connect(server.http).unwrap();
+    let head = "GET /api/v1/watch?table=default HTTP/1.0\r\nAuthorization: Bearer ada:pw\r\n\r\n";
+    stream.write_all(head.as_bytes()).unwrap();
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("data:")));
+    admin.ask("acl deluser ada", ":1|");
+    admin.ask("set late 1", "+OK|");
+    assert!(!lines.any(|line| line.starts_with("data:")));
+}

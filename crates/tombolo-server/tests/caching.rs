@@ -239,3 +239,16 @@ fn options_are_those_of_redis() {
     let info = json!({ "flags": ["off"], "redirect": -1, "prefixes": [] });
     assert_eq!(client.call("client trackinginfo"), info);
 }
+
+#[test]
+fn a_client_is_told_of_a_collection_that_it_has_read() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[0], "");
+    let changes = [("h", "hset h a 1"), ("h", "hset h b 1"), ("l", "rpush l a"), ("l", "del l")];
+    for (key, change) in changes {
+        client.call(&format!("type {key}"));
+        other.ask(change, ":1|");
+        client.expect(stale(key));
+    }
+}

@@ -147,6 +147,8 @@ fn notifications_tell_of_keys_on_whichever_node_they_change() {
     client.ask("del h", ":1|");
     expect("__keyspace@0__:h", "hdel");
     expect("__keyevent@0__:hdel", "h");
+    expect("__keyspace@0__:h", "del");
+    expect("__keyevent@0__:del", "h");
     client.ask("incr n", ":1|");
     expect("__keyspace@0__:n", "new");
     expect("__keyevent@0__:new", "n");
@@ -164,4 +166,22 @@ fn notifications_tell_of_keys_on_whichever_node_they_change() {
     expect("__keyevent@3__:set", "k");
     expect("__keyspace@3__:k", "expired");
     expect("__keyevent@3__:expired", "k");
+}
+
+#[test]
+fn the_expiry_of_a_collection_or_counter_is_told_once() {
+    let server = Server::start(Settings::default());
+    let mut subscriber = server.connect();
+    let mut client = server.connect();
+    client.ask("config set notify-keyspace-events Kgx", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    let table = server.node.raw_table("default").unwrap();
+    for command in ["hset k a 1 b 2", "incr k"] {
+        client.call(command);
+        client.ask("pexpire k 1000", ":1|");
+        assert_eq!(subscriber.reply()[2], "expire");
+        assert_eq!(subscriber.reply()[2], "expired");
+        support::until("its records are gone", || table.collections().is_empty());
+    }
+    subscriber.ask("ping", "*2|$4|pong|$0||");
 }

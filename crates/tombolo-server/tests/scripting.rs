@@ -30,6 +30,12 @@ const SCRIPTS: &[&str] = &[
     "local a = {}; local b = {a}; a[1] = b; return 1",
     "redis.setresp(3); return redis.call('get', 'nothing')",
     "redis.setresp(3); return {true, false}",
+    // Patterns.
+    "local t = {} for k, v in ('a=1, b=2'):gmatch('(%w+)=(%w+)') do t[#t+1] = v .. k end return t",
+    "local t = {} for a in ('^a b'):gmatch('^?%a*') do t[#t+1] = a end return t",
+    "return #string.gsub(string.rep('ab', 1e5), 'b', 'cd')",
+    "return {struct.unpack('>Lc0', struct.pack('>Lc0', 3, 'abc'))}",
+    "return {cjson.new().encode({1}), redis.acl_check_cmd('get', 'a')}",
     // Commands.
     "return redis.call('set', KEYS[1], ARGV[1])",
     "return redis.call('get', KEYS[1])",
@@ -515,4 +521,50 @@ fn a_function_is_known_on_every_node() {
     two.ask("exec", "*2|+OK|$3|two|");
     one.ask("function delete lib", "+OK|");
     three.refused("fcall read 1 k", &["Function not found"]);
+}
+
+#[test]
+fn no_library_function_escapes_the_limits_of_a_script() {
+    let short = Settings { ack_timeout: Duration::from_secs(4), ..Settings::default() };
+    let server = Server::start(short);
+    let mut client = server.connect();
+    let nested = "local t = {} for i = 1, 1e5 do t = {t} end";
+    let cases = [
+        ("string.find(('a'):rep(3e5), ('a?'):rep(3e5))", "too complex"),
+        ("string.gsub(('a'):rep(200), ('a*'):rep(20) .. 'b', '')", "too long"),
+        ("local function f() return ('a'):gsub('.', f) end f()", "stack overflow"),
+        // Either the depth or the stack ends these two, by the profile of the build.
+        (&format!("cjson.encode_max_depth(1e9) {nested} cjson.encode(t)"), "ERR"),
+        ("cjson.decode_max_depth(1e9) cjson.decode(('['):rep(1e6))", "ERR"),
+    ];
+    for (script, error) in cases {
+        client.refused(&format!(r#"eval "{script}" 0"#), &[error]);
+    }
+    client.ask(r#"eval "return 'goes on'" 0"#, "$7|goes on|");
+}
+
+#[test]
+fn a_record_stays_with_its_owner_when_a_script_changes_its_expiry() {
+    let [one, two] = support::pair();
+    let mut owner = one.connect();
+    owner.ask("tombolo create online policy newest owner_down hide", "+OK|");
+    owner.ask("select online", "+OK|");
+    owner.ask("set ada 1", "+OK|");
+    let mut other = two.connect();
+    other.ask("select online", "+OK|");
+    let script = "redis.call('set', 'bob', 1) return redis.call('expire', 'ada', 900)";
+    other.ask(&format!(r#"eval "{script}" 0"#), ":1|");
+    drop(two);
+    until("the records of the other node are hidden", || owner.call("get bob").is_null());
+    owner.ask("get ada", "$1|1|");
+}
+
+#[test]
+fn a_script_in_a_transaction_is_known_to_the_commands_after_it() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.ask("multi", "+OK|");
+    client.ask(r#"eval "return 1" 0"#, "+QUEUED|");
+    client.ask("evalsha e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0", "+QUEUED|");
+    client.ask("exec", "*2|:1|:1|");
 }

@@ -366,3 +366,79 @@ fn another_client_can_end_a_wait() {
     other.refused("client unblock x", &["not an integer"]);
     other.refused(&format!("client unblock {id} nonsense"), &["TIMEOUT or ERROR"]);
 }
+
+#[test]
+fn increments_add_up_whichever_command_makes_them() {
+    let split = Split::after(&["zadd z 10 m"]);
+    assert_eq!(split.merge([&["zadd z incr 1 m"], &["zadd z incr 2 m"]], "zscore z m"), "13");
+    let side: &[&str] = &["hincrby h f 1", "hexpire h 1000 fields 1 f", "hpersist h fields 1 f"];
+    assert_eq!(Split::after(&["hset h f 10"]).merge([side, side], "hget h f"), "12");
+}
+
+#[test]
+fn pushes_in_a_row_stay_together_at_the_other_end_too() {
+    let sides: [&[&str]; 2] = [&["lpush l a", "lpush l b"], &["lpush l x", "lpush l y"]];
+    let list = Split::after(&["rpush l 0"]).merge(sides, "lrange l 0 3");
+    assert!([json!(["b", "a", "y", "x"]), json!(["y", "x", "b", "a"])].contains(&list), "{list}");
+}
+
+#[test]
+fn a_pipeline_for_the_leader_is_answered_in_its_order() {
+    let servers = pair();
+    let mut client = servers[1].connect();
+    client.send("hincrby h f 2\r\nzadd h nx 1 m\r\nhsetnx h f 0\r\nhincrby h f 3\r\nhget h f\r\n");
+    assert_eq!(client.reply(), 2);
+    assert!(client.line().starts_with("-WRONGTYPE"));
+    client.expect(":0\r\n:5\r\n$1\r\n5\r\n");
+}
+
+#[test]
+fn a_small_hash_shows_its_fields_in_the_order_of_their_writes() {
+    let servers = pair();
+    let mut clients = servers.each_ref().map(Server::connect);
+    for field in ["name", "age", "zip", "city"] {
+        accepted(&mut clients[0], &format!("hset h {field} 1"));
+    }
+    assert_eq!(clients[1].call("hkeys h"), json!(["name", "age", "zip", "city"]));
+}
+
+/// Adds more members to a set than one batch can delete.
+fn fill(client: &mut Client, key: &str) {
+    for thousand in 0..17 {
+        let members: Vec<String> = (0..1_000).map(|it| format!("{thousand}.{it}")).collect();
+        accepted(client, &format!("sadd {key} {}", members.join(" ")));
+    }
+}
+
+#[test]
+fn a_large_collection_is_deleted_whole() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    fill(&mut client, "large");
+    client.ask("set small 1", "+OK|");
+    client.ask("unlink small large nothing large", ":2|");
+    assert!(server.node.raw_table("default").unwrap().collections().is_empty());
+}
+
+#[test]
+fn a_large_collection_that_loses_its_key_is_dropped() {
+    let mut split = Split::after(&[]);
+    fill(&mut split.clients[0], "k");
+    accepted(&mut split.clients[1], "set k text");
+    split.join();
+    let table = split.servers[1].node.raw_table("default").unwrap();
+    until("the members are dropped", || table.collections().is_empty());
+    split.clients[0].ask("get k", "$4|text|");
+}
+
+#[test]
+fn collections_are_only_in_tables_that_can_read_them() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.ask("hset h f 1", ":1|");
+    client.refused("tombolo alter default ttl 900000", &["has hashes", "delete them first"]);
+    client.ask("del h", ":1|");
+    client.ask("tombolo alter default ttl 900000", "+OK|");
+    client.refused(r#"eval "redis.call('hset', 'h', 'f', 1)" 0"#, &["only strings"]);
+    client.ask("dbsize", ":0|");
+}

@@ -253,6 +253,7 @@ impl Servers {
             ack_latencies: Arc::clone(&ack_latencies),
             password: config.password.clone().map(Into::into),
             acl_file: acl_file.clone(),
+            open: config.insecure,
             tls: tls.clone(),
             ack: config.ack,
             ack_timeout: config.ack_timeout,

@@ -15,6 +15,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tombolo::Node;
 
+use super::idle::Connection;
 use super::response::ApiError;
 use super::rights::Caller;
 use crate::password::Password;
@@ -47,15 +48,20 @@ pub struct Access {
 /// The rules with the users of the cluster.
 pub(super) struct Gate {
     access: Access,
-    users: Users,
+    users: Arc<Users>,
     node: Node,
 }
 
 impl Gate {
     pub(super) fn new(node: &Node, access: Access) -> Gate {
         let password = access.password.as_deref();
-        let users = Users::new(node.clone(), password, access.acl_file.clone());
+        let users = Arc::new(Users::new(node.clone(), password, access.acl_file.clone()));
         Gate { access, users, node: node.clone() }
+    }
+
+    fn is_password_of_default(&self, password: &[u8]) -> bool {
+        let user = self.users.default_user();
+        !user.needs_no_password() && user.accepts(password)
     }
 
     /// Finds out which user a request comes from.
@@ -66,6 +72,14 @@ impl Gate {
         let Claim::Credentials { name, password } = claim else {
             let user = Some(self.users.default_user()).filter(|user| user.is_on());
             return user.map(default).ok_or(Denied::NoPassword);
+        };
+        // A token is the password of `default`, or a user and its password with a colon between.
+        let is_token = name == DEFAULT_USER
+            && password.contains(&b':')
+            && !self.is_password_of_default(&password);
+        let (name, password) = match split_user(&password) {
+            (other, rest) if is_token && self.users.find(&other).is_some() => (other, rest),
+            _ => (name, password),
         };
         let named = self.users.find(&name).map(|user| (name, user));
         // Tools that know only a password send any name, or none.
@@ -88,14 +102,17 @@ pub(super) async fn check(
     mut request: Request,
     next: Next,
 ) -> Response {
-    if PUBLIC.contains(&request.uri().path()) {
-        return next.run(request).await;
+    let is_public = PUBLIC.contains(&request.uri().path());
+    let identified = (!is_public).then(|| gate.identify(&request, peer.ip()));
+    // Otherwise strangers could hold all connections by their requests, and keep probes out.
+    if !matches!(identified, Some(Ok(_))) {
+        request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.wait());
     }
-    let identified = gate.identify(&request, peer.ip());
+    let Some(identified) = identified else { return next.run(request).await };
     match identified {
         Ok((name, user)) => {
             let path = request.uri().path();
-            let caller = Caller::new(name, user, gate.node.clone(), path);
+            let caller = Caller::new(name, user, Arc::clone(&gate.users), gate.node.clone(), path);
             if let Err(refusal) = caller.check_path(path) {
                 return refusal.into_response();
             }
@@ -194,7 +211,7 @@ impl Access {
     }
 }
 
-/// The user and the password in the header `Authorization`. Bearer has only the password, of the
+/// The user and the password in the header `Authorization`. A token counts as the password of the
 /// user `default`.
 fn credentials(headers: &HeaderMap) -> Option<Claim> {
     let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
@@ -204,11 +221,15 @@ fn credentials(headers: &HeaderMap) -> Option<Claim> {
     }
     // Malformed base64 becomes an empty password, which is refused as a wrong one.
     let decoded = STANDARD.decode(value.trim()).unwrap_or_default();
-    // RFC 7617: a password may contain colons, a user name may not.
-    let mut parts = decoded.splitn(2, |byte| *byte == b':');
-    let name = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
-    let password = parts.next().unwrap_or_default().to_vec();
+    let (name, password) = split_user(&decoded);
     Some(Claim::Credentials { name, password })
+}
+
+/// Splits `user:password`. By RFC 7617 a password may contain colons, and a user name may not.
+fn split_user(both: &[u8]) -> (String, Vec<u8>) {
+    let mut parts = both.splitn(2, |byte| *byte == b':');
+    let name = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
+    (name, parts.next().unwrap_or_default().to_vec())
 }
 
 /// True if the `Origin` header names another host than the request was sent to. Clients other than

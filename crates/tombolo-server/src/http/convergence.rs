@@ -3,7 +3,7 @@
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use tombolo::raw::DIGEST_PARTS;
+use tombolo::raw::{DIGEST_PARTS, PartKey};
 
 use super::ApiState;
 use super::params::Params;
@@ -19,6 +19,7 @@ pub(super) async fn converged(
 ) -> Result<Response, ApiError> {
     caller.check(query.table.as_deref(), None)?;
     let tables = operate::tables(&state.node, query.table.as_deref())?;
+    tables.iter().try_for_each(operate::check_filled)?;
     let tables = tables.iter().map(|table| (table.name().to_owned(), table.converged()));
     Ok(response::json(StatusCode::OK, &ConvergedView { tables: tables.collect() }))
 }
@@ -33,7 +34,7 @@ pub(super) async fn digest(
         return Err(ApiError::new(StatusCode::BAD_REQUEST, error));
     }
     caller.check(Some(&query.table), None)?;
-    let table = operate::table(&state.node, &query.table)?;
+    let table = operate::filled_table(&state.node, &query.table)?;
     // Each digest walks a whole table. The semaphore admits one at a time, and the walk runs on a
     // blocking thread, because this thread also serves all clients.
     let walk = state.walk.acquire_owned().await;
@@ -41,7 +42,11 @@ pub(super) async fn digest(
         let response = match query.part {
             None => response::json(StatusCode::OK, &DigestView::new(&table.digest(query.lasting))),
             Some(part) => {
-                let keys = table.digest_part(part, query.lasting);
+                let mut keys = table.digest_part(part, query.lasting);
+                keys.retain(|(record, _)| {
+                    let key = PartKey::parse(record).map_or(&record[..], |member| member.key);
+                    caller.may_read(table.name(), key)
+                });
                 response::json(StatusCode::OK, &DigestPartView::new(&keys))
             }
         };

@@ -58,7 +58,9 @@ impl Connection {
         Arc::new(connection)
     }
 
-    fn wait(&self) {
+    /// Lets the connection make room for newer ones.
+    pub(super) fn wait(&self) {
+        self.work();
         let mut queue = self.idle.lock();
         queue.last += 1;
         let number = queue.last;
@@ -80,10 +82,11 @@ impl Drop for Connection {
 /// Keeps a connection until the response to its request is sent.
 pub(super) async fn keep(
     State(connection): State<Arc<Connection>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     connection.work();
+    request.extensions_mut().insert(Arc::clone(&connection));
     next.run(request).await.map(|body| Body::new(Kept { body, connection }))
 }
 

@@ -111,7 +111,7 @@ async fn follow(state: &ApiState, caller: &Caller, client: &mpsc::Sender<Vec<u8>
     let user = UserView { name: caller.name.clone(), rights: caller.classes() };
     let mut told = Told { user, ..Told::default() };
     let first = Instant::now();
-    while first.elapsed() < LASTS {
+    while first.elapsed() < LASTS && caller.is_current() {
         let began = Instant::now();
         let asked = state.clone();
         // With many tables this takes milliseconds, in which this thread could not serve clients.

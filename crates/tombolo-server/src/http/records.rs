@@ -44,7 +44,7 @@ pub(super) async fn search(
         return Err(bad(format!("limit is a number from 1 to {MOST}")));
     }
     caller.check(Some(&query.table), None)?;
-    let table = operate::table(&state.node, &query.table)?;
+    let table = operate::filled_table(&state.node, &query.table)?;
     // The search takes milliseconds, in which this thread could not serve clients.
     let searched = tokio::task::spawn_blocking(move || {
         let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
@@ -68,7 +68,7 @@ pub(super) async fn one(
     Extension(caller): Extension<Caller>,
     Params(query): Params<RecordQuery>,
 ) -> Result<Response, ApiError> {
-    let table = operate::table(&state.node, &query.table)?;
+    let table = operate::filled_table(&state.node, &query.table)?;
     if query.id.is_none() && table.kind() == Kind::Bag {
         let text = "a key of a bag has several objects: search it with /api/v1/records?match=KEY, \
                     or with `tombolo scan KEY --values`";

@@ -8,7 +8,7 @@ use tombolo::Node;
 
 use super::response::ApiError;
 use crate::databases;
-use crate::resp::acl::{Request, User};
+use crate::resp::acl::{Request, User, Users};
 use crate::resp::command::{Spec, named};
 use crate::resp::parser::Command;
 
@@ -43,6 +43,7 @@ const COMMANDS: &[(&str, &str)] = &[
 pub(super) struct Caller {
     pub(super) name: String,
     pub(super) user: Arc<User>,
+    users: Arc<Users>,
     node: Node,
     /// Command whose rights the request needs. `None` if it needs all rights.
     command: Option<&'static Spec>,
@@ -55,12 +56,26 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    pub(super) fn new(name: String, user: Arc<User>, node: Node, path: &str) -> Caller {
+    pub(super) fn new(
+        name: String,
+        user: Arc<User>,
+        users: Arc<Users>,
+        node: Node,
+        path: &str,
+    ) -> Caller {
         let known = path.strip_prefix(API).and_then(|path| {
             COMMANDS.iter().find(|(known, _)| *known == path).map(|(_, command)| *command)
         });
         let command = known.and_then(|command| named(command.as_bytes()));
-        Caller { name, user, node, command }
+        Caller { name, user, users, node, command }
+    }
+
+    /// Returns false once the user was changed or deleted. A stream must end then.
+    pub(super) fn is_current(&self) -> bool {
+        let same = |user: Arc<User>| {
+            Arc::ptr_eq(&user, &self.user) || user.describe() == self.user.describe()
+        };
+        self.users.find(&self.name).is_some_and(same)
     }
 
     /// Checks if the user may make such requests at all. Handlers check the table and the key.

@@ -26,6 +26,7 @@ pub(super) async fn create(
     declare::check_name(&query.name).map_err(bad)?;
     let declaration = changes(&query)?.declaration();
     declaration.check().map_err(bad)?;
+    declare::check_room(&state.node, &query.name).map_err(operate::OperationError::from)?;
     let created = declare::declare(&state.node, &query.name, declaration, PATIENCE).await;
     created.map_err(|error| match error {
         tombolo::CreateError::Invalid(_) | tombolo::CreateError::Field(_) => bad(error),

@@ -37,7 +37,7 @@ pub(super) async fn watch(
     Params(query): Params<WatchQuery>,
 ) -> Result<Response, ApiError> {
     caller.check(Some(&query.table), None)?;
-    let table = operate::table(&state.node, &query.table)?;
+    let table = operate::filled_table(&state.node, &query.table)?;
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
@@ -59,8 +59,7 @@ pub(super) async fn watch(
     let (client, body) = stream();
     tokio::spawn(async move {
         let _place = place;
-        let may_see = |key: &[u8]| caller.may_read(&query.table, key);
-        follow(&table, watch, pattern.as_bytes(), may_see, &client).await;
+        follow(&table, watch, pattern.as_bytes(), &caller, &client).await;
     });
     Ok(response::events(body))
 }
@@ -70,7 +69,7 @@ async fn follow(
     table: &RawTable,
     mut watch: Watch,
     pattern: &[u8],
-    may_see: impl Fn(&[u8]) -> bool,
+    caller: &Caller,
     client: &mpsc::Sender<Vec<u8>>,
 ) {
     let ends = Instant::now() + LASTS;
@@ -80,6 +79,9 @@ async fn follow(
             event = timeout(SIGN_OF_LIFE, watch.next()) => event,
             () = client.closed() => return,
         };
+        if !caller.is_current() {
+            return;
+        }
         let text = match event {
             // A line that begins with a colon is a comment, which browsers do not show to the page.
             Err(_) => ":\n\n".to_owned(),
@@ -90,7 +92,7 @@ async fn follow(
                 let key = key_of(&event);
                 // A member is seen by those who may see its collection.
                 let part = key.and_then(PartKey::parse);
-                let is_hidden = |key| !matcher.matches(key) || !may_see(key);
+                let is_hidden = |key| !matcher.matches(key) || !caller.may_read(table.name(), key);
                 if part.map(|part| part.key).or(key).is_some_and(is_hidden) {
                     continue;
                 }

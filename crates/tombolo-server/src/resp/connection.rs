@@ -20,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 use crate::socket::Socket;
 
 use super::{
-    command::{self, AtomicOperation, Flow, Group, Slow},
+    command::{self, Flow, Group, Slow},
     failure::Failure,
-    parser::{Advance, Limits, Outcome, Parser},
+    parser::{Advance, Args, Limits, Outcome, Parser},
     pending::PendingReplies,
     prefetch::{self, UpcomingKeys},
     read_buffer::ReadBuffer,
@@ -231,13 +231,19 @@ impl Connection {
                 }
                 BatchEnd::Slow(Slow::Atomic(first)) => {
                     let start = self.reply.len();
-                    let group = self.gather(*first);
-                    self.session.client.touch(self.session.command);
-                    self.session.count_batch(group.len());
+                    let mut group = Group::new(self.session.command, *first);
+                    self.gather(|session, args| group.take(session, args));
                     let numbers = group.numbers();
                     Box::pin(group.finish(&mut self.session, &mut self.reply)).await;
-                    self.session.wanted.end(&mut self.reply, start);
-                    self.session.ended_late(numbers);
+                    self.ended_together(start, numbers);
+                    continue;
+                }
+                BatchEnd::Slow(Slow::Run(mut run)) => {
+                    let start = self.reply.len();
+                    self.gather(|session, args| run.take(session, args));
+                    let numbers = run.numbers();
+                    Box::pin(run.finish(&mut self.session, &mut self.reply)).await;
+                    self.ended_together(start, numbers);
                     continue;
                 }
                 BatchEnd::Slow(slow) => {
@@ -298,29 +304,36 @@ impl Connection {
         Ok(matches!(flow, Flow::Close).then_some(BatchEnd::Close))
     }
 
-    /// Takes the next commands out of the input that can go to the leader together with `first`.
-    fn gather(&mut self, first: AtomicOperation) -> Group {
-        let mut group = Group::new(self.session.command, first);
+    /// Counts commands that went to the leader together. Their replies begin at `start`.
+    fn ended_together(&mut self, start: usize, numbers: Vec<u16>) {
+        self.session.client.touch(self.session.command);
+        self.session.count_batch(numbers.len());
+        self.session.wanted.end(&mut self.reply, start);
+        self.session.ended_late(numbers);
+    }
+
+    /// Takes the next commands out of the input, as long as `take` lets them go to the leader
+    /// together with the last one.
+    fn gather(&mut self, mut take: impl FnMut(&mut Session, Args<'_>) -> bool) {
         // Each of the others would need a reply of its own.
         while self.session.wanted == Wanted::All {
             let input = self.read_buffer.unread();
             // Only whole commands are parsed, because one that is not taken is parsed again.
             if !prefetch::has_command(input) {
-                return group;
+                return;
             }
             // The client is authenticated, because the command before these was executed.
             let Ok(Advance { used, outcome: Outcome::Command }) = self.parser.advance(input, true)
             else {
                 // `execute_one` parses the same input again, and replies what is wrong with it.
                 self.parser.restart();
-                return group;
+                return;
             };
-            if !group.take(&mut self.session, self.parser.args(input)) {
-                return group;
+            if !take(&mut self.session, self.parser.args(input)) {
+                return;
             }
             self.read_buffer.consume(used);
         }
-        group
     }
 
     /// Executes commands until the input is drained or something has to be awaited. Never waits
@@ -400,7 +413,8 @@ impl Connection {
                 pending.note(session, start, reply);
                 if let Flow::Slow(slow) = flow {
                     // Time that passes on other nodes or clients does not make a command slow.
-                    let is_logged = !slow.waits() && !matches!(slow, Slow::Atomic(_));
+                    let is_logged =
+                        !slow.waits() && !matches!(slow, Slow::Atomic(_) | Slow::Run(_));
                     session.goes_on(parser.args(input), is_logged);
                     Some(BatchEnd::Slow(slow))
                 } else {

@@ -1,6 +1,6 @@
 //! The user of a connection, and the check of its rights.
 
-use std::{sync::Arc, time::Instant};
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use super::{
     command::Spec, failure::Failure, listening::Kind, parser::Args, session::Session,
@@ -19,23 +19,23 @@ pub(crate) struct Login {
     pub(crate) is_unrestricted: bool,
     /// State of the users when `user` was looked up.
     generation: u64,
-    /// True if the client was let in without a password before this node knew the users of its
-    /// cluster.
-    is_early: bool,
+    /// The password that the client gave before this node knew the users of its cluster, to check
+    /// it again then. `Some(None)` if it gave none.
+    early: Option<Option<Box<[u8]>>>,
 }
 
 impl Login {
     /// Login of a client that has not authenticated.
-    pub(crate) fn new(shared: &Shared) -> Login {
+    pub(crate) fn new(shared: &Shared, client: SocketAddr) -> Login {
         // Asked before the users are read. If they become known in between, `follows_user` looks
         // again.
-        let is_early = !shared.users.are_known();
+        let early = (!shared.users.are_known()).then_some(None);
         let generation = shared.users.refresh();
         let user = shared.users.default_user();
-        let is_done = user.needs_no_password();
+        let is_done = shared.admits(&user, None, client);
         let is_unrestricted = is_done && user.is_unrestricted();
         let name = DEFAULT_USER.to_owned();
-        Login { name, user, is_done, is_unrestricted, generation, is_early }
+        Login { name, user, is_done, is_unrestricted, generation, early }
     }
 }
 
@@ -49,11 +49,14 @@ impl Session {
     ) -> Result<(), Failure> {
         let name = String::from_utf8_lossy(name).into_owned();
         let users = &self.shared.users;
+        let early = (!users.are_known()).then(|| Some(password.into()));
+        let admits =
+            |user: &Arc<User>| self.shared.admits(user, Some(password), self.client.address);
         // Read before the user. A change in between only costs another look.
         let generation = users.refresh();
-        let Some(user) = users.find(&name).filter(|user| user.accepts(password)) else {
+        let Some(user) = users.find(&name).filter(admits) else {
             // The cluster may have the user, and clients do not try again after a wrong password.
-            if name != DEFAULT_USER && !users.are_known() {
+            if name != DEFAULT_USER && early.is_some() {
                 return Err(Failure::Loading);
             }
             self.log_refusal("auth", self.context(), command, Some(name));
@@ -61,8 +64,7 @@ impl Session {
         };
         let is_unrestricted = user.is_unrestricted();
         self.client.details().user.clone_from(&name);
-        self.login =
-            Login { name, user, is_done: true, is_unrestricted, generation, is_early: false };
+        self.login = Login { name, user, is_done: true, is_unrestricted, generation, early };
         self.shared.registry.authenticated(self.client.id);
         Ok(())
     }
@@ -71,18 +73,20 @@ impl Session {
     /// was deleted, or may not listen to a channel any more.
     pub(crate) fn follows_user(&mut self) -> bool {
         let users = &self.shared.users;
-        let is_early = self.login.is_early && !users.are_known();
+        let early = self.login.early.clone();
+        self.login.early.take_if(|_| users.are_known());
         // A client that was let in early may do too much, so the users are not left to the next
         // second.
-        let generation = if self.login.is_early { users.refresh() } else { users.generation() };
-        let was_early = std::mem::replace(&mut self.login.is_early, is_early);
+        let generation = if early.is_some() { users.refresh() } else { users.generation() };
         if generation == self.login.generation {
             return true;
         }
         let Some(user) = users.find(&self.login.name) else { return false };
-        if was_early || !self.login.is_done {
-            // The default user may need a password in this cluster, or need none any more.
-            self.login.is_done = user.needs_no_password();
+        if early.is_some() || !self.login.is_done {
+            // The user may need another password in this cluster, or need none any more.
+            let password = early.flatten();
+            self.login.is_done =
+                self.shared.admits(&user, password.as_deref(), self.client.address);
         }
         self.login.generation = generation;
         self.login.is_unrestricted = self.login.is_done && user.is_unrestricted();
@@ -160,6 +164,15 @@ impl Session {
 }
 
 impl Shared {
+    /// Returns true if a client may act as `user`. A user without a password serves only this
+    /// machine, so that no change of the users opens the node by accident.
+    pub(crate) fn admits(&self, user: &User, password: Option<&[u8]>, client: SocketAddr) -> bool {
+        if user.needs_no_password() {
+            return self.settings.open || client.ip().to_canonical().is_loopback();
+        }
+        password.is_some_and(|password| user.accepts(password))
+    }
+
     /// Closes the connections of deleted users, except `own`, and lets the others look at their
     /// rights again.
     pub(crate) fn enforce_rights(&self, own: Option<u64>) {

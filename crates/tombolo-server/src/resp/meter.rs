@@ -95,6 +95,11 @@ impl Session {
         self.received(number);
         self.meter.started = true;
         self.count(number);
+        self.count_error_in(reply);
+    }
+
+    /// Counts a reply of the leader as a failure of the current command, if it is an error.
+    pub(crate) fn count_error_in(&self, reply: &[u8]) {
         if let Some(text) = reply.strip_prefix(b"-") {
             let text = String::from_utf8_lossy(text).trim_end().to_owned();
             self.failed(&Failure::Other(text));

@@ -70,11 +70,13 @@ const NEEDS_TLS: &str = "-ERR this node takes only TLS from other machines: use 
 /// Options of the Redis server.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Password of the user `default`. Without one, every client has full access, unless a user
-    /// was changed.
+    /// Password of the user `default`. Without one, every client on this machine has full access,
+    /// unless a user was changed.
     pub password: Option<Password>,
     /// Users that are valid until somebody changes a user in the cluster.
     pub acl_file: Option<AclFile>,
+    /// Serves other machines without a password, too.
+    pub open: bool,
     /// Certificate for clients. With one, clients on other machines must use TLS.
     pub tls: Option<Tls>,
     /// Limit of open connections. Further ones are refused. If there is a password, a connection
@@ -109,6 +111,7 @@ impl Default for Settings {
         Settings {
             password: None,
             acl_file: None,
+            open: false,
             tls: None,
             max_connections: 16_384,
             max_bulk: 512 << 20,
@@ -203,8 +206,8 @@ fn admit(
         connections.spawn(refuse(stream));
         return;
     }
-    let needs_login = !shared.users.default_user().needs_no_password();
-    let client = shared.registry.add(client, !needs_login);
+    let is_admitted = shared.admits(&shared.users.default_user(), None, client.address);
+    let client = shared.registry.add(client, is_admitted);
     let entry = Entry { shared: Arc::clone(shared), id: client.id };
     let shared = Arc::clone(shared);
     let known = Arc::clone(&client);

@@ -89,7 +89,7 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn new(shared: Arc<Shared>, client: Arc<ClientInfo>) -> Session {
         let table = shared.default_table.clone();
-        let login = Login::new(&shared);
+        let login = Login::new(&shared, client.address);
         client.details().table = table.name().to_owned();
         Session {
             shared,

@@ -25,7 +25,8 @@ impl Wanted {
     /// Notes that a command has ended. Removes its reply, which begins at `start`, if the client
     /// does not want it.
     pub(crate) fn end(&mut self, reply: &mut Reply, start: usize) {
-        if *self != Wanted::All {
+        // As in Redis, pushes are sent all the same, such as the confirmation of SUBSCRIBE.
+        if *self != Wanted::All && reply.bytes().get(start) != Some(&b'>') {
             reply.truncate(start);
         }
         if *self == Wanted::AllButThis {

@@ -121,7 +121,7 @@ pub(crate) fn needs(spec: &Spec, args: Args<'_>) -> [Access; 2] {
     let only_gets =
         || (2..args.len()).step_by(3).all(|at| args.at(at).eq_ignore_ascii_case(b"get"));
     match spec.name {
-        "set" if !has(b"get") => return [Access::WRITE; 2],
+        "set" if !has(b"get") && !has(b"ifeq") => return [Access::WRITE; 2],
         "bitfield" if only_gets() => return [Access::READ; 2],
         _ => {}
     }

@@ -2,7 +2,10 @@
 //!
 //! They are records of a table of their own, so that every node has them, and they merge after a
 //! split as all records do. Until somebody changes a user, that table is empty, and each node takes
-//! the users of its ACL file. The first change writes all of them to the table.
+//! the users of its ACL file. The first change copies these to the table.
+//!
+//! The copies have keys of their own, and every change counts before them. Otherwise an island that
+//! copies its file later would bring back the users and passwords that another one has removed.
 
 use std::{
     collections::BTreeMap,
@@ -30,6 +33,11 @@ const MOST: usize = 4096;
 /// Limit of the rules of one user, in bytes.
 const LONGEST: usize = 64 * 1024;
 
+/// Beginning of the keys of users that were copied from a file. No user has a space in its name.
+const COPIED: &str = "file ";
+/// Key of a record that says that the files were copied, and do not count any more.
+const IN_USE: &str = "in use";
+
 /// The users, as this node knows them.
 pub(crate) struct Users {
     node: Node,
@@ -46,7 +54,7 @@ pub(crate) struct Users {
 struct Known {
     table: Option<RawTable>,
     fingerprint: u64,
-    /// For each user the record, and the rules in it.
+    /// Each record, and the rules in it. An empty one stands for a copied user that was deleted.
     records: BTreeMap<String, (Vec<u8>, Arc<User>)>,
     users: Arc<UserMap>,
 }
@@ -123,8 +131,18 @@ impl Users {
         if known.records.is_empty() {
             return self.initial();
         }
-        let users = known.records.iter().map(|(name, (_, user))| (name.clone(), Arc::clone(user)));
-        users.collect()
+        // A node whose file protects the default user must not lose that by a change of others.
+        let mut users = self.initial();
+        users.retain(|name, _| name == DEFAULT_USER);
+        let records = known.records.iter().map(|(key, record)| (key.as_str(), record));
+        let copied = records.clone().filter_map(|(key, it)| Some((key.strip_prefix(COPIED)?, it)));
+        for (name, (text, user)) in copied.chain(records.filter(|(key, _)| !key.contains(' '))) {
+            match text.is_empty() {
+                true => users.remove(name),
+                false => users.insert(name.to_owned(), Arc::clone(user)),
+            };
+        }
+        users
     }
 
     /// All users, by name.
@@ -167,9 +185,8 @@ impl Users {
         let known = self.lock();
         let mut users = self.stored(&known);
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
+        let before = users.clone();
         let result = change(&mut users)?;
-        // With this record the table is never empty again, so that the users of a file do not
-        // return.
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         if users.len() > MOST {
             return Err(Failure::Other(format!(
@@ -178,6 +195,12 @@ impl Users {
         }
         // The changes are one batch, so that no node sees a part of them.
         let mut batch = table.batch();
+        if known.records.is_empty() {
+            batch = batch.put(IN_USE.as_bytes(), b"", None);
+            for (name, user) in self.initial() {
+                batch = batch.put(format!("{COPIED}{name}").as_bytes(), &user.describe(), None);
+            }
+        }
         for (name, user) in &users {
             let text = user.describe();
             if text.len() > LONGEST {
@@ -186,12 +209,17 @@ impl Users {
                      and categories"
                 )));
             }
-            if known.records.get(name).is_none_or(|(old, _)| *old != text) {
+            if before.get(name).is_none_or(|old| old.describe() != text) {
                 batch = batch.put(name.as_bytes(), &text, None);
             }
         }
-        for name in known.records.keys().filter(|name| !users.contains_key(*name)) {
-            batch = batch.delete(name.as_bytes());
+        for name in before.keys().filter(|name| !users.contains_key(*name)) {
+            let is_copied =
+                known.records.is_empty() || known.records.contains_key(&format!("{COPIED}{name}"));
+            batch = match is_copied {
+                true => batch.put(name.as_bytes(), b"", None),
+                false => batch.delete(name.as_bytes()),
+            };
         }
         let receipt = batch.write()?;
         // `refresh` takes the same lock.

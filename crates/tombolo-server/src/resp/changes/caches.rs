@@ -114,6 +114,14 @@ impl Caches {
     }
 }
 
+/// A key that was written.
+#[derive(PartialEq, Eq)]
+pub(super) struct Written {
+    pub(super) key: Arc<[u8]>,
+    /// True if the write was to a member of the collection under the key.
+    pub(super) is_member: bool,
+}
+
 /// A key that has changed.
 struct Changed {
     key: Arc<[u8]>,
@@ -182,17 +190,17 @@ impl Readers {
 
     /// Tells clients that keys have changed: clients that have read one of the keys, and clients in
     /// broadcast mode.
-    pub(super) fn tell(&self, shared: &Shared, table: &RawTable, keys: Vec<Arc<[u8]>>) {
+    pub(super) fn tell(&self, shared: &Shared, table: &RawTable, keys: Vec<Written>) {
         let mut told = Vec::new();
         let mut changed = Vec::with_capacity(keys.len());
         let mut known = lock(&self.0);
-        for key in keys {
+        for Written { key, is_member } in keys {
             let version = table.version(&key);
-            // The keys of a bag have no versions, so that clients are told of each change.
+            // Collections and keys of a bag have no versions: clients are told of each change.
             let is_current = |seen| table.kind() != Kind::Bag && seen == version;
             let own = known.own.remove(&key).filter(|(_, written)| is_current(*written));
             if let Some(readers) = known.readers.get_mut(&key) {
-                let stale = readers.extract_if(.., |(_, seen)| !is_current(*seen));
+                let stale = readers.extract_if(.., |(_, seen)| is_member || !is_current(*seen));
                 told.extend(stale.map(|(reader, _)| (reader, Arc::clone(&key))));
                 if readers.is_empty() {
                     known.readers.remove(&key);

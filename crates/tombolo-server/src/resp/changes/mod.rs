@@ -4,6 +4,7 @@
 //! its changes, whichever node makes them, and ends when nobody wants them any more.
 
 mod caches;
+mod endings;
 mod notices;
 
 pub(crate) use caches::{Broadcast, Caches, KEYS, Readers};
@@ -25,6 +26,8 @@ use tombolo::{
 };
 
 use super::shared::Shared;
+use caches::Written;
+use endings::Endings;
 
 /// Changes that a task reads before it yields to others.
 const TURN: usize = 256;
@@ -140,25 +143,31 @@ impl Shared {
 
 async fn run(shared: Weak<Shared>, followed: Weak<Followed>, mut watch: Watch) {
     // Changed keys of one write. Clients with a cache get one message for all of them.
-    let mut changed: Vec<Arc<[u8]>> = Vec::new();
+    let mut changed: Vec<Written> = Vec::new();
+    let mut endings = Endings::default();
+    let mut is_behind = false;
     let mut read = 0;
     loop {
         let event = tokio::select! {
             biased;
             event = watch.next() => Some(event),
             // All changes until now have been read.
-            () = ready(()), if !changed.is_empty() => None,
+            () = ready(()), if is_behind => None,
         };
+        is_behind = event.is_some();
         let (Some(shared), Some(followed)) = (shared.upgrade(), followed.upgrade()) else { return };
         match event {
             Some(Some(event)) => {
-                let key = followed.on_event(&shared, &event);
+                let key = followed.on_event(&shared, &event, &mut endings);
                 changed.extend(key.filter(|key| !changed.contains(key)));
                 read += 1;
             }
             // The table was dropped, and with it everything that clients have cached of it.
             Some(None) => return followed.readers.forget_all(&shared),
-            None => followed.readers.tell(&shared, &followed.table, take(&mut changed)),
+            None => {
+                followed.tell_emptied(&shared, &mut endings, None);
+                followed.readers.tell(&shared, &followed.table, take(&mut changed));
+            }
         }
         if read == TURN {
             read = 0;
@@ -173,7 +182,12 @@ async fn run(shared: Weak<Shared>, followed: Weak<Followed>, mut watch: Watch) {
 
 impl Followed {
     /// Tells subscribers of a change. Returns the key that is stale in the caches of clients.
-    fn on_event(&self, shared: &Shared, event: &WatchEvent) -> Option<Arc<[u8]>> {
+    fn on_event(
+        &self,
+        shared: &Shared,
+        event: &WatchEvent,
+        endings: &mut Endings,
+    ) -> Option<Written> {
         let key = match event {
             WatchEvent::Insert { key, .. }
             | WatchEvent::Update { key, .. }
@@ -182,6 +196,7 @@ impl Followed {
             | WatchEvent::Shown { key, .. }
             | WatchEvent::Conflict { key, .. } => key,
             WatchEvent::Reset => {
+                *endings = Endings::default();
                 self.readers.forget_all(shared);
                 return None;
             }
@@ -193,12 +208,17 @@ impl Followed {
         let database = self.database.load(Ordering::Relaxed);
         // The channels of notifications have the number of the database in their names.
         if database != UNNUMBERED {
-            let names = match part {
-                Some(part) => notices::names_of_member(part.role, event),
-                None => notices::names(self.table.kind(), event),
-            };
+            self.tell_emptied(shared, endings, Some(&key));
+            let names = endings.names(&self.table, &key, part, event);
             shared.changes.notices.tell(&shared.node, database, names, &key);
         }
-        Some(key)
+        Some(Written { key, is_member: part.is_some() })
+    }
+
+    fn tell_emptied(&self, shared: &Shared, endings: &mut Endings, next: Option<&[u8]>) {
+        if let Some(key) = endings.emptied(&self.table, next) {
+            let database = self.database.load(Ordering::Relaxed);
+            shared.changes.notices.tell(&shared.node, database, notices::DELETED, &key);
+        }
     }
 }

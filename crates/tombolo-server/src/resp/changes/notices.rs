@@ -82,7 +82,10 @@ impl Notices {
 }
 
 /// Name of an event in Redis, after its class.
-type Name = (u8, &'static str);
+pub(super) type Name = (u8, &'static str);
+
+pub(super) const DELETED: &[Name] = &[(b'g', "del")];
+pub(super) const EXPIRED: &[Name] = &[(b'x', "expired")];
 
 /// Names of the change of a collection.
 pub(super) fn names_of_member(role: Role, event: &WatchEvent) -> &'static [Name] {
@@ -106,7 +109,6 @@ pub(super) fn names_of_member(role: Role, event: &WatchEvent) -> &'static [Name]
         (Role::Member(CollectionType::List), true) => &[(b'l', "lpop")],
         (Role::Increments(CollectionType::Hash), false) => &[(b'h', "hincrby")],
         (Role::Increments(CollectionType::SortedSet), false) => &[(b'z', "zincr")],
-        (Role::Lifetime, false) => &[(b'g', "expire")],
         _ => &[],
     }
 }
@@ -116,11 +118,9 @@ pub(super) fn names(kind: Kind, event: &WatchEvent) -> &'static [Name] {
     let is_bag = kind == Kind::Bag;
     match event {
         // No node says why it deletes. A record whose time was over has expired.
-        WatchEvent::Delete { expires: Some(at), .. } if *at <= SystemTime::now() => {
-            &[(b'x', "expired")]
-        }
+        WatchEvent::Delete { expires: Some(at), .. } if *at <= SystemTime::now() => EXPIRED,
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if is_bag => &[(b's', "srem")],
-        WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => &[(b'g', "del")],
+        WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,
         _ if is_bag => &[(b's', "sadd")],
         WatchEvent::Insert { .. } => &[(b'n', "new"), (b'$', "set")],
         _ => &[(b'$', "set")],

@@ -240,6 +240,7 @@ pub(crate) fn procedure(transaction: &mut Transaction, argument: &[u8]) -> Vec<u
     // An answer is a command as well, and the first word of a command is its name.
     let mut replies: Vec<Vec<u8>> = vec![b"replies".to_vec()];
     let mut messages = Vec::new();
+    let mut replied = 0;
     let done = each_command(argument, |args| {
         let Some((protocol, caller)) = &client else {
             let is_new = args.at(0) == b"3";
@@ -252,6 +253,11 @@ pub(crate) fn procedure(transaction: &mut Transaction, argument: &[u8]) -> Vec<u
         let mut reply = Reply::new(*protocol);
         inside::execute(transaction, caller, args, &mut reply)?;
         messages.append(&mut reply.messages);
+        // A short transaction can ask for one large value many times.
+        replied += reply.len();
+        if replied + messages.len() > BYTES {
+            return Err(Failure::ReplyTooLarge(BYTES).into());
+        }
         replies.push(reply.into_bytes());
         Ok(())
     });

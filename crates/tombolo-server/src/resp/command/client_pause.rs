@@ -42,12 +42,12 @@ struct Pause {
 impl ClientPause {
     /// True if a command has to wait. Those of operators never do, so that they can end the pause,
     /// and clients can always leave.
-    pub(super) fn holds(&self, session: &Session, spec: &Spec) -> bool {
+    pub(super) fn holds(&self, session: &Session, spec: &Spec, args: Args<'_>) -> bool {
         if !self.may_be.load(Relaxed) || spec.has(ADMIN) || spec.name == "quit" {
             return false;
         }
         let writes = || {
-            counts_as_write(spec)
+            counts_as_write(spec) && !super::scripts::only_reads(session, spec, args)
                 || spec.name == "exec" && session.queue.as_ref().is_some_and(|it| it.writes())
         };
         self.current().is_some_and(|pause| !pause.only_writes || writes())

@@ -89,7 +89,7 @@ pub(crate) fn quit(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandRe
 
 pub(crate) fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let shared = Arc::clone(&session.shared);
-    session.login = Login::new(&shared);
+    session.login = Login::new(&shared, session.client.address);
     session.select(Selected { table: shared.default_table.clone(), number: Some(0) });
     session.wanted = Wanted::All;
     session.monitoring = None;
@@ -230,21 +230,19 @@ pub(crate) fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
         Some(number) => session.shared.table_name(number as u8),
         None => quoted(word, 256),
     };
-    // A numbered table that another node has just created has to be filled first. That takes some
+    // A table that another node has just created has to be filled first. That takes some
     // milliseconds, while a node that is still joining would keep its clients waiting for long.
-    let arrives = |table: &RawTable| {
-        parse_i64(word).is_some()
-            && !table.is_writable()
-            && session.shared.default_table.is_writable()
-    };
+    let arrives =
+        |table: &RawTable| !table.is_writable() && session.shared.default_table.is_writable();
     let number = parse_i64(word).map(|number| number as u8);
     if let Some(table) = session.shared.node.raw_table(&name).filter(|table| !arrives(table)) {
         change_to(session, Selected { table, number }, reply);
         return Ok(Flow::Next);
     }
-    match number {
-        Some(number) => Ok(Flow::Slow(Slow::Select(number))),
-        None => Err(Failure::other(format!(
+    match (number, session.shared.node.raw_table(&name)) {
+        (Some(number), _) => Ok(Flow::Slow(Slow::Select(number))),
+        (None, Some(table)) => Ok(Flow::Slow(Slow::SelectNew(table))),
+        (None, None) => Err(Failure::other(format!(
             "ERR there is no table '{name}'; TOMBOLO CREATE {name} would create it"
         ))),
     }
@@ -257,6 +255,17 @@ fn change_to(session: &mut Session, selected: Selected, reply: &mut Reply) {
         // EXEC selects the table once more, and sends the reply.
         Some(_) => reply.simple("QUEUED"),
     }
+}
+
+/// Selects a named table once it is filled. If that takes long, its commands answer LOADING.
+pub(crate) async fn select_new(
+    session: &mut Session,
+    table: RawTable,
+    reply: &mut Reply,
+) -> Result<(), Failure> {
+    let _ = tokio::time::timeout(crate::declare::PATIENCE, table.writable()).await;
+    change_to(session, Selected { table, number: None }, reply);
+    Ok(())
 }
 
 /// Selects a numbered table that is not ready yet. Creates it if there is none.

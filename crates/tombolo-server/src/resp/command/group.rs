@@ -48,10 +48,6 @@ impl Group {
         group
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.commands.len()
-    }
-
     /// The numbers of the commands.
     pub(crate) fn numbers(&self) -> Vec<u16> {
         self.commands.iter().map(|command| command.number).collect()

@@ -88,6 +88,17 @@ impl Caller {
         user.check(&Request { spec, args, table: "", database: &|_| String::new() })
     }
 
+    /// Answers `redis.acl_check_cmd`.
+    pub(super) fn tell_permission(&self, args: Args<'_>, reply: &mut Reply) {
+        match lookup::resolve(args) {
+            Ok(Some((_, spec))) if spec.takes(args.len()) => {
+                reply.integer(self.check(spec, args).is_ok().into());
+            }
+            Ok(Some(_)) => reply.error("ERR Wrong number of args for redis.acl_check_cmd()"),
+            _ => reply.error("ERR Invalid command passed to redis.acl_check_cmd()"),
+        }
+    }
+
     /// Checks a command of a script. Returns the error in the words of Redis.
     fn check_for_script(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), &'static str> {
         self.check(spec, args).map_err(|denied| {

@@ -6,7 +6,7 @@
 
 use std::{ops::Bound, time::Duration};
 
-use tombolo::raw::RESERVED;
+use tombolo::raw::{RESERVED, RawTable};
 use tombolo::{Ack, Declaration, Kind};
 
 use super::{
@@ -63,7 +63,6 @@ mod tracking;
 mod types;
 mod wait;
 
-pub(crate) use atomic::AtomicOperation;
 pub(crate) use call::procedure;
 pub(crate) use category::Category;
 pub(crate) use client_pause::ClientPause;
@@ -91,6 +90,8 @@ pub(crate) enum Flow {
 pub(crate) enum Slow {
     /// Selects a numbered table that may not exist yet.
     Select(u8),
+    /// Selects a table that another node has just created.
+    SelectNew(RawTable),
     Create {
         name: String,
         declaration: Declaration,
@@ -125,6 +126,8 @@ pub(crate) enum Slow {
     Exec(Box<multi::Exec>),
     Eval(Box<scripts::Eval>),
     LoadScript(Vec<u8>),
+    /// Keeps the script of a command that was queued.
+    QueueScript(Vec<u8>),
     /// A change of the libraries of functions.
     Functions(functions::Change),
     /// COPY or MOVE to another database.
@@ -133,6 +136,8 @@ pub(crate) enum Slow {
     Atomic(Box<atomic::AtomicOperation>),
     /// A command on typed keys that the leader executes, or that waits for members.
     Typed(Box<types::waiting::Request>),
+    /// Such a command that its neighbours in a pipeline can travel with.
+    Run(Box<types::run::Run>),
     /// A write to a paused table, or a command during CLIENT PAUSE.
     Paused(Command),
 }
@@ -203,6 +208,7 @@ pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply)
             return conclude(session, done, start, reply);
         }
         Slow::Select(database) => greeting::select_created(session, database, reply).await,
+        Slow::SelectNew(table) => greeting::select_new(session, table, reply).await,
         Slow::Create { name, declaration, index } => {
             tables::create_now(session, &name, declaration, index, reply).await
         }
@@ -220,10 +226,15 @@ pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply)
         Slow::Exec(exec) => multi::exec_now(session, *exec, reply).await,
         Slow::Eval(eval) => scripts::eval_now(session, *eval, reply).await,
         Slow::LoadScript(source) => scripts::load_now(session, &source, reply).await,
+        Slow::QueueScript(source) => scripts::queue_now(session, &source, reply).await,
         Slow::Functions(change) => functions::change_now(session, change, reply).await,
         Slow::Transfer(transfer) => across::transfer(session, *transfer, reply).await,
         Slow::Atomic(operation) => atomic::ask_leader(session, *operation, reply).await,
         Slow::Typed(request) => types::waiting::finish(session, *request, reply).await,
+        Slow::Run(run) => {
+            run.finish(session, reply).await;
+            Ok(())
+        }
         Slow::Range(range) => ordered::range_in_steps(session, *range, reply).await,
     };
     conclude(session, done.map(|()| Flow::Next), start, reply)
@@ -270,7 +281,7 @@ fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
         return queued;
     }
     session.starts(spec);
-    if !session.in_turn && session.shared.client_pause.holds(session, spec) {
+    if !session.in_turn && session.shared.client_pause.holds(session, spec, args) {
         return Ok(Flow::Slow(Slow::Paused(args.from(0).collect())));
     }
     let writes = spec.has(spec::WRITE) && !session.in_turn;

@@ -22,6 +22,8 @@ use super::{
 
 /// Limit of the keys that a connection watches.
 const WATCHED: usize = 64 * 1024;
+/// Limit of these keys together, in bytes.
+const WATCHED_BYTES: usize = 4 << 20;
 
 /// The commands since MULTI.
 pub(crate) struct Queue {
@@ -83,8 +85,11 @@ pub(crate) fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
         return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
     }
     let Session { table, watch, .. } = session;
-    if watch.len() + args.len() > WATCHED {
-        return Err(Failure::Other(format!("ERR a connection can watch {WATCHED} keys")));
+    let keys = watch.iter().map(|known| &known.key.key[..]).chain(args.from(1));
+    if watch.len() + args.len() > WATCHED || keys.map(<[u8]>::len).sum::<usize>() > WATCHED_BYTES {
+        return Err(Failure::Other(format!(
+            "ERR a connection can watch {WATCHED} keys, of {WATCHED_BYTES} bytes together"
+        )));
     }
     let here = watch.iter().filter(|known| known.table.name() == table.name());
     let mut known: HashSet<&[u8]> = here.map(|known| &known.key.key[..]).collect();
@@ -115,6 +120,7 @@ pub(super) fn queue(
         return Err(Failure::NotInside(spec.name));
     }
     let complete = scripts::with_source(session, spec, args)?;
+    let writes = spec.has(spec::WRITE) && !scripts::only_reads(session, spec, args);
     let selected = session.selected();
     let Some(queue) = &mut session.queue else { return Ok(Flow::Next) };
     if is_on_records {
@@ -123,7 +129,7 @@ pub(super) fn queue(
             return Err(Failure::OneDatabase);
         }
         queue.for_leader.push(complete.as_ref().map_or(args, Command::args).from(0))?;
-        queue.writes |= spec.has(spec::WRITE);
+        queue.writes |= writes;
         if queue.key.is_none() {
             queue.key = spec.first_key(args).map(<[u8]>::to_vec);
         }
@@ -134,6 +140,10 @@ pub(super) fn queue(
     if spec.name == "select" {
         // Selected at once, so that the next commands are checked in their own table.
         return greeting::select(session, args, reply);
+    }
+    if let Some(source) = scripts::source_in(spec, args) {
+        // Clients send EVALSHA from now on, perhaps in this very transaction.
+        return Ok(Flow::Slow(Slow::QueueScript(source.to_vec())));
     }
     reply.simple("QUEUED");
     Ok(Flow::Next)

@@ -119,6 +119,33 @@ pub(super) fn with_source(
     Ok(script.map(|source| [name, &source].into_iter().chain(args.from(2)).collect()))
 }
 
+/// Returns true for a command that runs a script or function with the flag `no-writes`.
+pub(super) fn only_reads(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    let complete = with_source(session, spec, args).ok().flatten();
+    let args = complete.as_ref().map_or(args, Command::args);
+    args.at(0) == b"fcall_ro"
+        || args.at(0).eq_ignore_ascii_case(b"eval") && lua::only_reads(args.at(1))
+}
+
+/// Returns the text of the script that a command brings along.
+pub(super) fn source_in<'a>(spec: &Spec, args: Args<'a>) -> Option<&'a [u8]> {
+    match spec.name {
+        "eval" | "eval_ro" => args.get(1),
+        "script|load" => args.get(2),
+        _ => None,
+    }
+}
+
+pub(super) async fn queue_now(
+    session: &mut Session,
+    source: &[u8],
+    reply: &mut Reply,
+) -> Result<(), Failure> {
+    session.shared.note_use(source).await;
+    reply.simple("QUEUED");
+    Ok(())
+}
+
 pub(crate) fn eval(_: &mut Session, args: Args<'_>, _: &mut Reply) -> CommandResult {
     start(args.at(1).to_vec(), args, false)
 }
@@ -177,7 +204,9 @@ pub(super) async fn eval_now(
         replies = eval.run(session, home.number).await;
         session.select(home);
     }
-    reply.raw(&replies?.unwrap_or_default().concat());
+    let answer = replies?.unwrap_or_default().concat();
+    session.count_error_in(&answer);
+    reply.raw(&answer);
     Ok(())
 }
 
@@ -238,7 +267,11 @@ pub(super) fn run(
     // A script can catch the errors of its commands, but not these: they end it.
     let mut fatal = None;
     let mut messages = Vec::new();
-    let mut execute = |args: Args<'_>, reply: &mut Reply| {
+    let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
+        if ask == lua::Ask::Permission {
+            caller.tell_permission(args, reply);
+            return Ok(());
+        }
         let done = inside::execute_for_script(transaction, caller, args, only_reads, reply);
         messages.append(&mut reply.messages);
         let fits = messages.len() < BYTES;

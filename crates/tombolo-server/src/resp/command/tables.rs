@@ -393,6 +393,7 @@ pub(crate) async fn create_now(
     reply: &mut Reply,
 ) -> Result<(), Failure> {
     let node = session.shared.node.clone();
+    declare::check_room(&node, name)?;
     // Succeeds for a table that exists with this declaration, so that it can get a number later.
     declare::declare(&node, name, declaration, PATIENCE).await?;
     if let Some(index) = index {

@@ -167,7 +167,7 @@ impl Options {
         if self.broadcast != old.broadcast {
             return Err(switched("BCAST mode on/off"));
         }
-        if (self.opt_in, self.opt_out) != (old.opt_in, old.opt_out) {
+        if self.opt_in && old.opt_out || self.opt_out && old.opt_in {
             return Err(switched("OPTIN/OPTOUT mode"));
         }
         let mut given = self.prefixes.iter();

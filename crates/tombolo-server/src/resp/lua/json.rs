@@ -5,7 +5,7 @@ use std::{cell::Cell, rc::Rc};
 use mlua::{Lua, LuaString, Table, Value, Variadic};
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::{check_length, misuse};
+use super::{limit::check_output, misuse};
 
 /// First of the 128 private characters that stand for bytes which are no UTF-8.
 const FIRST_RAW: u32 = 0x10_FF00;
@@ -65,6 +65,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<(Table, impl Fn() + use<>)> {
         decode(lua, &text.as_bytes(), set.get().decode_depth)
     })?;
     library.raw_set("decode", decode)?;
+    library.raw_set("new", lua.create_function(|lua, ()| Ok(self::library(lua)?.0))?)?;
     add_settings(lua, &library, &settings)?;
     Ok((library, move || settings.set(DEFAULTS)))
 }
@@ -75,6 +76,9 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
         let function = lua.create_function(move |_, values: Variadic<Value>| {
             let mut changed = settings.get();
             change(&mut changed, &values);
+            // Each level takes room on the stack of the thread.
+            changed.encode_depth = changed.encode_depth.min(DEFAULTS.encode_depth);
+            changed.decode_depth = changed.decode_depth.min(DEFAULTS.decode_depth);
             settings.set(changed);
             Ok(())
         })?;
@@ -114,7 +118,7 @@ fn encode(
     settings: &Settings,
     depth: usize,
 ) -> mlua::Result<()> {
-    check_length(out.len())?;
+    check_output(out.len())?;
     match value {
         Value::Nil => out.extend_from_slice(b"null"),
         // A table cannot hold nil, so scripts use `cjson.null` there.
@@ -273,6 +277,7 @@ struct Maker<'l> {
 impl Maker<'_> {
     /// Makes an empty table, and returns it with the maker of its content.
     fn table<E: de::Error>(self) -> Result<(Table, Self), E> {
+        super::limit::check().map_err(E::custom)?;
         let depth = self.depth.checked_sub(1);
         let depth = depth.ok_or_else(|| E::custom("Found too many nested data structures"))?;
         let table = self.lua.create_table().map_err(E::custom)?;

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use mlua::{LuaString, Table, Value};
 
-use super::{super::inline, Engine, LIBRARY, TIME_IS_OVER, compile, failure_text, with_engine};
+use super::{
+    super::inline, Engine, LIBRARY, compile, failure_text, limit::TIME_IS_OVER, with_engine,
+};
 
 /// Time that a library has to register its functions, as in Redis.
 const LONGEST_LOAD: Duration = Duration::from_millis(500);

@@ -6,15 +6,17 @@ mod bits;
 mod header;
 mod json;
 mod library;
+mod limit;
+mod matcher;
 mod msgpack;
 mod pack;
+mod patterns;
 mod value;
 
 use std::{
     cell::{Cell, RefCell},
     hash::{BuildHasher, RandomState},
     rc::Rc,
-    sync::atomic::{AtomicUsize, Ordering},
     time::Instant,
 };
 
@@ -34,61 +36,19 @@ use header::Header;
 
 pub(crate) use header::only_reads;
 pub(crate) use library::{Function as LibraryFunction, Library};
+pub(crate) use limit::kill;
 
 /// Limit of the memory of one run, in bytes.
 const MEMORY: usize = 256 << 20;
-/// Limit of a text or command that this server makes for a script, in bytes. Its memory is not part
-/// of [`MEMORY`], and a small table or string can be in it many times.
-const LONGEST: usize = 64 << 20;
 /// Memory up to which a state is kept for the next script.
 const KEPT_MEMORY: usize = 4 << 20;
-/// Number of instructions after which the time is checked.
-const STEP: u32 = 1_000;
+/// Number of instructions after which the time is checked. One of them may copy megabytes.
+const STEP: u32 = 100;
 /// Name of the script in error messages, as in Redis.
 const SCRIPT: &str = "@user_script";
 /// Name of a library of functions in error messages.
 const LIBRARY: &str = "@user_function";
 const PRELUDE: &str = include_str!("prelude.lua");
-
-const TIME_IS_OVER: &str = "the script took too long and was ended";
-const KILLED: &str = "Script killed by user with SCRIPT KILL.";
-
-/// Number of scripts that run in this process.
-static RUNNING: AtomicUsize = AtomicUsize::new(0);
-/// Number of calls of [`kill`] that found a running script. When it changes, all scripts end.
-static KILLS: AtomicUsize = AtomicUsize::new(0);
-
-/// Ends the scripts that run in this process. Returns false if there are none.
-pub(crate) fn kill() -> bool {
-    let is_busy = RUNNING.load(Ordering::SeqCst) > 0;
-    if is_busy {
-        KILLS.fetch_add(1, Ordering::SeqCst);
-    }
-    is_busy
-}
-
-/// Moment at which a script must end, and the kills before it.
-#[derive(Clone, Copy)]
-struct Limit {
-    until: Instant,
-    kills: usize,
-}
-
-impl Limit {
-    fn new(until: Instant) -> Limit {
-        Limit { until, kills: KILLS.load(Ordering::SeqCst) }
-    }
-
-    fn check(self) -> mlua::Result<()> {
-        if self.kills != KILLS.load(Ordering::SeqCst) {
-            return Err(Error::runtime(KILLED));
-        }
-        if Instant::now() >= self.until {
-            return Err(Error::runtime(TIME_IS_OVER));
-        }
-        Ok(())
-    }
-}
 
 /// A script with its keys and arguments.
 pub(crate) struct Script<'a> {
@@ -107,7 +67,15 @@ impl Script<'_> {
 }
 
 /// Executes a command of a script, and writes its reply. An error ends the script.
-pub(crate) type Execute<'e> = dyn FnMut(Args<'_>, &mut Reply) -> Result<(), String> + 'e;
+pub(crate) type Execute<'e> = dyn FnMut(Ask, Args<'_>, &mut Reply) -> Result<(), String> + 'e;
+
+/// Purpose for which a script names a command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ask {
+    Run,
+    /// The reply is 1 if the user may run the command, and otherwise 0.
+    Permission,
+}
 
 /// The SHA1 of a script in hexadecimal digits, which is its name.
 pub(crate) fn sha1_of(source: &[u8]) -> String {
@@ -161,13 +129,10 @@ fn with_engine<R>(
     let broken = |error: Error| format!("ERR {}", text_of(&error));
     let ready = READY.take();
     let engine = ready.map_or_else(Engine::new, Ok).map_err(broken)?;
-    let limit = Limit::new(until);
-    engine.limit.set(limit);
-    RUNNING.fetch_add(1, Ordering::SeqCst);
+    let _running = limit::Running::until(until);
     let result = use_it(&engine);
-    RUNNING.fetch_sub(1, Ordering::SeqCst);
     // A script that was ended may have left anything.
-    if engine.lua.used_memory() < KEPT_MEMORY && limit.check().is_ok() {
+    if engine.lua.used_memory() < KEPT_MEMORY && limit::check().is_ok() {
         READY.set(Some(engine));
     }
     result.map_err(broken)
@@ -191,8 +156,6 @@ thread_local! {
 /// A Lua state with the environment of scripts.
 struct Engine {
     lua: Lua,
-    /// Limit of the running script.
-    limit: Rc<Cell<Limit>>,
     /// Protocol whose types the running script gets.
     protocol: Rc<Cell<Protocol>>,
     /// Functions that the prelude uses.
@@ -211,10 +174,8 @@ impl Engine {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         lua.set_memory_limit(MEMORY)?;
-        let limit = Rc::new(Cell::new(Limit::new(Instant::now())));
-        let current = Rc::clone(&limit);
-        let check = move || current.get().check();
         let globals = lua.globals();
+        patterns::install(&lua, &globals.get("string")?)?;
         let (json, restore_json) = json::library(&lua)?;
         globals.raw_set("cjson", json)?;
         globals.raw_set("cmsgpack", msgpack::library(&lua)?)?;
@@ -224,14 +185,14 @@ impl Engine {
         let seed = RandomState::new().hash_one(0) as u32;
         globals.get::<Table>("math")?.get::<Function>("randomseed")?.call::<()>(seed)?;
         let protocol = Rc::new(Cell::new(Protocol::Resp2));
-        let host = host(&lua, check.clone(), Rc::clone(&protocol))?;
+        let host = host(&lua, Rc::clone(&protocol))?;
         let prelude = lua.load(PRELUDE).set_name("=redis").set_mode(ChunkMode::Text);
         let (run, run_function, load_library) = prelude.call(&host)?;
         // The hook is for all threads of the state, because a script can run in a coroutine.
         let triggers = HookTriggers::new().every_nth_instruction(STEP);
-        lua.set_global_hook(triggers, move |_, _| check().map(|()| VmState::Continue))?;
+        lua.set_global_hook(triggers, |_, _| limit::check().map(|()| VmState::Continue))?;
         let restore_json = Box::new(restore_json);
-        Ok(Engine { lua, limit, protocol, host, run, run_function, load_library, restore_json })
+        Ok(Engine { lua, protocol, host, run, run_function, load_library, restore_json })
     }
 
     fn run(
@@ -253,8 +214,12 @@ impl Engine {
         let arguments = strings(lua, &script.arguments)?;
         // Both `call` and `pcall` need it, and only one of them runs at a time.
         let execute = RefCell::new(execute);
-        let run = |lua: &Lua, words: MultiValue| {
-            call(lua, protocol.get(), &words, &mut **execute.borrow_mut())
+        let ask = |ask, lua: &Lua, words: MultiValue| {
+            call(lua, protocol.get(), ask, &words, &mut **execute.borrow_mut())
+        };
+        let run = |lua: &Lua, words| ask(Ask::Run, lua, words);
+        let permits = |lua: &Lua, words| {
+            lua.convert::<i64>(unless_error(ask(Ask::Permission, lua, words)?)?).map(|it| it == 1)
         };
         // The functions end with the scope, because they borrow the transaction of this script.
         lua.scope(|scope| {
@@ -262,6 +227,7 @@ impl Engine {
             redis.raw_set("pcall", scope.create_function(run)?)?;
             let call = scope.create_function(|lua, words| unless_error(run(lua, words)?))?;
             redis.raw_set("call", call)?;
+            redis.raw_set("acl_check_cmd", scope.create_function(permits)?)?;
             let (succeeded, result): (bool, Value) = match script.function {
                 None => self.run.call((body, keys, arguments))?,
                 Some(name) => {
@@ -295,17 +261,13 @@ fn unless_error(reply: Value) -> mlua::Result<Value> {
 }
 
 /// Makes the table of functions for the prelude.
-fn host(
-    lua: &Lua,
-    check: impl Fn() -> mlua::Result<()> + 'static,
-    protocol: Rc<Cell<Protocol>>,
-) -> mlua::Result<Table> {
+fn host(lua: &Lua, protocol: Rc<Cell<Protocol>>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     // `prelude.lua` makes the library `redis` from these.
     host.raw_set("version", REDIS_VERSION)?;
     host.raw_set("version_number", REDIS_VERSION_NUMBER)?;
     host.raw_set("wrong_name", library::WRONG_NAME)?;
-    host.raw_set("check", lua.create_function(move |_, ()| check())?)?;
+    host.raw_set("check", lua.create_function(|_, ()| limit::check())?)?;
     host.raw_set("line", lua.create_function(|lua, ()| Ok(place(lua).1))?)?;
     let text = |_: &Lua, failure: Value| {
         let is_reply = failure.as_error().is_some_and(is_reply);
@@ -344,6 +306,7 @@ fn strings(lua: &Lua, words: &[&[u8]]) -> mlua::Result<Table> {
 fn call(
     lua: &Lua,
     protocol: Protocol,
+    ask: Ask,
     words: &MultiValue,
     execute: &mut Execute<'_>,
 ) -> mlua::Result<Value> {
@@ -355,7 +318,7 @@ fn call(
     }
     let mut command = Command::default();
     for word in words {
-        check_length(command.size())?;
+        limit::check_output(command.size())?;
         match word {
             Value::String(text) => command.push(&text.as_bytes()),
             Value::Integer(number) => command.push(number.to_string().as_bytes()),
@@ -366,7 +329,7 @@ fn call(
             }
         }
     }
-    execute(command.args(), &mut reply).map_err(Error::runtime)?;
+    execute(ask, command.args(), &mut reply).map_err(Error::runtime)?;
     value::from_reply(lua, &mut reply.bytes())
 }
 
@@ -418,14 +381,6 @@ fn text_of(error: &Error) -> String {
         Error::MemoryError(_) => "the script needs too much memory and was ended".to_owned(),
         other => other.to_string(),
     }
-}
-
-/// Refuses to go on with a text that is too long.
-fn check_length(length: usize) -> mlua::Result<()> {
-    if length > LONGEST {
-        return Err(Error::runtime(format!("a text is over the limit of {LONGEST} bytes")));
-    }
-    Ok(())
 }
 
 /// An error in a library function, with the line that called it.

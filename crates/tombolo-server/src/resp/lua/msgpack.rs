@@ -3,7 +3,7 @@
 use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
 use rmp::{Marker, decode, encode};
 
-use super::{check_length, misuse};
+use super::{limit::check_output, misuse};
 
 /// Limit of tables within tables. Deeper ones are packed as nil.
 const DEPTH: usize = 16;
@@ -40,7 +40,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
 }
 
 fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
-    check_length(out.len())?;
+    check_output(out.len())?;
     // Writing to a vector cannot fail.
     match value {
         Value::Boolean(value) => drop(encode::write_bool(out, *value)),

@@ -2,7 +2,7 @@
 
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
-use super::{check_length, misuse};
+use super::{limit::check_output, misuse};
 
 /// Greatest size of an integer in bytes.
 const INTEGER_LIMIT: usize = 32;
@@ -142,7 +142,7 @@ fn pack(lua: &Lua, (format, mut values): (LuaString, MultiValue)) -> mlua::Resul
     let mut out = Vec::new();
     let mut place = 1;
     while let Some((kind, size, padding)) = format.next(out.len())? {
-        check_length(out.len())?;
+        check_output(out.len())?;
         out.resize(out.len() + padding, 0);
         if kind == Kind::Padding {
             out.push(0);
@@ -197,7 +197,7 @@ fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> 
         position += padding;
         if kind == Kind::Bytes && size == 0 {
             // The number in front of the string is its length, and no result.
-            let length = values.pop_back().and_then(|length| length.as_usize());
+            let length = values.pop_back().and_then(|length| lua.convert(length).ok());
             size = length.ok_or_else(|| misuse(lua, "format 'c0' needs a previous size"))?;
         }
         let rest = data.get(position..).unwrap_or_default();

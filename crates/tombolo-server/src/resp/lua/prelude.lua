@@ -47,13 +47,44 @@ function coroutine.resume(...)
   return pass(resume_raw(...))
 end
 
+-- The server's `gmatch` does one step.
+local next_match = string.gmatch
+
+function string.gmatch(text, pattern)
+  local offset = 0
+  local function advance(next_offset, ...)
+    offset = next_offset
+    return ...
+  end
+  return function()
+    return advance(next_match(text, pattern, offset))
+  end
+end
+
+string.gfind = string.gmatch
+
+-- The time is only watched while Lua code runs. These two could stay in the library for minutes.
+local sort, rep = table.sort, string.rep
+
+local function is_less(one, other)
+  return one < other
+end
+
+function table.sort(list, order)
+  return sort(list, order or is_less)
+end
+
+function string.rep(text, count)
+  return text == '' and '' or rep(text, count)
+end
+
 local function has_one_text(...)
   return select('#', ...) == 1 and type((...)) == 'string'
 end
 
 local wrong_arguments = 'ERR wrong number or type of arguments'
 
--- The server adds `call` and `pcall` for each script.
+-- The server adds `call`, `pcall` and `acl_check_cmd` for each script.
 redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
@@ -93,10 +124,6 @@ function redis.setresp(version)
     error({ err = 'ERR RESP version must be 2 or 3.' })
   end
   host.set_protocol(version)
-end
-
-function redis.acl_check_cmd()
-  return true
 end
 
 -- All effects of a script are replicated together, so that there is nothing to choose.

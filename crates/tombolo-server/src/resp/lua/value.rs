@@ -92,6 +92,7 @@ pub(super) fn write(
     if depth > DEPTH {
         return Err(Error::runtime("reached lua stack limit"));
     }
+    super::limit::check()?;
     if reply.len() > MOST {
         return Err(Error::runtime(format!("the reply is over the limit of {MOST} bytes")));
     }

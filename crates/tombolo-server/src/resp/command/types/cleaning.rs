@@ -4,7 +4,11 @@
 //! the cluster is known to have the write that hides them. Until then another island may turn out
 //! to have renewed the collection in time.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::task::yield_now;
 use tombolo::raw::{
@@ -58,12 +62,12 @@ async fn clean_all(tables: &[RawTable], cursors: &mut BTreeMap<String, u64>) {
 async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
     let ended = table.collections().due(Millis(unix_millis() - MAX_DRIFT), MOST_ENDED);
     // Only the keys are kept: clients go on writing until a collection has its turn.
-    let mut keys: Vec<Vec<u8>> = ended.into_iter().map(|it| it.key().to_vec()).collect();
+    let mut keys: BTreeSet<Vec<u8>> = ended.into_iter().map(|it| it.key().to_vec()).collect();
     *cursor = table.collections().scan(*cursor, SEARCHED, |it| {
         let has_string = || table.read(it.key(), |found| found.is_some());
         let may_lose = it.types() > 1 || !it.is_number() && has_string();
         if may_lose || it.remains().next().is_some() {
-            keys.push(it.key().to_vec());
+            keys.insert(it.key().to_vec());
         }
     });
     if !keys.is_empty() {
@@ -73,9 +77,14 @@ async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
     let mut changed = 0;
     for key in &keys {
         let mut has_changed = false;
+        let is_ending = current(table, key).is_some_and(|found| found.expires().is_some());
         // A table that does not take writes now is cleaned later.
         while end_some(table, key).unwrap_or(false) {
             has_changed = true;
+            // The remains stay until the next round: they tell an expiry from an earlier delete.
+            if is_ending {
+                break;
+            }
             yield_now().await;
         }
         changed += usize::from(has_changed);

@@ -65,6 +65,20 @@ pub(super) fn put_until(
     Ok(())
 }
 
+/// Changes the expiry of a field. Deletes the field if that time is over.
+pub(super) fn keep_until(
+    at: &mut Transaction,
+    members: &Members,
+    field: PartKey<'_>,
+    expires: Option<u64>,
+) -> Done {
+    match expires {
+        Some(when) if when <= at.now() => drop(at.remove_member(members, field)?),
+        _ => at.expire_member(members, field, expires)?,
+    }
+    Ok(())
+}
+
 fn expire(
     at: &mut Transaction,
     args: Args<'_>,
@@ -91,8 +105,7 @@ fn expire(
             reply.integer(0);
             continue;
         }
-        // The expiry is part of the field's record, so the whole field is written again.
-        put_until(at, &members, PartKey::member(Hash, key, field), member.value(), Some(when))?;
+        keep_until(at, &members, PartKey::member(Hash, key, field), Some(when))?;
         // As in Redis, 2 says that the time was over and the field is deleted.
         reply.integer(if when <= at.now() { 2 } else { 1 });
     }
@@ -126,9 +139,7 @@ pub(crate) fn hpersist(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) 
             None => reply.integer(NO_FIELD),
             Some(None) => reply.integer(NO_EXPIRY),
             Some(Some(_)) => {
-                // Writing the same value without an expiry takes the expiry away.
-                let value = member.map_or(&[][..], Member::value);
-                at.put_member(&members, PartKey::member(Hash, key, field), value, None)?;
+                keep_until(at, &members, PartKey::member(Hash, key, field), None)?;
                 reply.integer(1);
             }
         }

@@ -10,7 +10,7 @@ use super::super::{
 };
 use super::{
     Done,
-    field_expiry::{parse_fields, parse_time, put_until},
+    field_expiry::{keep_until, parse_fields, parse_time, put_until},
     hashes::reply_value,
     held, held_to_add,
 };
@@ -71,8 +71,8 @@ pub(crate) fn hgetex(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
         let before = expiry_of(found);
         let after = expiry.after(before);
         // A write that changes nothing would only keep the client waiting for other nodes.
-        if let Some(member) = found.filter(|_| before != after) {
-            put_until(at, &members, PartKey::member(Hash, key, field), member.value(), after)?;
+        if found.is_some() && before != after {
+            keep_until(at, &members, PartKey::member(Hash, key, field), after)?;
         }
     }
     Ok(())

@@ -100,6 +100,9 @@ pub(crate) fn hvals(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
+/// Number of fields up to which Redis keeps them in the order of their writes. Programs rely on it.
+const ORDERED: usize = 128;
+
 /// Writes something of every field. Returns where that begins, and the number of fields.
 fn reply_fields(
     at: &mut Transaction,
@@ -110,8 +113,12 @@ fn reply_fields(
     let fields = held(at, key, Hash)?;
     let now = Millis(at.now());
     let start = reply.len();
-    let visible = fields.iter().filter(|member| member.is_visible(now));
-    Ok((start, visible.inspect(|member| see(*member, reply)).count()))
+    let show = |member: Member<'_>| member.is_visible(now).then(|| see(member, reply));
+    let count = match fields.len() <= ORDERED {
+        true => fields.by_age().into_iter().filter_map(show).count(),
+        false => fields.iter().filter_map(show).count(),
+    };
+    Ok((start, count))
 }
 
 pub(crate) fn hdel(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {

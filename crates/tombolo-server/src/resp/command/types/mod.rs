@@ -21,6 +21,7 @@ mod lists;
 mod numbers;
 mod random;
 mod rows;
+pub(crate) mod run;
 mod scanning;
 mod sets;
 mod sorted;
@@ -102,6 +103,7 @@ fn only_reads(spec: &Spec, args: Args<'_>) -> bool {
 fn replaces(spec: &Spec, args: Args<'_>) -> bool {
     match spec.name {
         "restore" => args.from(4).any(|word| word.eq_ignore_ascii_case(b"replace")),
+        "zadd" => !sorted::has_condition(args),
         "hsetex" => !fields::has_condition(args),
         _ => false,
     }

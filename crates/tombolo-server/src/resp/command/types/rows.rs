@@ -179,7 +179,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
         "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
         "Removes elements of the first list that has any. Waits for them.", list_moves::blmpop),
 
-    typed("zadd", -4, WRITE | FAST, ONE, "sorted-set",
+    typed("zadd", -4, WRITE | FAST | LEADER, ONE, "sorted-set",
         "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
         "Adds members, or changes their scores.", sorted::zadd),
     typed("zincrby", 4, WRITE | FAST | LEADER, ONE, "sorted-set", "key increment member",

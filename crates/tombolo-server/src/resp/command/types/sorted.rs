@@ -98,7 +98,7 @@ pub(crate) fn zadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> D
     let mut new = 0;
     let mut changed = 0;
     let mut result = None;
-    for (score, name) in scores.into_iter().zip(args.from(first + 1).step_by(2)) {
+    for (score, name) in scores.iter().copied().zip(args.from(first + 1).step_by(2)) {
         // A member that is named twice has its new score the second time.
         let before = written.get(name).copied().or_else(|| members.get(name).map(Member::score));
         result = options.decide(before, score)?;
@@ -113,7 +113,12 @@ pub(crate) fn zadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> D
         held_to_add(at, key, SortedSet)?;
     }
     for (name, score) in written {
-        at.put_member(&members, PartKey::member(SortedSet, key, name), &score.to_be_bytes(), None)?;
+        let part = PartKey::member(SortedSet, key, name);
+        if options.increment {
+            result = Some(add(at, &members, part, scores[0])?);
+        } else {
+            at.put_member(&members, part, &score.to_be_bytes(), None)?;
+        }
     }
     match result {
         Some(score) if options.increment => reply.precise_double(score),
@@ -131,10 +136,21 @@ pub(crate) fn zincrby(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
     // Checks that the sum is a number.
     let options = Options { increment: true, ..Options::default() };
     options.decide(members.get(name).map(Member::score), by)?;
-    let by = Total { whole: 0, part: by };
-    let score = at.add_to_member(&members, PartKey::member(SortedSet, key, name), by)?;
-    reply.precise_double(score.try_into().map_or(0.0, f64::from_be_bytes));
+    reply.precise_double(add(at, &members, PartKey::member(SortedSet, key, name), by)?);
     Ok(())
+}
+
+/// Adds to a score so that the increments of other islands add up. Returns the new score.
+fn add(at: &mut Transaction, members: &Held, part: PartKey<'_>, by: f64) -> Result<f64, Failure> {
+    let score = at.add_to_member(members, part, Total { whole: 0, part: by })?;
+    Ok(score.try_into().map_or(0.0, f64::from_be_bytes))
+}
+
+/// Returns true for a ZADD that depends on the present scores.
+pub(super) fn has_condition(args: Args<'_>) -> bool {
+    Options::parse(args).is_ok_and(|(it, _)| {
+        it.only_new || it.only_present || it.only_greater || it.only_less || it.increment
+    })
 }
 
 pub(crate) fn zrem(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -1,0 +1,88 @@
+//! The end of collections, for keyspace notifications.
+//!
+//! The table only tells of single records. Clients wait for one `del` or `expired` of the key.
+
+use std::{collections::HashSet, sync::Arc, time::SystemTime};
+
+use tombolo::WatchEvent;
+use tombolo::raw::{Collection, Lifetime, Millis, PartKey, RawTable, Role, unix_millis};
+
+use super::notices::{self, EXPIRED, Name};
+
+/// The collections of a table that are coming to their end.
+#[derive(Default)]
+pub(super) struct Endings {
+    /// Keys that were told as expired, and whose records are still being deleted.
+    expired: HashSet<Arc<[u8]>>,
+    /// The key that the latest events have deleted records of.
+    shrunk: Option<Arc<[u8]>>,
+}
+
+impl Endings {
+    /// Returns the names of an event of `key`, or of its member `part`.
+    pub(super) fn names(
+        &mut self,
+        table: &RawTable,
+        key: &Arc<[u8]>,
+        part: Option<PartKey<'_>>,
+        event: &WatchEvent,
+    ) -> &'static [Name] {
+        let role = part.map(|part| part.role);
+        if role == Some(Role::Lifetime) {
+            return self.names_of_lifetime(table, key, event);
+        }
+        if let WatchEvent::Delete { expires, .. } = event {
+            // A number that was set and increased has two expiries. That of its increments is told.
+            let has_increments = || {
+                current(table, key)
+                    .is_some_and(|it| it.lifetime().is_some() && it.remains().next().is_some())
+            };
+            let is_over = role.is_none() && expires.is_some_and(|at| at <= SystemTime::now());
+            if self.expired.contains(key) || is_over && has_increments() {
+                return &[];
+            }
+            if role.is_some() {
+                self.shrunk = Some(Arc::clone(key));
+            }
+        } else {
+            self.expired.remove(key);
+        }
+        match role {
+            Some(role) => notices::names_of_member(role, event),
+            None => notices::names(table.kind(), event),
+        }
+    }
+
+    fn names_of_lifetime(
+        &mut self,
+        table: &RawTable,
+        key: &Arc<[u8]>,
+        event: &WatchEvent,
+    ) -> &'static [Name] {
+        self.expired.remove(key);
+        let (WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) = event else {
+            return &[];
+        };
+        let has_remains = || current(table, key).is_some_and(|it| it.remains().next().is_some());
+        match Lifetime::parse(value) {
+            Some(lifetime) if lifetime.deadline != Lifetime::NEVER => &[(b'g', "expire")],
+            // The lifetime of a collection that was deleted comes to its end, too.
+            Some(lifetime) if lifetime.has_ended() && has_remains() => {
+                self.expired.insert(Arc::clone(key));
+                EXPIRED
+            }
+            _ => &[],
+        }
+    }
+
+    /// Returns the key whose last member the latest events have deleted. `next` is the key of the
+    /// event that follows them, if there is one.
+    pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
+        let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
+        (table.collection(&key).is_none() && table.version(&key).is_none()).then_some(key)
+    }
+}
+
+fn current(table: &RawTable, key: &[u8]) -> Option<Arc<Collection>> {
+    table.collections().get(key, || Millis(unix_millis()))
+}
