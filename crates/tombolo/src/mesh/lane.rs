@@ -181,6 +181,13 @@ impl Lane {
         length
     }
 
+    /// Makes the ops that wait now go before all messages that are queued later. They cannot be
+    /// dropped any more.
+    pub(crate) fn keep_ops_ahead(&self) {
+        let Queue { messages, ops, .. } = &mut *self.queue.lock();
+        messages.append(ops);
+    }
+
     /// Queues a packet of `count` encoded ops. If there is no room, it drops them and all ops that
     /// wait.
     pub(crate) fn push_ops(&self, ops: &[u8], count: u32) {
@@ -372,5 +379,31 @@ impl Lane {
     pub(crate) async fn unblocked(&self) -> bool {
         self.blocked.notified().await;
         !self.failed.load(Relaxed) && self.stream.writable().await.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::{TcpListener, TcpStream};
+
+    #[tokio::test]
+    async fn a_message_overtakes_the_waiting_ops_unless_they_are_kept_ahead() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut peer, _) = listener.accept().await.unwrap();
+        stream.writable().await.unwrap();
+        let lane = Lane::new(stream.into_split().1, None);
+        lane.push_ops(b"<kept>", 1);
+        lane.keep_ops_ahead();
+        lane.push_ops(b"<overtaken>", 1);
+        lane.push_message(|out| out.extend_from_slice(b"<message>"));
+        assert_eq!(lane.flush(), Flushed::Empty);
+        lane.shut();
+        let mut bytes = Vec::new();
+        peer.read_to_end(&mut bytes).await.unwrap();
+        let text = String::from_utf8_lossy(&bytes);
+        assert!(text.starts_with("<kept>") && text.ends_with("<message><overtaken>"), "{text}");
     }
 }

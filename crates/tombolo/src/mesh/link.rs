@@ -220,6 +220,9 @@ impl Link {
 
     /// Queues a piece of a sync. Returns its length.
     pub(crate) fn send_piece(&self, piece: &Message) -> usize {
+        // The piece may have the results of ops that still wait. Only an op says what its write
+        // replaced, which the conflict ledger of the peer must know.
+        self.data.keep_ops_ahead();
         let bytes = self.send(piece);
         self.in_flight.sent(bytes as u64);
         bytes
