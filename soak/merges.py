@@ -27,10 +27,24 @@ class Entry:
     time: float
     is_increment: bool = False
     expires: float | None = None
+    # The write whose value this one renews, and the time of the renewal. `time` is that of the value.
+    original: "Entry | None" = None
+    renewed: float = 0
 
     def is_part(self):
         """True if the entry ends with the lifetime of its key."""
         return self.is_increment or self.type in TYPES[1:]
+
+
+def rank(entry):
+    return entry.time, entry.renewed
+
+
+def latest_of(entries):
+    """The entries that may be the latest, mostly one."""
+    latest = max(entries, key=rank, default=None)
+    return [entry for entry in entries if entry.time >= latest.time - CLOSE
+            and (entry.time != latest.time or entry.renewed >= latest.renewed - CLOSE)]
 
 
 class Island:
@@ -40,6 +54,8 @@ class Island:
         self.now = 0
         self.held = {}
         self.seen = set()
+        # The strings that were deleted. Their renewals on other islands go as well.
+        self.deleted = set()
         # The orders that the elements of a list had in each island that it comes from.
         self.orders = {}
 
@@ -54,12 +70,13 @@ class Island:
     def joined(islands):
         """What all nodes hold once the islands have met."""
         whole = islands[0].copy()
+        deleted = set().union(*(island.deleted for island in islands))
         for other in islands[1:]:
             for key in whole.held.keys() | other.held.keys():
                 mine, theirs = whole.held.get(key, []), other.held.get(key, [])
                 stay = [entry for entry in mine if entry in theirs or entry not in other.seen]
                 stay += [entry for entry in theirs if entry not in whole.seen]
-                whole.held[key] = stay
+                whole.held[key] = [entry for entry in stay if entry.original not in deleted]
             whole.seen |= other.seen
         whole.orders = {key: [island.members(key, "list") for island in islands]
                         for key in whole.held}
@@ -109,10 +126,8 @@ class Island:
         entries = self.entries(key, type, member)
         total = sum(entry.value for entry in entries if entry.is_increment)
         written = [entry for entry in entries if not entry.is_increment]
-        latest = max((entry.time for entry in written), default=0)
-        close = [entry for entry in written if entry.time >= latest - CLOSE]
         return {entry: entry.value + total if isinstance(entry.value, int) else entry.value
-                for entry in close} or {None: total}
+                for entry in latest_of(written)} or {None: total}
 
     def values(self, key, type, member=""):
         return list(self.candidates(key, type, member).values())
@@ -124,8 +139,7 @@ class Island:
         """All times at which the key may expire: mostly one."""
         written = [entry for entry in self.entries(key, "string") if not entry.is_increment]
         written = written or self.lifetimes(key)
-        latest = max((entry.time for entry in written), default=0)
-        return {entry.expires for entry in written if entry.time >= latest - CLOSE} or {None}
+        return {entry.expires for entry in latest_of(written)} or {None}
 
     # What writers do.
 
@@ -135,14 +149,22 @@ class Island:
         self.seen.add(entry)
 
     def remove(self, key, type=None, member=None):
-        """Removes a member, or all that readers see under the key."""
+        """Deletes a member, or all that readers see under the key."""
+        strings = [entry for entry in self.entries(key, "string") if not entry.is_increment]
+        if type is None and strings:
+            latest = max(strings, key=rank)
+            self.deleted.add(latest.original or latest)
+        self.take(key, type, member)
+
+    def take(self, key, type=None, member=None):
+        """Takes away what a write replaces."""
         gone = [entry for entry in self.shown(key)
                 if type is None or (entry.type, entry.member) == (type, member)]
         self.held[key] = [entry for entry in self.held.get(key, []) if entry not in gone]
 
     def set(self, key, value, time, expires=None):
         """Writes a string in the place of whatever is there."""
-        self.remove(key)
+        self.take(key)
         self.add(key, Entry("string", "", value, time, expires=expires))
 
     def put(self, key, type, member, value, time, at=None):
@@ -180,10 +202,11 @@ class Island:
     def expire(self, key, expires, time):
         written = [entry for entry in self.entries(key, "string") if not entry.is_increment]
         if written:
-            latest = max(written, key=lambda entry: entry.time)
+            latest = max(written, key=rank)
             for entry in written:
                 self.held[key].remove(entry)
-            self.add(key, Entry("string", "", latest.value, time, expires=expires))
+            self.add(key, dataclasses.replace(
+                latest, expires=expires, original=latest.original or latest, renewed=time))
         if any(entry.is_part() for entry in self.shown(key)):
             self.live_until(key, expires, time)
 
@@ -210,7 +233,7 @@ class Island:
     def resolve(self, key):
         """Once all nodes have them, the latest of several strings deletes the others."""
         strings = [entry for entry in self.entries(key, "string") if not entry.is_increment]
-        latest = max(strings, key=lambda entry: entry.time, default=None)
+        latest = max(strings, key=rank, default=None)
         self.held[key] = [entry for entry in self.held.get(key, [])
                           if entry is latest or entry not in strings]
 

@@ -145,9 +145,15 @@ def events(cluster, keys):
     yield measure("all keys expire at one moment", until_empty)
 
     fill(keys // 3, write=("HSET", "hash"))
-    yield measure("DEL of a hash, a third as large", lambda: ask(port(0, "resp"), "DEL", "hash"))
+    for what, words in [
+        ("COPY of a hash, a third as large", "COPY hash copy"),
+        ("RENAME of such a hash", "RENAME copy renamed"),
+        ("SET in its place", "SET renamed text PX 1"),
+        ("COPY again", "COPY hash copy"),
+        ("DEL of it", "DEL copy"),
+    ]:
+        yield measure(what, lambda: ask(port(0, "resp"), *words.split()))
 
-    fill(keys // 3, write=("HSET", "hash"))
     ask(port(0, "resp"), "PEXPIRE", "hash", 500)
     yield measure("such a hash expires", until_empty)
 

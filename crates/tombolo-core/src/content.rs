@@ -8,14 +8,16 @@ use crate::batches::Batches;
 use crate::clock::Dot;
 use crate::conflict::{Conflicts, Resolvable, Resolved};
 use crate::declaration::{Declaration, Epochs};
-use crate::entry::{Change, EntryRef};
+use crate::entry::{Change, EntryRef, Mark};
 use crate::executed::Executed;
 use crate::feed::Feed;
 use crate::id::Incarnation;
 use crate::message::OpRef;
+use crate::renewals::{Overtaken, Renewals};
 use crate::replica::{Discarded, End, Replica, Written};
 use crate::store::Store;
 use crate::time::Millis;
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -27,6 +29,7 @@ pub struct Content<S> {
     conflicts: Conflicts,
     feed: Feed,
     batches: Batches,
+    renewals: Renewals,
     executed: Executed,
 }
 
@@ -34,8 +37,9 @@ impl<S: Store> Content<S> {
     /// Composes the content of an empty table.
     pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> Content<S> {
         let batches = Batches::default();
+        let renewals = Renewals::default();
         let executed = Executed::default();
-        Content { replica, conflicts, feed, batches, executed }
+        Content { replica, conflicts, feed, batches, renewals, executed }
     }
 
     /// The replica, to read.
@@ -73,10 +77,16 @@ impl<S: Store> Content<S> {
         &mut self.batches
     }
 
-    /// Forgets the batches that every member has. `stable` returns the sequence number up to which
-    /// the dots of an origin are stable.
-    pub fn forget_stable_batches(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
+    /// Forgets the batches and deletes that every member has. `stable` returns the sequence number
+    /// up to which the dots of an origin are stable.
+    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
         self.batches.forget_stable(|origin| stable(origin, &self.replica));
+        self.renewals.forget_stable(|origin| stable(origin, &self.replica));
+    }
+
+    /// The deletes that renewals are compared with.
+    pub fn renewals(&self) -> &Renewals {
+        &self.renewals
     }
 
     /// The executed atomic operations.
@@ -152,7 +162,7 @@ impl<S: Store> Content<S> {
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
         let event = self.replica.write(now, key, change)?;
-        self.follow(key);
+        self.follow_event(key, &event);
         Some(self.replica.written(&event))
     }
 
@@ -167,7 +177,7 @@ impl<S: Store> Content<S> {
         told: Option<Arc<[u8]>>,
     ) -> Option<Written<'_>> {
         let event = self.replica.write(now, key, change)?;
-        self.follow(key);
+        self.follow_event(key, &event);
         self.executed_by(event.dot, request, told);
         Some(self.replica.written(&event))
     }
@@ -192,14 +202,17 @@ impl<S: Store> Content<S> {
         self.executed.on_op(op);
         self.conflicts.on_op(op, &self.replica);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
-        self.follow(op.key);
+        self.follow_event(op.key, &op.entry);
     }
 
     /// Removes `dots` from `key`, and adds `new`, which some writer made with or without having
     /// seen them.
     pub fn merge(&mut self, key: &[u8], dots: &[Dot], new: Option<EntryRef<'_>>) {
         self.replica.merge(key, dots, new, false);
-        self.follow(key);
+        match &new {
+            Some(event) => self.follow_event(key, event),
+            None => self.follow(key),
+        }
     }
 
     /// Removes the value `dot` of `key`, which has expired.
@@ -245,9 +258,27 @@ impl<S: Store> Content<S> {
         owner: Option<Incarnation>,
     ) -> Written<'_> {
         let (value, expires) = resolved.value();
-        let event = self.replica.write_outcome(now, key, dots, value, expires, owner);
+        let mark = Mark { owner, ..Mark::default() };
+        let event = self.replica.write_outcome(now, key, dots, value, expires, mark);
         self.follow(key);
         self.replica.written(&event)
+    }
+
+    /// Deletes the next renewals whose value was deleted, and returns their key.
+    pub fn delete_overtaken(&mut self, now: Millis) -> Option<(Box<[u8]>, Written<'_>)> {
+        let Overtaken { key, original, dots } = self.renewals.take_overtaken(&self.replica)?;
+        // The renewal may have been renewed in turn, so this delete is remembered as well.
+        let mark = Mark { original: Some(original), ..Mark::default() };
+        let event = self.replica.write_outcome(now, &key, dots, None, None, mark);
+        self.follow_event(&key, &event);
+        Some((key, self.replica.written(&event)))
+    }
+
+    /// Hands the last change of the replica, which `event` made, to the parts that follow it.
+    #[inline]
+    fn follow_event(&mut self, key: &[u8], event: &EntryRef<'_>) {
+        self.follow(key);
+        self.renewals.on_event(key, event, &self.replica);
     }
 
     /// Hands the last change of the replica to the parts that follow it.

@@ -18,6 +18,9 @@ pub struct Mark {
     /// The process that the record belongs to (rule 10), if that is not the origin of its dot: the
     /// leader writes for the process that asked.
     pub owner: Option<Incarnation>,
+    /// The stamp of the write that made the value, in a renewal (rule 9). In a table without
+    /// tombstones a delete has it, too: that of the value which it removed.
+    pub original: Option<Stamp>,
 }
 
 /// One event of a key, borrowed: a value, or a delete that must be remembered (rule 7).
@@ -53,9 +56,14 @@ impl EntryRef<'_> {
         self.rank() > other.rank()
     }
 
+    /// The stamp of the write that made the value. A renewal leaves it as it is.
+    pub fn written(&self) -> Stamp {
+        self.mark.original.unwrap_or(self.stamp)
+    }
+
     /// The rank of the event among those of its key.
     pub fn rank(&self) -> Rank {
-        Rank(self.mark.epoch, self.stamp, self.dot)
+        Rank(self.mark.epoch, self.written(), self.stamp, self.dot)
     }
 
     /// A copy that owns its value.
@@ -82,9 +90,10 @@ pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     Some(xxh3_64_with_seed(value, xxh3_64_with_seed(key, dot ^ expires)))
 }
 
-/// Rank of an event among those of its key: by epoch, then by stamp, then by dot.
+/// Rank of an event among those of its key: by epoch, then by the stamp of its value, then by its
+/// own stamp, then by dot. The two stamps differ only in renewals.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Rank(pub u8, pub Stamp, pub Dot);
+pub struct Rank(pub u8, pub Stamp, pub Stamp, pub Dot);
 
 /// One event of a key, owned. See [`EntryRef`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -126,6 +135,26 @@ pub enum Change<'a> {
         /// The process that the record is to belong to; this one if none is given.
         owner: Option<Incarnation>,
     },
+    /// The key keeps its value with another expiry. A concurrent write or delete of that value wins
+    /// over a renewal (rule 9).
+    Renew {
+        /// The value that the key shows.
+        value: &'a [u8],
+        /// The new time from which the value counts as deleted.
+        expires: Option<Millis>,
+        /// The process that the record belongs to.
+        owner: Incarnation,
+    },
     /// The key holds nothing from now on.
     Delete,
+}
+
+impl<'a> Change<'a> {
+    /// The value that the key holds after the change.
+    pub fn value(self) -> Option<&'a [u8]> {
+        match self {
+            Change::Put { value, .. } | Change::Renew { value, .. } => Some(value),
+            Change::Delete => None,
+        }
+    }
 }

@@ -33,6 +33,7 @@ mod members;
 mod message;
 mod node;
 mod progress;
+mod renewals;
 mod replica;
 mod resolver;
 mod stability;

@@ -33,10 +33,7 @@ fn batch(table: &mut Table<BTreeStore>, changes: &[(&[u8], Change<'_>)]) -> Vec<
     let mut ops = Vec::new();
     table.write_batch(NOW, changes.iter().copied(), |number, written| {
         let (key, change) = changes[number];
-        let value = match change {
-            Change::Put { value, .. } => Some(value),
-            Change::Delete => None,
-        };
+        let value = change.value();
         let dot = written.dot;
         let stamp = written.stamp;
         let mark = written.mark;

@@ -420,6 +420,70 @@ fn a_large_collection_is_deleted_whole() {
     assert!(server.node.raw_table("default").unwrap().collections().is_empty());
 }
 
+/// Adds 600 members to a set, with more bytes than one batch holds.
+fn fill_with_long_members(client: &mut Client, key: &str) {
+    for number in 0..600 {
+        accepted(client, &format!("sadd {key} {number:08000}"));
+    }
+}
+
+#[test]
+fn large_collections_are_copied_moved_and_replaced_whole() {
+    let servers = pair();
+    let [mut client, mut other] = servers.each_ref().map(Server::connect);
+    fill_with_long_members(&mut client, "a");
+    client.ask("hset b field 1", ":1|");
+    client.ask("expire a 1000", ":1|");
+    client.ask("copy a b replace", ":1|");
+    client.ask("rename b c", "+OK|");
+    client.ask("set a text", "+OK|");
+    client.ask("move c 1", ":1|");
+    until("the other node has the result", || other.call("keys *") == json!(["a"]));
+    other.ask("get a", "$4|text|");
+    other.ask("select 1", "+OK|");
+    until("the other node has all members", || other.call("scard c") == 600);
+    assert!(other.call("ttl c").as_i64() > Some(0));
+    assert!(servers[0].node.raw_table("default").unwrap().conflicts().is_empty());
+}
+
+#[test]
+fn clients_of_the_node_see_no_part_of_a_large_rename() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    let mut reader = server.connect();
+    fill(&mut client, "from");
+    client.send("rename from to\r\n");
+    until("it is renamed", || {
+        let count = reader.call("scard to");
+        assert!(count == 0 || count == 17_000, "{count}");
+        count == 17_000
+    });
+    reader.ask("exists from", ":0|");
+    client.expect("+OK\r\n");
+}
+
+#[test]
+fn a_change_of_the_expiry_undoes_no_write_and_no_delete() {
+    let mut split =
+        Split::after(&["mset set old deleted old renewed old", "hset h gone 1 stays 1"]);
+    let first: &[&str] = &["set set new", "del deleted", "hdel h gone"];
+    let later: &[&str] = &[
+        "expire set 100",
+        "getex deleted ex 100",
+        r#"eval "return redis.call('expire', 'renewed', 100)" 0"#,
+        "hexpire h 100 fields 2 gone stays",
+    ];
+    for (client, commands) in split.clients.iter_mut().zip([first, later]) {
+        commands.iter().for_each(|command| accepted(client, command));
+    }
+    split.join();
+    for client in &mut split.clients {
+        assert_eq!(client.call("mget set deleted renewed"), json!(["new", null, "old"]));
+        client.ask("ttl set", ":-1|");
+        assert_eq!(client.call("hkeys h"), json!(["stays"]));
+    }
+}
+
 #[test]
 fn a_large_collection_that_loses_its_key_is_dropped() {
     let mut split = Split::after(&[]);

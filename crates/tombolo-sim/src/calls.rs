@@ -94,10 +94,7 @@ impl<S: Store + Default> World<S> {
             });
             let changes = (0..keys.len()).map(|number| (&keys[number..=number], change(number)));
             t.commit(now, request, pairs, changes, Some(&told), |number, written| {
-                let value = match change(number) {
-                    Change::Put { value, .. } => Some(value),
-                    Change::Delete => None,
-                };
+                let value = change(number).value();
                 let key = &keys[number..=number];
                 let mut write = DoneWrite::of(table, key, value, written, Cause::Client);
                 write.asker = owner;

@@ -30,6 +30,7 @@ mod mishaps;
 mod network;
 mod oracle;
 mod process;
+mod renewing;
 mod requests;
 mod rng;
 mod run;

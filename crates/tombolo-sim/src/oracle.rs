@@ -15,6 +15,8 @@ pub enum Cause {
     Resolution,
     /// An island's value replaces what another island wrote alone.
     Override,
+    /// A renewal is deleted, because its value was deleted concurrently.
+    Overtaken,
 }
 
 /// A write or delete.
@@ -55,7 +57,7 @@ pub struct Op {
 impl Op {
     /// Returns the rank, which orders the events of a key (rule 7).
     pub fn rank(&self) -> Rank {
-        Rank(self.mark.epoch, self.stamp, self.dot)
+        Rank(self.mark.epoch, self.mark.original.unwrap_or(self.stamp), self.stamp, self.dot)
     }
 }
 

@@ -25,6 +25,7 @@ impl<S: Store + Default> World<S> {
         self.counts.steps += 1;
         for process in self.alive() {
             self.serve_all(process);
+            self.delete_overtaken(process);
         }
         for process in self.alive() {
             // A superseded node ends itself in production. Here the world must do it.
@@ -181,7 +182,10 @@ impl<S: Store + Default> World<S> {
             return self.some_batch(process);
         }
         let wanted = self.wanted(process);
-        self.write(process, &wanted);
+        let renews = self.config.expiry && wanted.value.is_some() && self.rng.chance(30);
+        if !(renews && self.renew(process, wanted.table, &wanted.key, wanted.expires)) {
+            self.write(process, &wanted);
+        }
     }
 
     fn some_delivery(&mut self) {

@@ -36,6 +36,10 @@ listed! {
     Alarm,
     /// A value that another island had written alone was replaced.
     Override,
+    /// A client changed only the expiry of a value.
+    Renewal,
+    /// A renewal was deleted, because its value was deleted concurrently.
+    Overtaken,
     /// A table was altered.
     Alter,
     /// Two islands altered a table in different ways.

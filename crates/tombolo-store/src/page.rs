@@ -34,6 +34,8 @@ const ORIGIN: u8 = 16;
 const EPOCH: u8 = 32;
 /// Flag: the event belongs to the lifetime, not to a member.
 const LIFETIME: u8 = 64;
+/// Flag: the event is a renewal. The stamp of its value follows the owner, in 8 bytes.
+const ORIGINAL: u8 = 128;
 
 /// The reason why a change of a page is refused: the collection needs a record for each member.
 #[derive(Debug)]
@@ -117,10 +119,11 @@ impl<'a> Page<'a> {
         let epoch = if has(EPOCH) { take(&mut rest, 1)[0] } else { 0 };
         let expires = has(EXPIRES).then(|| Millis(eight(&mut rest)));
         let owner = has(OWNER).then(|| Incarnation(eight(&mut rest)));
+        let original = has(ORIGINAL).then(|| Stamp(eight(&mut rest)));
         EntryRef {
             dot: Dot { origin, seq },
             stamp,
-            mark: Mark { epoch, outcome: has(OUTCOME), owner },
+            mark: Mark { epoch, outcome: has(OUTCOME), owner, original },
             expires,
             value: (!has(TOMBSTONE)).then_some(rest),
         }
@@ -318,6 +321,7 @@ impl Draft {
                 | flag(value.is_none(), TOMBSTONE)
                 | flag(expires.is_some(), EXPIRES)
                 | flag(mark.owner.is_some(), OWNER)
+                | flag(mark.original.is_some(), ORIGINAL)
                 | flag(dot.origin != base.origin, ORIGIN)
                 | flag(mark.epoch != 0, EPOCH)
                 | flag(part.role == Role::Lifetime, LIFETIME),
@@ -332,7 +336,8 @@ impl Draft {
         if mark.epoch != 0 {
             bytes.push(mark.epoch);
         }
-        for number in [expires.map(|at| at.0), mark.owner.map(|owner| owner.0)] {
+        let owner = mark.owner.map(|owner| owner.0);
+        for number in [expires.map(|at| at.0), owner, mark.original.map(|stamp| stamp.0)] {
             bytes.extend(number.into_iter().flat_map(u64::to_le_bytes));
         }
         bytes.extend_from_slice(value.unwrap_or_default());
@@ -430,7 +435,8 @@ mod tests {
         let first = event(7, 1 << 40, 1 << 40, Some(b"first"));
         let mut page = set(None, field(b""), &[first]).expect("it fits");
         for (number, seq) in [0, 1, 1 << 40, u64::MAX].into_iter().enumerate() {
-            let mark = Mark { epoch: 200, outcome: true, owner: Some(Incarnation(u64::MAX)) };
+            let owner = Some(Incarnation(u64::MAX));
+            let mark = Mark { epoch: 200, outcome: true, owner, original: Some(Stamp(7)) };
             let plain = EntryRef { stamp: Stamp(seq), ..event(seq, seq, 0, Some(&[9; 200])) };
             let full = EntryRef { mark, expires: Some(Millis(seq)), value: None, ..plain };
             for (name, event) in [([1, number as u8], plain), ([0, number as u8], full)] {

@@ -5,7 +5,7 @@
 
 use crate::error::{DecodeError, Problem};
 use crate::frame::{LENGTH_BYTES, length_of};
-use crate::parts::{EXPIRES, HAS_VALUE, LAST_SEQ, OUTCOME, OWNER, flags_of};
+use crate::parts::{EXPIRES, HAS_VALUE, LAST_SEQ, ORIGINAL, OUTCOME, OWNER, flags_of};
 use crate::read::{Read, Reader};
 use tombolo_core::{
     Dot, EntryRef, Incarnation, Mark, Millis, OpRef, RequestId, RequestRef, Stamp, TOLD_BYTES,
@@ -24,8 +24,10 @@ const DOT: usize = 16;
 /// Flag of an op that executes a request.
 const REQUEST: u8 = 8;
 
-/// Length of the owner, which only ops with the flag [`OWNER`] have.
-const OWNER_BYTES: usize = 8;
+/// Returns the length of the owner and the original, which only ops with their flags have.
+fn marks_length(flags: u8) -> usize {
+    8 * (flags & (OWNER | ORIGINAL)).count_ones() as usize
+}
 
 /// The part of an op that identifies the request it executes, with the result.
 pub(crate) struct Answered;
@@ -86,15 +88,16 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     let entry = &op.entry;
     let value = entry.value.unwrap_or_default();
     let answered = op.request.as_ref().map_or(0, Answered::length);
-    let owner = entry.mark.owner.map_or(0, |_| OWNER_BYTES);
-    let length = HEAD + owner + answered + op.replaces.len() * DOT + op.key.len() + value.len();
+    let flags = flags_of(entry) | (u8::from(op.request.is_some()) * REQUEST);
+    let marks = marks_length(flags);
+    let length = HEAD + marks + answered + op.replaces.len() * DOT + op.key.len() + value.len();
 
     // All fixed fields go into an array whose length is known at compile time, so that writing them
     // needs no checks.
     let mut head = [0; LENGTH_BYTES + HEAD];
     head[0..4].copy_from_slice(&length_of(length));
     head[4] = OP;
-    head[5] = flags_of(entry) | (u8::from(op.request.is_some()) * REQUEST);
+    head[5] = flags;
     head[6..10].copy_from_slice(&(op.replaces.len() as u32).to_le_bytes());
     head[10..14].copy_from_slice(&(op.key.len() as u32).to_le_bytes());
     head[14..22].copy_from_slice(&table.0.to_le_bytes());
@@ -115,6 +118,9 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     if let Some(owner) = entry.mark.owner {
         out.extend_from_slice(&owner.0.to_le_bytes());
     }
+    if let Some(original) = entry.mark.original {
+        out.extend_from_slice(&original.0.to_le_bytes());
+    }
     if let Some(request) = &op.request {
         write_answered(out, request);
     }
@@ -134,8 +140,8 @@ pub fn op_key(frame: &[u8]) -> Option<(TableId, &[u8])> {
     }
     let replaces = u32_at(head, 2);
     let key = u32_at(head, 6);
-    let owner = if head[1] & OWNER != 0 { OWNER_BYTES } else { 0 };
-    let mut rest = rest.get(replaces.checked_mul(DOT)?.checked_add(owner)?..)?;
+    let marks = marks_length(head[1]);
+    let mut rest = rest.get(replaces.checked_mul(DOT)?.checked_add(marks)?..)?;
     if head[1] & REQUEST != 0 {
         // The answer has a variable length, and must be read to find the key behind it.
         let mut reader = Reader::new("op", rest);
@@ -174,7 +180,7 @@ pub(crate) fn read_op<'a>(
     let head = reader.chunk::<HEAD>("fixed fields")?;
     let flags = head[1];
     let expires = u64_at(head, 34);
-    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | REQUEST | OWNER) != 0 {
+    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | REQUEST | OWNER | ORIGINAL) != 0 {
         return Err(reader.error("flags", Problem::Unknown(flags.into())));
     }
     // Unused fields must be zero, so that every op has a single encoding.
@@ -188,6 +194,10 @@ pub(crate) fn read_op<'a>(
     let owner = match flags & OWNER {
         0 => None,
         _ => Some(Incarnation(reader.u64("owner")?)),
+    };
+    let original = match flags & ORIGINAL {
+        0 => None,
+        _ => Some(Stamp(reader.u64("original")?)),
     };
     let request = match flags & REQUEST {
         0 => None,
@@ -213,7 +223,7 @@ pub(crate) fn read_op<'a>(
     let entry = EntryRef {
         dot,
         stamp: Stamp(u64_at(head, 26)),
-        mark: Mark { epoch: head[42], outcome: flags & OUTCOME != 0, owner },
+        mark: Mark { epoch: head[42], outcome: flags & OUTCOME != 0, owner, original },
         expires: (flags & EXPIRES != 0).then_some(Millis(expires)),
         value,
     };

@@ -35,6 +35,9 @@ pub(crate) const OUTCOME: u8 = 4;
 /// Flag of an op or an entry: its record belongs to another process than its dot's origin.
 pub(crate) const OWNER: u8 = 16;
 
+/// Flag of an op or an entry: it has the stamp of the value that it renews or deletes.
+pub(crate) const ORIGINAL: u8 = 32;
+
 /// Flag of an entry that was written after an alteration of its table. Few tables are ever altered.
 const EPOCH: u8 = 8;
 
@@ -92,7 +95,8 @@ pub(crate) fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let expires = u8::from(entry.expires.is_some()) * EXPIRES;
     let outcome = u8::from(entry.mark.outcome) * OUTCOME;
     let owner = u8::from(entry.mark.owner.is_some()) * OWNER;
-    has_value | expires | outcome | owner
+    let original = u8::from(entry.mark.original.is_some()) * ORIGINAL;
+    has_value | expires | outcome | owner | original
 }
 
 pub(crate) fn write_dot(out: &mut Vec<u8>, dot: Dot) {
@@ -233,6 +237,9 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
     if let Some(owner) = entry.mark.owner {
         write::u64(out, owner.0);
     }
+    if let Some(original) = entry.mark.original {
+        write::u64(out, original.0);
+    }
     if let Some(expires) = entry.expires {
         write::varint(out, expires.0);
     }
@@ -247,7 +254,7 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
     let stamp = Stamp(reader.u64("entry's stamp")?);
     let flags = reader.u8("entry's flags")?;
     // An unknown flag may announce a field, and all that follows would be misread.
-    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | EPOCH | OWNER) != 0 {
+    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | EPOCH | OWNER | ORIGINAL) != 0 {
         return Err(reader.error("entry's flags", Problem::Unknown(flags.into())));
     }
     let epoch = match flags & EPOCH {
@@ -262,6 +269,10 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
         0 => None,
         _ => Some(Incarnation(reader.u64("entry's owner")?)),
     };
+    let original = match flags & ORIGINAL {
+        0 => None,
+        _ => Some(Stamp(reader.u64("entry's original")?)),
+    };
     let expires = match flags & EXPIRES {
         0 => None,
         _ => Some(Millis(reader.varint("entry's expires")?)),
@@ -270,7 +281,7 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
         0 => None,
         _ => Some(Arc::from(reader.bytes("entry's value")?)),
     };
-    let mark = Mark { epoch, outcome: flags & OUTCOME != 0, owner };
+    let mark = Mark { epoch, outcome: flags & OUTCOME != 0, owner, original };
     Ok(Entry { dot, stamp, mark, expires, value })
 }
 

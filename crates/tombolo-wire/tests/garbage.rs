@@ -180,8 +180,8 @@ fn an_op_with_unknown_flags_or_fields_is_refused() {
     frame[0] = 1;
     assert!(decode_frame(&frame, SENDER, &mut Vec::new()).is_ok());
     let mut flags = frame.clone();
-    flags[1] = 32;
-    assert_eq!(refusal_of(&flags).problem, Problem::Unknown(32));
+    flags[1] = 64;
+    assert_eq!(refusal_of(&flags).problem, Problem::Unknown(64));
     flags[1] = 8;
     assert_eq!(refusal_of(&flags).field, "asker");
     let mut expires = frame.clone();
@@ -353,7 +353,7 @@ fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
         let error = refusal_of(&chunk(flags));
         (error.field, error.problem)
     };
-    assert_eq!(refused(&[32]), ("entry's flags", Problem::Unknown(32)));
+    assert_eq!(refused(&[64]), ("entry's flags", Problem::Unknown(64)));
     assert_eq!(refused(&[8, 0]), ("entry's epoch", Problem::Unknown(0)));
     assert_eq!(refused(&[8]), ("entry's epoch", Problem::Unknown(0)));
 }

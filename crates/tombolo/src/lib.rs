@@ -77,6 +77,7 @@ pub mod raw {
     pub use crate::clock::unix_millis;
     pub use crate::model::atomic::{AtomicOp, AtomicResult};
     pub use crate::model::record::RawRecord;
+    pub use crate::shared::plan::Plan;
     pub use crate::shared::pops::PopWait;
     pub use crate::shared::transaction::{Savepoint, Transaction, TransactionError};
     pub use crate::table::batch::{BatchError, RawBatch, Renamed};

@@ -35,6 +35,7 @@ const CRATES: [Crate; 3] = [
             "conflict",
             "feed",
             "batches",
+            "renewals",
             "executed",
             "content",
             "progress",

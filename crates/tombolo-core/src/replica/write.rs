@@ -3,7 +3,6 @@
 use super::Replica;
 use crate::clock::Dot;
 use crate::entry::{Change, EntryRef, Mark, fingerprint_of};
-use crate::id::Incarnation;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
 use alloc::vec::Vec;
@@ -36,6 +35,7 @@ impl<S: Store> Replica<S> {
         self.delta.clear();
         let mut visible = false;
         let mut kept = 0;
+        let mut written = None;
         let Replica { store, delta, owners, precedence, .. } = self;
         store.entries(key, &mut |entry| {
             let hidden = owners.hides(entry.owner());
@@ -47,15 +47,19 @@ impl<S: Store> Replica<S> {
                 return;
             }
             visible |= !hidden && entry.is_visible(now);
+            written = written.max(Some(entry.written()));
             delta.remove(entry.dot, fingerprint_of(key, &entry));
         });
-        let (value, expires, owner) = match change {
-            Change::Put { value, expires, owner } => (Some(value), expires, owner),
-            Change::Delete if visible => (None, None, None),
+        let (expires, owner, original) = match change {
+            Change::Put { expires, owner, .. } => (expires, owner, None),
+            Change::Renew { expires, owner, .. } => (expires, Some(owner), written),
             // Only the delta was filled until here. The table is as it was.
-            Change::Delete => return None,
+            Change::Delete if !visible => return None,
+            // A tombstone wins over renewals by its own stamp.
+            Change::Delete => (None, None, written.filter(|_| !self.remembers_deletes())),
         };
-        let event = self.new_event(now, value, expires, false, owner);
+        let mark = Mark { owner, original, ..Mark::default() };
+        let event = self.new_event(now, change.value(), expires, mark);
         // `merge` would decide nothing: no event of the key has a higher stamp. `seen` advances
         // last, because a dot that is covered and not live counts as dead.
         self.substitute(key, kept, self.precedence.to_keep(event));
@@ -63,7 +67,8 @@ impl<S: Store> Replica<S> {
         Some(event)
     }
 
-    /// Writes `value`, or a delete, in the place of the siblings `dots` of `key`.
+    /// Writes `value`, or a delete, in the place of the siblings `dots` of `key`. `mark` gives its
+    /// owner and its original.
     pub fn write_outcome<'v>(
         &mut self,
         now: Millis,
@@ -71,10 +76,10 @@ impl<S: Store> Replica<S> {
         dots: Vec<Dot>,
         value: Option<&'v [u8]>,
         expires: Option<Millis>,
-        owner: Option<Incarnation>,
+        mark: Mark,
     ) -> EntryRef<'v> {
         self.time = now;
-        let event = self.new_event(now, value, expires, true, owner);
+        let event = self.new_event(now, value, expires, Mark { outcome: true, ..mark });
         // `seen` advances afterwards, because `merge` refuses a dot that it covers.
         self.merge(key, &dots, Some(event), true);
         self.origins.advance(self.me, event.dot.seq);
@@ -89,15 +94,13 @@ impl<S: Store> Replica<S> {
         Written { dot, stamp, mark, expires, replaces: self.delta.removed() }
     }
 
-    /// Creates the next event of this process. `owner` is the process that the record belongs to;
-    /// by default this one.
+    /// Creates the next event of this process, with `mark` in the current epoch.
     fn new_event<'v>(
         &mut self,
         now: Millis,
         value: Option<&'v [u8]>,
         expires: Option<Millis>,
-        outcome: bool,
-        owner: Option<Incarnation>,
+        mark: Mark,
     ) -> EntryRef<'v> {
         // In tables with siblings, dots alone say what a write replaces. So stamps can return to
         // the present after a wrong clock, and do not have to wait for the time that it showed.
@@ -105,11 +108,11 @@ impl<S: Store> Replica<S> {
             self.clock.rewind_to(now);
         }
         // The dot names this process already.
-        let owner = owner.filter(|owner| *owner != self.me);
+        let owner = mark.owner.filter(|owner| *owner != self.me);
         EntryRef {
             dot: Dot { origin: self.me, seq: self.last_written() + 1 },
             stamp: self.clock.next(now),
-            mark: Mark { epoch: self.precedence.epoch(), outcome, owner },
+            mark: Mark { epoch: self.precedence.epoch(), owner, ..mark },
             expires,
             value,
         }

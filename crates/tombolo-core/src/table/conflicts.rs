@@ -7,6 +7,7 @@ use crate::entry::Entry;
 use crate::replica::{Discarded, Written};
 use crate::store::Store;
 use crate::time::Millis;
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -99,6 +100,13 @@ impl<S: Store> Table<S> {
             chosen.filter(|_| value.is_some()).find(|entry| entry.value.as_deref() == value);
         let owner = chosen.and_then(|entry| self.owner_of_copy(entry));
         Some(self.content.write_outcome(now, &resolvable.key, dots, resolved, owner))
+    }
+
+    /// Deletes the next renewals of a value that another node deleted concurrently (rule 9), and
+    /// returns their key. Call it after ops and pieces of syncs, until it returns `None`. The op
+    /// must go to every contact like that of any write.
+    pub fn delete_overtaken(&mut self, now: Millis) -> Option<(Box<[u8]>, Written<'_>)> {
+        if self.paused { None } else { self.content.delete_overtaken(now) }
     }
 
     /// Writes the value of `key` anew, so that it overrides the writes `exclusive` of another

@@ -62,11 +62,12 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if the table has something that a later round may have to end even if nobody
-    /// writes: tombstones, values that expire, batches.
+    /// writes: tombstones, values that expire, remembered batches and deletes.
     pub fn needs_upkeep(&self) -> bool {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
             || self.batches().next().is_some()
+            || self.content.renewals().len() > 0
             || self.is_turning()
     }
 
@@ -75,7 +76,7 @@ impl<S: Store> Table<S> {
         let Table { content, stability, .. } = self;
         // These three forget what no member can need any more.
         content.executed_mut().tick(now);
-        content.forget_stable_batches(|origin, replica| stability.stable(origin, replica));
+        content.forget_stable(|origin, replica| stability.stable(origin, replica));
         self.settle_origins();
         let records = self.len() + self.tombstones();
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);

@@ -102,10 +102,7 @@ impl Replica {
 
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Op> {
         let written = self.table.write(now, key, change)?;
-        let value = match change {
-            Change::Put { value, .. } => Some(value),
-            Change::Delete => None,
-        };
+        let value = change.value();
         let op = Op::of(key, &written, value);
         self.told.push(op.clone());
         Some(op)

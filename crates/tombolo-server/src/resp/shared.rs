@@ -16,7 +16,7 @@ use tombolo::raw::RawTable;
 
 use crate::resp::acl::{Log, Users};
 
-use super::command::ClientPause;
+use super::command::{ClientPause, LargeCommand};
 use super::{
     Settings, changes::Changes, monitors::Monitors, registry::Registry, statistics::Statistics,
     tuning::Tuning,
@@ -51,6 +51,7 @@ pub(crate) struct Shared {
     pub(crate) wrong_passwords: WrongPasswords,
     pub(crate) tuning: Tuning,
     pub(crate) client_pause: ClientPause,
+    pub(crate) large: LargeCommand,
     pub(crate) monitors: Monitors,
     /// Admits read-only transactions and scripts.
     pub(crate) readers: Semaphore,
@@ -135,6 +136,7 @@ impl Shared {
             wrong_passwords: WrongPasswords::default(),
             tuning: Tuning::default(),
             client_pause: ClientPause::default(),
+            large: LargeCommand::default(),
             monitors: Monitors::default(),
             readers: Semaphore::new(READERS),
         }

@@ -7,12 +7,10 @@ use crate::oracle::Op;
 use tombolo_core::Store;
 
 pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked {
+    // Not by rank: that of a renewal goes by the stamp of its value.
+    let order = |op: &Op| (op.mark.epoch, op.stamp, op.dot);
     for other in view.log.newest_first(&op.key) {
-        // The log is sorted by rank, so all further events are older.
-        if other.rank() <= op.rank() {
-            break;
-        }
-        if view.has(other.dot) {
+        if order(other) > order(op) && view.has(other.dot) {
             let text = format!(
                 "the write {:?} of {:?} has a lower stamp than {:?}, which the writer has seen",
                 op.dot, op.key, other.dot

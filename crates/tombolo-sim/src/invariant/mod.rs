@@ -20,6 +20,7 @@ mod members;
 mod memory;
 mod newest_wins;
 mod once;
+mod overtaken;
 mod paused;
 mod removed_ahead;
 mod resolved;
@@ -153,6 +154,7 @@ pub fn check_write<S: Store + Default>(
     fresh::check(&view)?;
     causal::check(&view, op)?;
     once::check(&view, op)?;
+    overtaken::check(&view, op)?;
     resolved::check(world, &view, op)
 }
 

@@ -27,6 +27,7 @@
 //! | `clock N MS` | sets the clock of N ahead, by no more than clocks may differ |
 //! | `wrong N MS` | sets the clock of N further ahead, beyond what clocks may differ |
 //! | `put N KEY VALUE [MS]`, `del N KEY` | a client of N writes (expiring after MS) or deletes |
+//! | `renew N KEY MS` | a client of N changes only the expiry of a value |
 //! | `claim N KEY VALUE` | sends an atomic insert of a new key as a client of N |
 //! | `tick N` | passes the time to N |
 //! | `deliver A B LANE COUNT` | delivers the next frames |
@@ -169,6 +170,11 @@ fn on_processes<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Che
         }
         "finish" => drop(world.finish(process)),
         "put" | "del" => write(world, process, words)?,
+        "renew" => {
+            let expires = Some(world.local(process).plus(count(words[3])));
+            let done = world.renew(process, TableId::of("t0"), words[2].as_bytes(), expires);
+            return require(world, process, done, || "there is no value".to_string());
+        }
         "claim" => {
             let key = words[2].as_bytes();
             let value = words[3].as_bytes().into();

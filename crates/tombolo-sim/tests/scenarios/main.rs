@@ -10,6 +10,7 @@ mod paths;
 mod pausing;
 mod peers;
 mod policies;
+mod renewals;
 
 use tombolo_core::BTreeStore;
 use tombolo_sim::play;

@@ -31,6 +31,8 @@ const RARE: u8 = 8;
 const LONG: u8 = 16;
 /// The owner is not the origin of the dot; it lies in 8 bytes before the key, after the expiry.
 const OWNER: u8 = 32;
+/// Flag: the event is a renewal. The stamp of its value lies in 8 bytes after the owner.
+const ORIGINAL: u8 = 64;
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
 const USE: u32 = 28;
@@ -75,8 +77,8 @@ const _: () = assert!(HEADER == 36);
 
 /// Optional data between the header and the key.
 enum Extra {
-    /// Of an event: when it expires, and its owner if that is not the origin.
-    Event { expires: Option<u64>, owner: Option<u64> },
+    /// Of an event: its expiry, its owner if that is not the origin, and its original.
+    Event { expires: Option<u64>, owner: Option<u64>, original: Option<u64> },
     /// Of anything else.
     Rare(*mut Rare),
 }
@@ -95,6 +97,7 @@ impl Record {
     pub(crate) fn new(key: &[u8], entry: EntryRef<'_>) -> Record {
         let expires = entry.expires.map(|at| at.0);
         let owner = entry.mark.owner.map(|owner| owner.0);
+        let original = entry.mark.original.map(|original| original.0);
         let flags = if entry.mark.outcome { OUTCOME } else { 0 }
             | if entry.value.is_none() { TOMBSTONE } else { 0 };
         let header = Header {
@@ -105,7 +108,7 @@ impl Record {
             flags,
             ..Header::empty()
         };
-        let extra = Extra::Event { expires, owner };
+        let extra = Extra::Event { expires, owner, original };
         Record::allocate(header, extra, key, entry.value.unwrap_or_default())
     }
 
@@ -117,9 +120,9 @@ impl Record {
 
     fn allocate(mut header: Header, extra: Extra, key: &[u8], value: &[u8]) -> Record {
         header.flags |= match extra {
-            Extra::Event { expires, owner } => {
+            Extra::Event { expires, owner, original } => {
                 let expires = expires.map_or(0, |_| EXPIRES);
-                expires | owner.map_or(0, |_| OWNER)
+                expires | owner.map_or(0, |_| OWNER) | original.map_or(0, |_| ORIGINAL)
             }
             Extra::Rare(_) => RARE,
         };
@@ -136,8 +139,9 @@ impl Record {
             record.cast::<Header>().write(header);
             let extra_at = record.add(HEADER);
             match extra {
-                Extra::Event { expires, owner } => {
-                    for (place, number) in [expires, owner].into_iter().flatten().enumerate() {
+                Extra::Event { expires, owner, original } => {
+                    let numbers = [expires, owner, original].into_iter().flatten();
+                    for (place, number) in numbers.enumerate() {
                         extra_at.cast::<u64>().add(place).write_unaligned(number);
                     }
                 }
@@ -202,7 +206,7 @@ impl Record {
     #[inline]
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
-        if header.flags & (EXPIRES | RARE | OWNER | LONG) == 0 {
+        if header.flags & (EXPIRES | RARE | OWNER | ORIGINAL | LONG) == 0 {
             return usize::from(header.key) == key.len() && self.bytes(HEADER, key.len()) == key;
         }
         self.key() == key
@@ -225,13 +229,17 @@ impl Record {
         let has_owner = header.flags & OWNER != 0;
         // SAFETY: With the flag the owner was written there.
         let owner = has_owner.then(|| Incarnation(unsafe { self.at(owner_at(header.flags)) }));
+        let has_original = header.flags & ORIGINAL != 0;
+        // SAFETY: With the flag the stamp was written there.
+        let original = has_original.then(|| Stamp(unsafe { self.at(original_at(header.flags)) }));
+        let outcome = header.flags & OUTCOME != 0;
         EntryRef {
             dot: Dot {
                 origin: Incarnation(u64::from_ne_bytes(header.origin)),
                 seq: u64::from_ne_bytes(header.seq),
             },
             stamp: Stamp(u64::from_ne_bytes(header.stamp)),
-            mark: Mark { epoch: header.epoch, outcome: header.flags & OUTCOME != 0, owner },
+            mark: Mark { epoch: header.epoch, outcome, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
             value: value.then(|| self.bytes(key_at + key, header.value as usize)),
@@ -305,10 +313,16 @@ fn owner_at(flags: u8) -> usize {
     HEADER + if flags & (EXPIRES | RARE) != 0 { 8 } else { 0 }
 }
 
+/// The place of the original, if there is one.
+#[inline]
+fn original_at(flags: u8) -> usize {
+    owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }
+}
+
 #[inline]
 fn key_at(flags: u8) -> usize {
-    let owner = if flags & OWNER != 0 { 8 } else { 0 };
-    owner_at(flags) + owner + if flags & LONG != 0 { 4 } else { 0 }
+    let original = if flags & ORIGINAL != 0 { 8 } else { 0 };
+    original_at(flags) + original + if flags & LONG != 0 { 4 } else { 0 }
 }
 
 impl Clone for Record {
@@ -372,10 +386,11 @@ mod tests {
 
     fn entry(value: Option<&[u8]>, expires: Option<u64>, owner: Option<u64>) -> EntryRef<'_> {
         let owner = owner.map(Incarnation);
+        let original = value.map(|value| Stamp(u64::MAX - value.len() as u64));
         EntryRef {
             dot: Dot { origin: Incarnation(u64::MAX - 1), seq: 1 << 60 },
             stamp: Stamp(1 << 63),
-            mark: Mark { epoch: 200, outcome: expires.is_some(), owner },
+            mark: Mark { epoch: 200, outcome: expires.is_some(), owner, original },
             expires: expires.map(Millis),
             value,
         }

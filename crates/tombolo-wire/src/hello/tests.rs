@@ -159,8 +159,10 @@ fn a_proof_covers_every_field_of_both_sides() {
 fn a_proof_is_a_plain_hmac() {
     // Detects a change of the covered bytes, which would keep releases of the same version apart.
     // The expected value was computed with Python's `hmac` module from the layout in
-    // docs/protocol.md.
-    let proof = proof(&Secret::from("shibboleth"), Role::Dialer, &hello(), &welcome());
+    // docs/protocol.md, for a handshake that names version 7.
+    let hello = Hello { protocol: 7, ..hello() };
+    let welcome = Welcome { protocol: 7, ..welcome() };
+    let proof = proof(&Secret::from("shibboleth"), Role::Dialer, &hello, &welcome);
     let hex: String = proof.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "5f2e31948c75ad532e390c26eed8f2dbcd58b606f6f3d47e46ddc97c65722bde");
 }

@@ -165,8 +165,9 @@ pub fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn mark() -> impl Strategy<Value = Mark> {
-    (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()))
-        .prop_map(|(epoch, outcome, owner)| Mark { epoch, outcome, owner })
+    let original = option::of(any::<u64>().prop_map(Stamp));
+    (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()), original)
+        .prop_map(|(epoch, outcome, owner, original)| Mark { epoch, outcome, owner, original })
 }
 
 pub fn entry() -> impl Strategy<Value = Entry> {

@@ -23,6 +23,7 @@ use tombolo_wire::{
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
 const OTHER: Incarnation = Incarnation(0x52);
+const ORIGINAL: Stamp = Stamp(0x63);
 
 /// Parses hexadecimal digits. Spaces are ignored.
 fn hex(text: &str) -> Vec<u8> {
@@ -72,7 +73,7 @@ fn an_op_with_everything() {
     let entry = EntryRef {
         dot: Dot { origin: SENDER, seq: 9 },
         stamp: Stamp(0x0003_0001),
-        mark: Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER) },
+        mark: Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) },
         expires: Some(Millis(0x0405)),
         value: Some(b"value"),
     };
@@ -83,9 +84,10 @@ fn an_op_with_everything() {
     encode_op(&mut out, TABLE, &op);
     assert_bytes(
         &out,
-        "68000000 01 1f 01000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
+        "70000000 01 3f 01000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
          0504000000000000 e1 5200000000000000 2c01000000000000 5200000000000000 \
-         5200000000000000 0400000000000000 0300000000000000 0300 776173 6b6579 76616c7565",
+         6300000000000000 5200000000000000 0400000000000000 0300000000000000 0300 776173 6b6579 \
+         76616c7565",
     );
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
     let mut scratch = Vec::new();
@@ -329,7 +331,7 @@ fn sync_chunk() {
     let value = Entry {
         dot: Dot { origin: SENDER, seq: 6 },
         stamp: Stamp(7),
-        mark: Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER) },
+        mark: Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) },
         expires: Some(Millis(300)),
         value: Some(Arc::from(&b"v"[..])),
     };
@@ -356,11 +358,11 @@ fn sync_chunk() {
             requests: vec![remembered()],
             batches,
         })),
-        "9b000000 05 a100000000000000 02 03 \
+        "a3000000 05 a100000000000000 02 03 \
          01 5100000000000000 06 \
          01 03 6b6579 02 5100000000000000 06 5200000000000000 08 \
-         02 5100000000000000 06 0700000000000000 1f e1 5200000000000000 ac02 01 76 \
-         5200000000000000 08 0900000000000000 00 \
+         02 5100000000000000 06 0700000000000000 3f e1 5200000000000000 6300000000000000 \
+         ac02 01 76 5200000000000000 08 0900000000000000 00 \
          01 5100000000000000 05 02 01 00 01 5200000000000000 07 \
          01 5100000000000000 09 5200000000000000 0400000000000000 0300000000000000 feff 01",
     );

@@ -6,7 +6,6 @@
 
 use super::members::{SeenCollections, unique};
 use super::transaction::{Access, Transaction, TransactionError};
-use super::write::value_of;
 use super::{Machine, Served, SharedTable};
 use crate::callback::prepared::{self, Prepared};
 use crate::clock::now;
@@ -16,8 +15,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tombolo_core::{
     Change, CollectionType, Committed, Decision, Done, Edit, EntryRef, KeyOperation, Millis,
-    PartKey, Refused, Reply, Request, RequestRef, Room, TOLD_BYTES, Total,
+    PartKey, Refused, Reply, Request, RequestRef, Room, TOLD_BYTES, Table, Total,
 };
+use tombolo_store::ConcurrentStore;
 use tombolo_wire::MAX_RECORD;
 
 /// Number of runs without the lock.
@@ -59,7 +59,8 @@ impl SharedTable {
         run: impl FnOnce(&mut Transaction) -> Result<R, E>,
     ) -> Result<(Option<u64>, R), E> {
         let until = Instant::now() + LONGEST_HOLD;
-        let mut transaction = Transaction::new(self, latest(machine), until, Access::Exclusive);
+        let mut transaction =
+            Transaction::new(self, latest(&machine.table), until, Access::Exclusive);
         // A resolver of the program must not run under the lock.
         let (result, _) =
             prepared::without_asking(&mut Prepared::default(), || run(&mut transaction));
@@ -115,6 +116,9 @@ impl SharedTable {
                     Change::Put { value, expires, .. } => {
                         transaction.put(key, value, expires.map(|at| at.0))?;
                     }
+                    Change::Renew { expires, .. } => {
+                        transaction.set_expiry(key, expires.map(|at| at.0))?;
+                    }
                     Change::Delete => drop(transaction.delete(key)?),
                 }
             }
@@ -169,7 +173,7 @@ impl SharedTable {
         op: &AtomicOp,
     ) -> Option<(Option<u64>, Reply)> {
         let Edit::Add(by) = op.edit else { return None };
-        let time = latest(machine);
+        let time = latest(&machine.table);
         let (number, name, sum) = self.records.own_sum(&op.key, time, self.me)?;
         let room = Room { most: MAX_RECORD.saturating_sub(op.key.len()), may_grow: true };
         let number = Some(number.entry());
@@ -199,7 +203,8 @@ impl SharedTable {
             return served.into();
         }
         let until = Instant::now() + LONGEST_HOLD;
-        let mut transaction = Transaction::new(self, latest(&machine), until, Access::Exclusive);
+        let mut transaction =
+            Transaction::new(self, latest(&machine.table), until, Access::Exclusive);
         let told = match transaction.execute(&op) {
             Ok(AtomicResult::Done(told)) => told,
             Ok(AtomicResult::Unmet(holds)) => return Served::Reply(Reply::Unmet(holds)),
@@ -221,7 +226,8 @@ impl SharedTable {
         let settle =
             |machine: &mut Machine, transaction: &Transaction, reads: &Reads<'_>, result| {
                 let same = reads.iter().all(|(seen, now)| seen == now);
-                (same && transaction.collections_are_current(latest(machine))).then_some(result)
+                (same && transaction.collections_are_current(latest(&machine.table)))
+                    .then_some(result)
             };
         self.run_until_consistent(until, Access::ReadOnly, look, settle)
     }
@@ -236,7 +242,7 @@ impl SharedTable {
         settle: impl Fn(&mut Machine, &Transaction, &Reads<'_>, R) -> Option<T>,
     ) -> Option<T> {
         for _ in 0..FREE_RUNS {
-            let time = latest(&self.machine.lock());
+            let time = latest(&self.machine.lock().table);
             let mut transaction = Transaction::new(self, time, until, access);
             let (mut answers, result) = prepared::prepare(|| run(&mut transaction));
             let mut machine = self.machine.lock();
@@ -254,7 +260,7 @@ impl SharedTable {
         }
         let mut machine = self.machine.lock();
         let until = until.min(Instant::now() + LONGEST_HOLD);
-        let mut transaction = Transaction::new(self, latest(&machine), until, access);
+        let mut transaction = Transaction::new(self, latest(&machine.table), until, access);
         let result = run(&mut transaction);
         let current = transaction.current();
         // A transaction that ran out of this short time has no proper result.
@@ -277,7 +283,7 @@ impl SharedTable {
         if self.is_given_up(request.id) {
             return Some(Served::Stale);
         }
-        if !transaction.collections_are_current(latest(machine)) {
+        if !transaction.collections_are_current(latest(&machine.table)) {
             return None;
         }
         let owner = Some(request.id.origin);
@@ -295,7 +301,7 @@ impl SharedTable {
         let committed = table.commit(now(), request, reads, each, answer, |number, written| {
             let (key, change) = changes[number];
             // Only the first op carries the request: receivers take in a batch as a whole.
-            outgoing.add(self.id, links, key, value_of(change), written, carried.take());
+            outgoing.add(self.id, links, key, change.value(), written, carried.take());
         });
         let told = answer.cloned();
         match committed {
@@ -314,9 +320,9 @@ impl SharedTable {
 }
 
 /// Returns the time of now, or that of the latest stamp if that is ahead.
-fn latest(machine: &Machine) -> Millis {
+pub(super) fn latest(table: &Table<ConcurrentStore>) -> Millis {
     let time = now();
-    let stamped = machine.table.last_stamp().millis();
+    let stamped = table.last_stamp().millis();
     // By the stamp of a wrong clock, every value with an expiry would count as expired.
     if stamped.is_far_after(time) { time } else { time.max(stamped) }
 }

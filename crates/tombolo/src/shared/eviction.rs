@@ -2,13 +2,15 @@
 //!
 //! An eviction is an ordinary delete, so it reaches every node and merges like any other. The node
 //! that takes a write makes room for it, and so no node has to tell another how full it is. A
-//! collection is evicted as a whole.
+//! collection is evicted as a whole, a large one in steps.
 
+use super::plan::STEP;
 use super::{Machine, SharedTable};
 use std::sync::atomic::Ordering::Relaxed;
 use std::vec::IntoIter;
 use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey};
 use tombolo_store::{Reader, SHARDS};
+use tombolo_wire::MAX_BATCH_WRITES;
 
 /// Number of records from which the best are chosen. Redis looks at 5 for each eviction.
 const SAMPLE: usize = 64;
@@ -36,6 +38,9 @@ pub(super) struct Evictor {
     /// Keys of the collections that are about to be written. If one of them were evicted now, it
     /// would be left with its new members only.
     spared: Vec<Box<[u8]>>,
+    /// The key of a large collection whose eviction has begun, and the number of steps that are
+    /// left. These are counted, so that it ends although clients keep adding members.
+    unfinished: Option<(Box<[u8]>, usize)>,
 }
 
 struct Candidate {
@@ -44,6 +49,8 @@ struct Candidate {
     key: Box<[u8]>,
     expires: Option<Millis>,
     size: usize,
+    /// Number of members, if the key holds a collection.
+    members: usize,
 }
 
 impl Candidate {
@@ -52,7 +59,8 @@ impl Candidate {
     fn of(records: &Reader, key: &[u8], entry: EntryRef<'_>, now: Millis) -> Option<Candidate> {
         let size = OVERHEAD + key.len() + entry.value.map_or(0, <[u8]>::len);
         let Some(part) = PartKey::parse(key) else {
-            return Some(Candidate { rank: 0, key: key.into(), expires: entry.expires, size });
+            let expires = entry.expires;
+            return Some(Candidate { rank: 0, key: key.into(), expires, size, members: 0 });
         };
         let found = records.collections().get(part.key, || now)?;
         let (first, _) = found.records().next()?;
@@ -63,6 +71,7 @@ impl Candidate {
             expires: found.expires(),
             // The members are taken to be of one size.
             size: members.max(1) * size,
+            members,
         })
     }
 }
@@ -165,11 +174,21 @@ impl SharedTable {
             if policy == Evict::NoEviction || freed >= bytes {
                 break;
             }
+            // Other keys stay as long as the rest of a large collection makes room.
+            if let Some(size) = self.evict_on(machine, time) {
+                freed += size;
+                continue;
+            }
             let Some(victim) = machine.evictor.next(&self.records, policy, time) else { break };
             if machine.evictor.spared.contains(&victim.key) {
                 continue;
             }
-            if self.evict_key(machine, time, &victim.key) {
+            if victim.members > MAX_BATCH_WRITES {
+                machine.evictor.unfinished = Some((victim.key, victim.members / STEP));
+                self.memory.count_eviction();
+                continue;
+            }
+            if self.evict_key(machine, time, &victim.key, usize::MAX) > 0 {
                 self.memory.count_eviction();
             }
             freed += victim.size;
@@ -177,13 +196,29 @@ impl SharedTable {
         freed > 0
     }
 
-    /// Deletes whatever a key holds. Returns false if that is nothing.
-    fn evict_key(&self, machine: &mut Machine, time: Millis, key: &[u8]) -> bool {
+    /// Does the next step of evicting a large collection, and returns the number of bytes that it
+    /// frees. Returns `None` if no such eviction is under way, or if the table is paused.
+    pub(super) fn evict_on(&self, machine: &mut Machine, time: Millis) -> Option<usize> {
+        let (key, steps) = machine.evictor.unfinished.take_if(|_| !machine.table.is_paused())?;
+        // The last step takes whatever the key holds by then.
+        let most = if steps > 0 { STEP } else { MAX_BATCH_WRITES };
+        let freed = self.evict_key(machine, time, &key, most);
+        if steps > 0 && freed > 0 {
+            machine.evictor.unfinished = Some((key, steps - 1));
+        }
+        Some(freed)
+    }
+
+    /// Deletes the string of a key, and at most `most` of its members. Returns a low estimate of
+    /// the bytes that this frees; 0 if the key holds nothing.
+    fn evict_key(&self, machine: &mut Machine, time: Millis, key: &[u8], most: usize) -> usize {
         let Some(found) = self.records.collections().get(key, || time) else {
-            return self.write_unchecked(machine, time, key, Change::Delete).is_some();
+            return self
+                .write_unchecked(machine, time, key, Change::Delete)
+                .map_or(0, |_| OVERHEAD);
         };
         // As with DEL, increments are only taken away as far as this node has seen them.
-        let parts = found.records();
+        let parts = found.records().take(most);
         let parts = parts.map(|(part, sum)| (part.to_bytes(), sum.map(|it| it.reset().to_bytes())));
         let parts: Vec<(Vec<u8>, Option<Vec<u8>>)> = parts.collect();
         // A collection that somebody holds would be copied by the writes.
@@ -197,6 +232,6 @@ impl SharedTable {
             };
             (&part[..], change)
         }));
-        self.write_in_batches(machine, time, &changes).is_some()
+        self.write_in_batches(machine, time, &changes).map_or(0, |_| OVERHEAD * changes.len())
     }
 }

@@ -224,7 +224,8 @@ impl Transaction {
             let record = PartKey::increments(members.of(), part.key, name);
             self.put_part(record, &sum.to_bytes(), expires)?;
         }
-        members.set_value(part.name).map_or(Ok(()), |value| self.put_part(part, value, expires))
+        let is_set = members.set_value(part.name).is_some();
+        if is_set { self.renew(&part.to_bytes(), expires.map(Millis)) } else { Ok(()) }
     }
 
     /// Deletes a member. Returns true if it was there.
@@ -348,7 +349,7 @@ impl Transaction {
     /// [`TransactionError`].
     pub fn set_expiry(&mut self, key: &[u8], expires: Option<u64>) -> Result<(), TransactionError> {
         let expires = expires.map(Millis);
-        self.rewrite(key, expires)?;
+        self.renew(key, expires)?;
         match self.collection(key)? {
             Some(found) if found.members().is_some() => self.put_lifetime(key, expires),
             _ => Ok(()),

@@ -10,6 +10,7 @@ mod lock;
 mod members;
 pub(crate) mod memory;
 pub(crate) mod numbers;
+pub(crate) mod plan;
 pub(crate) mod pops;
 pub(crate) mod span;
 pub(crate) mod transaction;
@@ -300,7 +301,8 @@ impl SharedTable {
     /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut machine = self.machine.lock();
-        machine.table.set_wall(now());
+        let time = now();
+        machine.table.set_wall(time);
         let result = step(&mut machine.table);
         // The step may have detached a peer, whose link must get no further ops.
         if machine.links.len() > machine.table.contacts().count() {
@@ -308,8 +310,13 @@ impl SharedTable {
             links.retain(|link| machine.table.is_attached(link.incarnation));
             machine.set_links(links);
         }
+        // Pieces of syncs are such steps, and so is the acknowledgement of ops.
+        let deleted = self.is_writable() && self.delete_overtaken(&mut machine, time);
         let moved = self.note_acked(&machine);
         drop(machine);
+        if deleted {
+            self.mesh.schedule_flush();
+        }
         if moved {
             self.for_all.release(self.acked());
         }
@@ -515,6 +522,11 @@ impl SharedTable {
     /// Does one step of upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
         let mut machine = self.machine.lock();
+        if self.evict_on(&mut machine, now()).is_some() {
+            drop(machine);
+            self.mesh.schedule_flush();
+            return true;
+        }
         let has_more = machine.table.upkeep(steady(), now(), may_sweep);
         if !has_more && machine.table.needs_upkeep() {
             machine.unkept.enter();

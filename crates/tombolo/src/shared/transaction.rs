@@ -98,6 +98,8 @@ pub(super) enum Access {
     Glance,
     /// The caller holds the table's lock.
     Exclusive,
+    /// Other threads write meanwhile, and nothing is compared. The writes have no limit.
+    Plan,
 }
 
 /// Moment in a [`Transaction`]; from [`Transaction::savepoint`].
@@ -109,7 +111,7 @@ pub struct Savepoint {
 /// Value that a transaction writes; without one it deletes the key.
 #[derive(Clone)]
 pub(super) struct NewValue {
-    value: Option<Arc<[u8]>>,
+    pub(super) value: Option<Arc<[u8]>>,
     expires: Option<Millis>,
     /// The process that the record stays with, if only its expiry changes.
     owner: Option<Incarnation>,
@@ -118,8 +120,18 @@ pub(super) struct NewValue {
 }
 
 impl NewValue {
-    fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         self.value.as_deref().map_or(0, <[u8]>::len)
+    }
+
+    /// Returns the change that writes it. A new value belongs to `owner`.
+    pub(super) fn change(&self, owner: Option<Incarnation>) -> Change<'_> {
+        let expires = self.expires;
+        match (&self.value, self.owner) {
+            (Some(value), Some(owner)) => Change::Renew { value, expires, owner },
+            (Some(value), None) => Change::Put { value, expires, owner },
+            (None, _) => Change::Delete,
+        }
     }
 
     /// Returns the value as an entry that is written at `now`. Its dot is not known yet.
@@ -154,7 +166,7 @@ impl Transaction {
             now,
             until,
             access,
-            has_batches: false,
+            has_batches: access == Access::Plan,
             reads: BTreeMap::new(),
             collections: SeenCollections::default(),
             writes: BTreeMap::new(),
@@ -180,7 +192,7 @@ impl Transaction {
     /// ones before the last. Only a transaction of [`RawTable::transact`](crate::raw::RawTable) or
     /// [`RawTable::transact_as_leader`](crate::raw::RawTable) can have several.
     pub fn allow_batches(&mut self) {
-        self.has_batches = self.access == Access::Exclusive;
+        self.has_batches |= self.access == Access::Exclusive;
     }
 
     /// Calls `look` with the record of `key`.
@@ -325,13 +337,7 @@ impl Transaction {
         &self,
         owner: Option<Incarnation>,
     ) -> impl Iterator<Item = (&[u8], Change<'_>)> {
-        self.writes.iter().map(move |(key, NewValue { value, expires, owner: kept, .. })| {
-            let change = match value {
-                Some(value) => Change::Put { value, expires: *expires, owner: kept.or(owner) },
-                None => Change::Delete,
-            };
-            (&key[..], change)
-        })
+        self.writes.iter().map(move |(key, new)| (&key[..], new.change(owner)))
     }
 
     /// Calls `look` with the entry that `key` shows, increments included.
@@ -389,7 +395,7 @@ impl Transaction {
 
     /// Checks that another key may be read.
     pub(super) fn check_reads(&self, reads: usize) -> Result<(), TransactionError> {
-        let is_full = reads >= MOST_READS;
+        let is_full = reads >= MOST_READS && self.access != Access::Plan;
         if is_full { Err(TransactionError::TooMany { limit: MOST_READS }) } else { Ok(()) }
     }
 
@@ -409,8 +415,8 @@ impl Transaction {
         self.write(key, value, expires)
     }
 
-    /// Writes the record of `key` again with another expiry. Its value and its owner stay.
-    pub(super) fn rewrite(
+    /// Gives the record of `key` another expiry. Its value and its owner stay.
+    pub(super) fn renew(
         &mut self,
         key: &[u8],
         expires: Option<Millis>,

@@ -157,7 +157,7 @@ impl SharedTable {
         if self.records.collections().has(key) {
             return self.write_over_members(machine, &[(key, change)]);
         }
-        self.check_memory(machine, time, [(key, value_of(change))].into_iter())?;
+        self.check_memory(machine, time, [(key, change.value())].into_iter())?;
         Ok(self.write_unchecked(machine, time, key, change))
     }
 
@@ -183,7 +183,7 @@ impl SharedTable {
         let Machine { table, links, outgoing, .. } = machine;
         let written = table.write(time, key, change)?;
         let seq = written.dot.seq;
-        outgoing.add(self.id, links, key, value_of(change), &written, None);
+        outgoing.add(self.id, links, key, change.value(), &written, None);
         self.send(machine, seq);
         Some(seq)
     }
@@ -371,7 +371,7 @@ impl SharedTable {
         time: Millis,
         changes: &[(&[u8], Change<'_>)],
     ) -> Result<(), WriteError> {
-        let writes = changes.iter().map(|(key, change)| (*key, value_of(*change)));
+        let writes = changes.iter().map(|(key, change)| (*key, change.value()));
         self.check_memory(machine, time, writes)
     }
 
@@ -387,7 +387,7 @@ impl SharedTable {
         while !changes.is_empty() {
             let mut size = 0;
             let fits = |(key, change): &&(&[u8], Change<'_>)| {
-                size += key.len() + value_of(*change).map_or(0, <[u8]>::len);
+                size += key.len() + change.value().map_or(0, <[u8]>::len);
                 size <= MAX_BATCH_BYTES
             };
             // A record above the limit is sent alone.
@@ -414,7 +414,7 @@ impl SharedTable {
         let mut last = None;
         table.write_batch(time, changes.iter().copied(), |number, written| {
             let (key, change) = changes[number];
-            outgoing.add(self.id, links, key, value_of(change), written, None);
+            outgoing.add(self.id, links, key, change.value(), written, None);
             last = Some(written.dot.seq);
         });
         let seq = last?;
@@ -463,6 +463,18 @@ impl SharedTable {
         }
     }
 
+    /// Deletes the renewals of values that another node deleted concurrently (rule 9). Returns
+    /// true if there were any.
+    pub(super) fn delete_overtaken(&self, machine: &mut Machine, time: Millis) -> bool {
+        let Machine { table, links, outgoing, .. } = machine;
+        let mut last = None;
+        while let Some((key, written)) = table.delete_overtaken(time) {
+            last = Some(written.dot.seq);
+            outgoing.add(self.id, links, &key, None, &written, None);
+        }
+        last.inspect(|seq| self.send(machine, *seq)).is_some()
+    }
+
     /// Writes these keys anew with the values of this island, which override what another island
     /// wrote alone.
     pub(crate) fn override_writes(&self, exclusive: &[ExclusiveWrite]) {
@@ -479,14 +491,6 @@ impl SharedTable {
     }
 }
 
-/// Returns the value that a key holds after the change.
-pub(super) fn value_of(change: Change<'_>) -> Option<&[u8]> {
-    match change {
-        Change::Put { value, .. } => Some(value),
-        Change::Delete => None,
-    }
-}
-
 impl Machine {
     /// Returns the default expiry of a value that is written at `time`.
     fn expires(&self, time: Millis) -> Option<Millis> {
@@ -498,6 +502,9 @@ impl Machine {
         match change {
             Change::Put { value, expires: None, owner } => {
                 Change::Put { value, expires: self.expires(time), owner }
+            }
+            Change::Renew { value, expires: None, owner } => {
+                Change::Renew { value, expires: self.expires(time), owner }
             }
             other => other,
         }

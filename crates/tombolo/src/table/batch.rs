@@ -252,8 +252,7 @@ impl RawBatch {
                 // With a second key the bag may hold another version of the object, which must
                 // stay.
                 let is_there = match before {
-                    Some((_, CoreChange::Put { value: there, .. })) => *there == value,
-                    Some((_, CoreChange::Delete)) => false,
+                    Some((_, change)) => change.value() == Some(value),
                     None => self.table.contains_object(key, object),
                 };
                 if is_there {
@@ -282,9 +281,8 @@ fn within_limits(changes: &[(Vec<u8>, CoreChange<'_>)]) -> Result<(), BatchError
     if count > limit {
         return Err(BatchError::TooMany { count, limit });
     }
-    let size = |(key, change): &(Vec<u8>, CoreChange<'_>)| match change {
-        CoreChange::Put { value, .. } => key.len() + value.len(),
-        CoreChange::Delete => key.len(),
+    let size = |(key, change): &(Vec<u8>, CoreChange<'_>)| {
+        key.len() + change.value().map_or(0, <[u8]>::len)
     };
     let size = changes.iter().map(size).sum();
     let limit = MAX_BATCH_BYTES;

@@ -115,7 +115,7 @@ pub enum Change {
         expires: Option<u64>,
     },
     /// Change only the expiry. The value and its owner stay (see [`OwnerDown`](crate::OwnerDown)).
-    /// Nothing happens if the key holds nothing.
+    /// Nothing happens if the key holds nothing. A concurrent write or delete on another node wins.
     Expire {
         /// The new expiry, in milliseconds since the Unix epoch. Without one the table's TTL
         /// counts from now on, if it has any.
@@ -371,8 +371,8 @@ impl RawTable {
                 Change::Delete => Some(CoreChange::Delete),
                 Change::Expire { expires } => entry.map(|entry| {
                     held.extend_from_slice(entry.value.unwrap_or_default());
-                    let owner = Some(entry.owner());
-                    CoreChange::Put { value: &held, expires: expires.map(Millis), owner }
+                    let owner = entry.owner();
+                    CoreChange::Renew { value: &held, expires: expires.map(Millis), owner }
                 }),
                 Change::Put { value, expires } => {
                     let size = key.len() + value.len();

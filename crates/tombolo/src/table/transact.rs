@@ -5,6 +5,7 @@ use super::atomic::LONGEST;
 use crate::model::atomic::{AtomicError, AtomicResult};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked, Receipt};
+use crate::shared::plan::Plan;
 use crate::shared::transaction::Transaction;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +61,24 @@ impl RawTable {
         let (seq, result) = part.transact(run)?;
         part.mesh.schedule_flush();
         Ok((seq.map(|seq| part.receipt(seq)), result))
+    }
+
+    /// Calls `run` with a transaction that may write any number of keys and members, and returns
+    /// its writes as a [`Plan`]. Nothing is written before [`Plan::step`]. `run` holds no lock, so
+    /// it may take long; call this on a thread that may block. `key` chooses the fragment, as in
+    /// [`RawTable::transact`].
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`], or the error of `run`.
+    pub fn plan<R, E: From<WriteError>>(
+        &self,
+        key: &[u8],
+        run: impl FnOnce(&mut Transaction) -> Result<R, E>,
+    ) -> Result<(Plan, R), E> {
+        self.check(0)?;
+        self.must_not_be_bag()?;
+        self.part(key).plan(run)
     }
 
     /// Calls the procedure of the program ([`Node::set_procedure`](crate::Node::set_procedure)) on

@@ -146,6 +146,29 @@ async fn a_collection_is_evicted_as_a_whole() {
 }
 
 #[tokio::test]
+async fn the_eviction_of_a_large_collection_goes_on_without_further_writes() {
+    let node = start("n1", &[]).await;
+    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let table = node.create_table("large", newest.clone()).await.unwrap();
+    let fill = |at: &mut Transaction| {
+        (0..17_000_u32).try_for_each(|number| {
+            let name = number.to_be_bytes();
+            at.put_part(PartKey::member(CollectionType::Set, b"set", &name), b"", None)
+        })
+    };
+    let (mut plan, ()) = table.plan(b"set", fill).unwrap();
+    while !plan.is_done() {
+        plan.step().unwrap();
+    }
+    let max_memory = Some(table.info().bytes as u64);
+    let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
+    node.admin().alter("large", evicts).unwrap();
+    until("there is room", || table.put(b"string", b"1", None).is_ok()).await;
+    until("all members are gone", || table.collections().is_empty()).await;
+    assert_eq!(node.memory().evicted, 1);
+}
+
+#[tokio::test]
 async fn only_records_that_expire_are_evicted_if_that_is_declared() {
     let far = tombolo::raw::unix_millis() + 10_000_000;
     let expires = |number: u32| (!number.is_multiple_of(4)).then_some(far + u64::from(number));

@@ -2,7 +2,7 @@
 
 use crate::common::{PATIENCE, builder, content, value};
 use std::time::Duration;
-use tombolo::raw::{AtomicOp, Edit, Expect, Filter, RawTable};
+use tombolo::raw::{AtomicOp, Edit, Expect, Filter, RawTable, Transaction};
 use tombolo::{Ack, Declaration, Node, Policy, WatchEvent};
 
 async fn node_with_numbers() -> (Node, RawTable) {
@@ -77,4 +77,21 @@ async fn a_watch_tells_the_number() {
     add(&table, b"n", 5).await;
     let event = next().await;
     assert!(matches!(&event, WatchEvent::Insert { value, .. } if **value == *b"5"), "{event:?}");
+}
+
+#[tokio::test]
+async fn a_plan_deletes_only_what_was_there_when_it_began() {
+    let (_node, table) = node_with_numbers().await;
+    add(&table, b"counted", 7).await;
+    table.put(b"kept", b"old", None).unwrap();
+    table.put(b"gone", b"old", None).unwrap();
+    let keys: [&[u8]; 3] = [b"counted", b"kept", b"gone"];
+    let delete = |at: &mut Transaction| keys.iter().try_for_each(|key| at.delete(key).map(drop));
+    let (mut plan, ()) = table.plan(b"", delete).unwrap();
+    add(&table, b"counted", 2).await;
+    table.put(b"kept", b"new", None).unwrap();
+    plan.step().unwrap();
+    assert!(plan.is_done());
+    let left = [(b"counted".to_vec(), b"2".to_vec()), (b"kept".to_vec(), b"new".to_vec())];
+    assert_eq!(content(&table), left);
 }

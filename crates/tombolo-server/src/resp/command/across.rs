@@ -3,7 +3,10 @@
 //! Each database merges by itself, so these are separate writes. The copy is acknowledged before
 //! the original is deleted. Readers may see both for a moment, and a node that fails loses neither.
 
-use tombolo::raw::Transaction;
+use tombolo::{
+    Receipt,
+    raw::{RawTable, Transaction},
+};
 
 use super::{
     super::{
@@ -12,7 +15,7 @@ use super::{
     },
     CommandResult, Flow, Slow,
     call::Watched,
-    flush, lookup, rename,
+    flush, large, lookup, rename,
     types::{self, content, generic::is_there},
 };
 
@@ -81,8 +84,14 @@ pub(super) async fn transfer(
 ) -> Result<(), Failure> {
     let Transfer { from, to, database, replaces, moves } = transfer;
     let there = session.shared.open_database(database).await?;
-    let original = Watched::new(&session.table, &from);
-    let Some((content, expires)) = session.table.glance(|at| content::read(at, &from))? else {
+    let here = session.table.clone();
+    let key = from.clone();
+    // Both take a time that grows with the size of a collection.
+    let (original, found) = large::in_thread(move || {
+        Ok((Watched::new(&here, &key), here.glance(|at| content::read(at, &key))?))
+    })
+    .await?;
+    let Some((content, expires)) = found else {
         reply.integer(0);
         return Ok(());
     };
@@ -90,26 +99,38 @@ pub(super) async fn transfer(
     if !matches!(content, Content::String(_)) && !there.takes_collections() {
         return Err(Failure::NeedsDatabase);
     }
-    let write = |at: &mut Transaction| {
-        // A collection may have more members than one batch holds.
-        at.allow_batches();
-        let is_free = replaces || !is_there(at, &to)?;
+    let key = to.clone();
+    let write = move |at: &mut Transaction| {
+        let is_free = replaces || !is_there(at, &key)?;
         if is_free {
-            content::write(at, &to, &content, expires)?;
+            content::write(at, &key, &content, expires)?;
         }
-        Ok::<bool, Failure>(is_free)
+        Ok(is_free)
     };
-    let (receipt, done) = there.transact(&to, write)?;
+    let (receipt, done) = transact(session, &there, to, write).await?;
     // Until other nodes have the copy, the original must stay, because this node could fail.
     flush::acknowledged(session, &there, receipt.into_iter()).await?;
     if done && moves {
-        let delete = |at: &mut Transaction| {
-            // Another client may have written the key since it was copied. That write stays.
-            let is_same = original.is_current(at)?;
-            Ok::<bool, Failure>(is_same && at.delete(&from)?)
-        };
-        session.wrote(session.table.transact(&from, delete)?.0);
+        let key = from.clone();
+        // Another client may have written the key since it was copied. That write stays.
+        let delete = move |at: &mut Transaction| Ok(original.is_current(at)? && at.delete(&key)?);
+        let (receipt, _) = transact(session, &session.table, from, delete).await?;
+        session.wrote(receipt);
     }
     reply.integer(done.into());
     Ok(())
+}
+
+/// Runs a transaction on one key: in one step if a batch holds its writes, otherwise in many.
+async fn transact(
+    session: &Session,
+    table: &RawTable,
+    key: Vec<u8>,
+    run: impl Fn(&mut Transaction) -> Result<bool, Failure> + Send + 'static,
+) -> Result<(Option<Receipt>, bool), Failure> {
+    match table.transact(&key, &run) {
+        Err(failure) if large::is_needed(&failure) => {}
+        done => return done,
+    }
+    session.shared.large.transact(table, [key].into(), run).await
 }

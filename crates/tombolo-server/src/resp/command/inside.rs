@@ -244,8 +244,6 @@ pub(super) fn alone(
     reply: &mut Reply,
     limit: usize,
 ) -> CommandResult {
-    // A collection may have more members than one batch holds.
-    transaction.allow_batches();
     let flow = command(spec, transaction, args, reply)?;
     // As an error this ends the transaction. Otherwise the client would lose what it has popped.
     if reply.has_overflowed() { Err(Failure::ReplyTooLarge(limit)) } else { Ok(flow) }

@@ -40,6 +40,7 @@ mod introspection;
 mod keys;
 mod keyspace;
 mod kill;
+mod large;
 mod lcs;
 mod lookup;
 mod multi;
@@ -68,6 +69,7 @@ pub(crate) use category::Category;
 pub(crate) use client_pause::ClientPause;
 pub(crate) use config::TABLE_SETTING;
 pub(crate) use group::Group;
+pub(crate) use large::LargeCommand;
 pub(crate) use lookup::{all_commands, by_number, named, positions};
 pub(crate) use multi::{Queue, Watch};
 pub(crate) use pause::TimedPause;
@@ -105,6 +107,8 @@ pub(crate) enum Slow {
     },
     /// DEL or UNLINK of large collections.
     Delete(Command),
+    /// Another command that writes more than one batch holds.
+    Large(Command),
     /// FLUSHDB.
     Flush,
     FlushAll,
@@ -138,7 +142,7 @@ pub(crate) enum Slow {
     Typed(Box<types::waiting::Request>),
     /// Such a command that its neighbours in a pipeline can travel with.
     Run(Box<types::run::Run>),
-    /// A write to a paused table, or a command during CLIENT PAUSE.
+    /// A write to a paused table, a command during CLIENT PAUSE, or one behind a large command.
     Paused(Command),
 }
 
@@ -216,6 +220,7 @@ pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply)
             scan::keys_in_steps(session, &pattern, as_scan, reply).await
         }
         Slow::Delete(keys) => types::deleting::delete_in_steps(session, keys.args(), reply).await,
+        Slow::Large(command) => large::execute(session, command, reply).await,
         Slow::Flush => flush::flush_selected(session, reply).await,
         Slow::WrongPassword => greeting::refuse_login(session).await,
         Slow::Users(change) => acl::change_now(session, change, reply).await,
@@ -281,7 +286,9 @@ fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
         return queued;
     }
     session.starts(spec);
-    if !session.in_turn && session.shared.client_pause.holds(session, spec, args) {
+    let is_held = session.shared.client_pause.holds(session, spec, args)
+        || session.shared.large.holds(&session.table, spec, args);
+    if is_held && !session.in_turn {
         return Ok(Flow::Slow(Slow::Paused(args.from(0).collect())));
     }
     let writes = spec.has(spec::WRITE) && !session.in_turn;

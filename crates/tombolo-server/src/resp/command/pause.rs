@@ -114,6 +114,7 @@ pub(crate) async fn execute_in_turn(
     let table = session.table.clone();
     loop {
         session.shared.client_pause.ended().await;
+        session.shared.large.ended().await;
         let turn = table.unpaused().await?;
         let start = reply.len();
         // With this flag, `attempt` reports another pause as an error and does not queue the write

@@ -40,7 +40,7 @@ use tombolo::raw::{Collection, CollectionType, Members, RESERVED, Transaction};
 
 use super::{
     super::{failure::Failure, parser::Args, reply::Reply, session::Session},
-    CommandResult, Flow, Slow, bags, inside, lookup,
+    CommandResult, Flow, Slow, bags, inside, large, lookup,
     spec::{self, Spec},
 };
 
@@ -85,10 +85,18 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     }
     // This write needs no leader: it takes effect here, and replicates like any other.
     let limit = session.shared.settings.max_reply;
+    let start = reply.len();
     let run = |transaction: &mut Transaction| inside::alone(spec, transaction, args, reply, limit);
-    let (receipt, _) = session.table.transact(args.at(1), run)?;
-    session.wrote(receipt);
-    Ok(Flow::Next)
+    match session.table.transact(args.at(1), run) {
+        Err(failure) if large::is_needed(&failure) => {
+            reply.truncate(start);
+            Ok(Flow::Slow(Slow::Large(args.from(0).collect())))
+        }
+        done => {
+            session.wrote(done?.0);
+            Ok(Flow::Next)
+        }
+    }
 }
 
 /// True for a command that only writes with an option, and was sent without it.

@@ -103,7 +103,11 @@ fn execute_here(
 ) -> Result<Option<bool>, Failure> {
     let start = reply.len();
     let limit = session.shared.settings.max_reply;
-    let run = |transaction: &mut Transaction| inside::alone(spec, transaction, args, reply, limit);
+    let run = |transaction: &mut Transaction| {
+        // A client may pop or restore more members than one batch holds.
+        transaction.allow_batches();
+        inside::alone(spec, transaction, args, reply, limit)
+    };
     // `None` if another node leads, which the caller then asks.
     let Some((receipt, _)) = session.table.transact_as_leader(run)? else { return Ok(None) };
     session.wrote(receipt);

@@ -1,0 +1,135 @@
+//! Renewals that meet the delete of their value (rule 9).
+//!
+//! A renewal is a new event, which a concurrent delete has not seen. In a table without tombstones
+//! it would bring the deleted value back. So each replica remembers which values were deleted, until
+//! every member has the deletes. A renewal of such a value is *overtaken*, and the replica deletes
+//! it by a write of its own. To forget a delete early loses nothing: the renewal stays.
+
+use crate::clock::{Dot, VersionVector};
+use crate::entry::EntryRef;
+use crate::id::Incarnation;
+use crate::replica::Replica;
+use crate::store::Store;
+use crate::time::Stamp;
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::mem;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Number of the latest deletes that are remembered at least. Each takes some 15 bytes.
+const REMEMBERED: usize = 100_000;
+
+/// The values that were deleted lately, and the renewals of them that the table holds.
+#[derive(Default, Debug)]
+pub struct Renewals {
+    newer: Deletes,
+    older: Deletes,
+    /// The keys that may hold an overtaken renewal, each with the stamp of the deleted value.
+    overtaken: BTreeSet<(Box<[u8]>, Stamp)>,
+}
+
+/// Deletes that are forgotten together.
+#[derive(Default, Debug)]
+struct Deletes {
+    /// A hash of the key and the stamp of each deleted value.
+    values: BTreeSet<u64>,
+    /// The last delete of each origin.
+    last: VersionVector,
+}
+
+/// Renewals of a value that was deleted.
+#[derive(Debug)]
+pub struct Overtaken {
+    /// The key.
+    pub key: Box<[u8]>,
+    /// The stamp of the value.
+    pub original: Stamp,
+    /// The renewals.
+    pub dots: Vec<Dot>,
+}
+
+impl Renewals {
+    /// Notes an event of `key` that the replica has written or merged.
+    #[inline]
+    pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
+        let Some(original) = event.mark.original else { return };
+        let value = xxh3_64_with_seed(key, original.0);
+        let is_overtaken = match event.value {
+            Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
+            None => {
+                self.remember(value, event.dot);
+                !renewals(replica, key, original).is_empty()
+            }
+        };
+        if is_overtaken {
+            self.overtaken.insert((key.into(), original));
+        }
+    }
+
+    fn remember(&mut self, value: u64, delete: Dot) {
+        if self.newer.values.len() >= REMEMBERED {
+            self.older = mem::take(&mut self.newer);
+        }
+        self.newer.values.insert(value);
+        self.newer.last.raise(delete.origin, delete.seq);
+    }
+
+    /// Takes the next overtaken renewals that the replica still holds.
+    pub fn take_overtaken<S: Store>(&mut self, replica: &Replica<S>) -> Option<Overtaken> {
+        loop {
+            let (key, original) = self.overtaken.pop_first()?;
+            let dots = renewals(replica, &key, original);
+            // The table may have been altered. A tombstone could remove other values of the key.
+            if !dots.is_empty() && !replica.remembers_deletes() {
+                return Some(Overtaken { key, original, dots });
+            }
+        }
+    }
+
+    /// Forgets the older deletes once they are stable: every renewal whose writer had not seen them
+    /// has arrived by then. `stable` returns the sequence number up to which the dots of an origin
+    /// are stable.
+    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64) {
+        if self.older.last.iter().all(|(origin, seq)| seq <= stable(origin)) {
+            self.older = mem::take(&mut self.newer);
+        }
+    }
+
+    /// Number of deletes that are remembered.
+    pub fn len(&self) -> usize {
+        self.newer.values.len() + self.older.values.len()
+    }
+}
+
+/// Returns the renewals that `key` holds of the value with the stamp `original`.
+fn renewals<S: Store>(replica: &Replica<S>, key: &[u8], original: Stamp) -> Vec<Dot> {
+    let mut dots = Vec::new();
+    replica.store().entries(key, &mut |entry| {
+        if entry.value.is_some() && entry.mark.original == Some(original) {
+            dots.push(entry.dot);
+        }
+    });
+    dots
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_deletes_are_remembered_while_a_member_is_away() {
+        let mut renewals = Renewals::default();
+        let count = 3 * REMEMBERED as u64 + 1;
+        for seq in 1..=count {
+            renewals.remember(seq, Dot { origin: Incarnation(1), seq });
+        }
+        renewals.forget_stable(|_| 0);
+        assert_eq!(renewals.len(), REMEMBERED + 1);
+        renewals.forget_stable(|_| count - 1);
+        renewals.forget_stable(|_| count - 1);
+        assert_eq!(renewals.len(), 1);
+        renewals.forget_stable(|_| count);
+        assert_eq!(renewals.len(), 0);
+    }
+}

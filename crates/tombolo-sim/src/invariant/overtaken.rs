@@ -1,0 +1,33 @@
+//! Rule 9: a node deletes a renewal by itself only if a client has deleted the value that it renews.
+
+use super::{Checked, View};
+use crate::oracle::{Cause, Log, Op};
+use tombolo_core::{Dot, Stamp, Store};
+
+pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked {
+    if op.cause != Cause::Overtaken {
+        return Ok(());
+    }
+    let log = view.log;
+    let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
+    let by_clients = deletes.filter(|op| op.cause == Cause::Client);
+    let deleted: Vec<Option<Stamp>> =
+        by_clients.flat_map(|op| &op.replaces).map(|dot| written(log, *dot)).collect();
+    match op.replaces.iter().find(|renewal| !deleted.contains(&written(log, **renewal))) {
+        Some(renewal) => {
+            let text = format!("{:?} deletes {renewal:?}, whose value no client deleted", op.dot);
+            Err(view.violation("only deleted values overtake their renewals", text))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the stamp of the write that made the value of an event. A renewal is followed back to
+/// the newest value that it replaced.
+fn written(log: &Log, dot: Dot) -> Option<Stamp> {
+    let op = log.find(dot)?;
+    match op.mark.original {
+        Some(_) => op.replaces.iter().filter_map(|dot| written(log, *dot)).max(),
+        None => Some(op.stamp),
+    }
+}

@@ -1,0 +1,83 @@
+//! A change of the expiry that meets a write or a delete of its value (rule 9).
+
+use crate::scenario;
+
+/// Plays `story` under both policies that go by time. At its beginning three linked nodes have the
+/// value `old` under the key `a`.
+fn with_a_value(story: &str) {
+    for policy in ["newest", "last_writer_wins"] {
+        let beginning = "start all \n wait 60 \n link all \n wait 60 \n put 0 a old \n wait 60";
+        scenario(3, &format!("declare policy={policy} \n {beginning} \n {story}"));
+    }
+}
+
+/// Plays `story` while node 1 is cut off, and expects `value` everywhere after the split.
+fn in_a_split(story: &str, value: &str) {
+    with_a_value(&format!(
+        "cut 0 1 \n cut 2 1 \n unlink 0 1 \n unlink 2 1
+         {story}
+         wait 200
+         whole
+         expect 0 a {value}
+         expect 1 a {value}"
+    ));
+}
+
+#[test]
+fn a_renewal_does_not_undo_a_write_that_is_on_its_way() {
+    with_a_value("put 0 a new \n renew 1 a 90000 \n rest \n expect 1 a new \n expect 2 a new");
+}
+
+#[test]
+fn a_renewal_does_not_undo_a_delete_that_is_on_its_way() {
+    with_a_value(
+        "del 0 a
+         renew 1 a 90000
+         renew 1 a 95000
+         deliver 0 1 ops 1
+         expect 1 a -
+         deliver 1 0 ops 1
+         expect 0 a -
+         whole
+         expect 2 a -",
+    );
+}
+
+#[test]
+fn a_later_renewal_on_another_island_undoes_no_write() {
+    in_a_split("put 0 a new \n wait 20 \n renew 1 a 90000", "new");
+}
+
+#[test]
+fn a_later_renewal_on_another_island_undoes_no_delete() {
+    in_a_split("del 0 a \n wait 20 \n renew 1 a 90000", "-");
+}
+
+#[test]
+fn a_delete_counts_against_renewals_after_the_end_of_its_writer() {
+    in_a_split("del 0 a \n wait 20 \n crash 0 \n restart 0 \n renew 1 a 90000", "-");
+}
+
+#[test]
+fn the_later_of_two_renewals_counts() {
+    in_a_split("renew 0 a 50 \n wait 20 \n renew 1 a 90000", "old");
+}
+
+#[test]
+fn a_renewal_keeps_a_value_that_has_expired_on_the_other_island() {
+    with_a_value(
+        "put 0 a short 100
+         rest
+         cut 0 1 \n cut 2 1 \n unlink 0 1 \n unlink 2 1
+         renew 1 a 90000
+         wait 400
+         expect 0 a -
+         whole
+         expect 0 a short",
+    );
+}
+
+#[test]
+fn a_delete_spares_the_renewal_of_a_value_that_it_has_not_seen() {
+    in_a_split("del 0 a \n wait 20 \n put 1 a new \n renew 1 a 90000", "new");
+}

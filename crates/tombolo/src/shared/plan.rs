@@ -1,0 +1,123 @@
+//! Plans: transactions that are too large for one hold of the table's lock.
+
+use super::transaction::{Access, NewValue, Transaction};
+use super::{Machine, SharedTable};
+use crate::clock::now;
+use crate::model::debug_as;
+use crate::model::error::WriteError;
+use crate::model::receipt::Receipt;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::vec::IntoIter;
+use tombolo_core::{Change, Millis, PartKey, Sum, VersionVector};
+
+/// Number of records that one step writes.
+pub(super) const STEP: usize = 256;
+
+/// Time that a transaction is told to have for its plan.
+const LONGEST: Duration = Duration::from_secs(300);
+
+/// The writes of a transaction, to be made in short steps; from
+/// [`RawTable::plan`](crate::raw::RawTable::plan).
+///
+/// Readers see each step. A key that gets new content loses its old one first. Keys that are only
+/// deleted go last, so a plan that moves a key loses nothing if it is cut off. A delete spares what
+/// others have written since the plan began.
+pub struct Plan {
+    table: Arc<SharedTable>,
+    /// The writes that the table had when the plan began.
+    seen: VersionVector,
+    writes: IntoIter<(Vec<u8>, NewValue)>,
+    /// Bytes for which the next step must find room. The first one does that for all.
+    bytes: usize,
+}
+
+debug_as!(Plan, it, table: it.table.name, writes: it.writes.len());
+
+impl SharedTable {
+    /// Calls `run` without the lock, and returns its writes. None is made yet.
+    pub(crate) fn plan<R, E>(
+        self: &Arc<Self>,
+        run: impl FnOnce(&mut Transaction) -> Result<R, E>,
+    ) -> Result<(Plan, R), E> {
+        let (seen, time) = self.peek(|table| (table.seen(), super::calls::latest(table)));
+        let mut transaction = Transaction::new(self, time, Instant::now() + LONGEST, Access::Plan);
+        let result = run(&mut transaction)?;
+        let mut writes: Vec<(Vec<u8>, NewValue)> = transaction.writes.into_iter().collect();
+        let added = || writes.iter().filter(|(record, new)| !is_removal(record, new));
+        let bytes = added().map(|(record, new)| record.len() + new.size()).sum();
+        let filled: BTreeSet<&[u8]> = added().map(|(record, _)| key_of(record)).collect();
+        let filled: BTreeSet<Vec<u8>> = filled.into_iter().map(<[u8]>::to_vec).collect();
+        // Old and new content side by side would look like two types that met after a split.
+        writes.sort_by_cached_key(|(record, new)| {
+            (!filled.contains(key_of(record)), !is_removal(record, new))
+        });
+        Ok((Plan { table: Arc::clone(self), seen, writes: writes.into_iter(), bytes }, result))
+    }
+}
+
+impl Plan {
+    /// Returns true if all writes are made.
+    pub fn is_done(&self) -> bool {
+        self.writes.len() == 0
+    }
+
+    /// Makes the next few hundred writes. Returns the receipt of the last one, if there was any.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::Paused`]: call it again after the pause. [`WriteError::MemoryFull`], only from
+    /// the first step: nothing is written.
+    pub fn step(&mut self) -> Result<Option<Receipt>, WriteError> {
+        let table = Arc::clone(&self.table);
+        let mut machine = table.lock_to_write()?;
+        let time = now();
+        if self.bytes > 0 && !table.make_room(&mut machine, time, self.bytes) {
+            return Err(WriteError::MemoryFull);
+        }
+        self.bytes = 0;
+        let mut writes: Vec<(Vec<u8>, NewValue)> = self.writes.by_ref().take(STEP).collect();
+        writes.retain_mut(|(record, new)| self.spare_later_writes(&machine, time, record, new));
+        let changes = writes.iter().map(|(record, new)| (&record[..], new.change(None)));
+        let changes: Vec<(&[u8], Change<'_>)> = changes.collect();
+        let last = table.write_in_batches(&mut machine, time, &changes);
+        drop(machine);
+        table.mesh.schedule_flush();
+        Ok(last.map(|seq| table.receipt(seq)))
+    }
+
+    /// Adapts a removal to the writes that its record has got since the plan began. Returns false
+    /// if it is to be left out.
+    fn spare_later_writes(
+        &self,
+        machine: &Machine,
+        time: Millis,
+        record: &[u8],
+        new: &mut NewValue,
+    ) -> bool {
+        if !is_removal(record, new) {
+            return true;
+        }
+        let held = machine.table.visible(record, time);
+        let Some(reset) = new.value.as_deref().and_then(Sum::parse) else {
+            return held.iter().all(|entry| self.seen.covers(entry.dot));
+        };
+        // Increments since the beginning stay, because the reset has not seen them.
+        let sums = held.iter().filter_map(|entry| Sum::parse(entry.value.as_deref()?));
+        new.value = Some(sums.fold(reset, Sum::join).to_bytes().into());
+        true
+    }
+}
+
+/// Returns true for a delete, and for the reset of a sum.
+fn is_removal(record: &[u8], new: &NewValue) -> bool {
+    let is_sum = || PartKey::parse(record).is_some_and(|part| part.role.is_sum());
+    let is_reset = |value| is_sum() && Sum::parse(value).is_some_and(|sum| sum.total().is_none());
+    new.value.as_deref().is_none_or(is_reset)
+}
+
+/// Returns the key that a record belongs to, as users know it.
+fn key_of(record: &[u8]) -> &[u8] {
+    PartKey::parse(record).map_or(record, |part| part.key)
+}
