@@ -7,7 +7,7 @@
 
 use crate::clock::{Dot, VersionVector};
 use crate::entry::EntryRef;
-use crate::id::Incarnation;
+use crate::id::{Incarnation, mix};
 use crate::replica::Replica;
 use crate::store::Store;
 use crate::time::Stamp;
@@ -54,7 +54,8 @@ impl Renewals {
     #[inline]
     pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
         let Some(original) = event.mark.original else { return };
-        let value = xxh3_64_with_seed(key, original.0);
+        // Without `mix`, short keys that are alike would collide under stamps that are alike.
+        let value = xxh3_64_with_seed(key, mix(original.0));
         let is_overtaken = match event.value {
             Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
             None => {

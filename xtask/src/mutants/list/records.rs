@@ -324,8 +324,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "9: a delete overtakes renewals of other values",
         seeds: 2000,
         file: "renewals.rs",
-        right: "xxh3_64_with_seed(key, original.0)",
-        wrong: "xxh3_64_with_seed(key, 0)",
+        right: "xxh3_64_with_seed(key, mix(original.0))",
+        wrong: "xxh3_64_with_seed(key, mix(0))",
     },
     Mutant {
         name: "9: a delete is forgotten before it is stable",
