@@ -2,7 +2,7 @@
 #![no_main]
 
 #[allow(dead_code, reason = "tests use the rest")]
-#[path = "../../crates/tombolo-core/tests/common/memory.rs"]
+#[path = "../../crates/tombolo-core/tests/rules/memory.rs"]
 mod memory;
 
 use libfuzzer_sys::fuzz_target;

@@ -28,6 +28,7 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     prepare(root, &copy)?;
     // A core that is broken already would seem to catch every mutant.
     ensure!(simulate(&copy, 100)?.is_none(), "the core breaks an invariant without any mutant");
+    ensure!(test(&copy)?.is_none(), "a test of the core fails without any mutant");
     println!("{:<46} {:>6}  {:>8}  caught by", "mutant", "seeds", "at seed");
     let mut survivors = 0;
     for mutant in chosen {
@@ -150,9 +151,14 @@ fn original(root: &Path, mutant: &Mutant) -> Result<String> {
 
 /// Runs the core's tests. Returns the first that failed.
 fn test(copy: &Path) -> Result<Option<(u64, String)>> {
-    let run = cargo(copy, &["test", "--quiet", "--offline", "--package", "tombolo-core"])
-        .args(["--lib", "--tests"])
-        .output()?;
+    // One after the other, so that the slow ones are only built if the others pass.
+    let targets = ["--lib", "--test=rules", "--test=laws"];
+    targets.into_iter().find_map(|target| test_one(copy, target).transpose()).transpose()
+}
+
+fn test_one(copy: &Path, target: &str) -> Result<Option<(u64, String)>> {
+    let test = ["test", "--quiet", "--offline", "--package", "tombolo-core", target];
+    let run = cargo(copy, &test).output()?;
     if run.status.success() {
         return Ok(None);
     }

@@ -1,6 +1,6 @@
 //! Golden dialogues between nodes. They are the protocol, told by examples: read `scripts/`.
 
-mod dialogue;
+use crate::dialogue;
 
 macro_rules! scripts {
     ($($name:ident,)*) => {

@@ -1,9 +1,6 @@
 //! Tables that differ although both nodes have seen the same are compared, with a notice.
 
-#[path = "common/memory.rs"]
-mod memory;
-
-use memory::{Memory, NOW, linked, me, peer};
+use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
     Change, Declaration, Effect, Epochs, Event, Message, Millis, Node, Notice, Sweep, TableId,
     Tables,

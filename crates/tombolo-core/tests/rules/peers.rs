@@ -1,9 +1,6 @@
 //! Messages to one peer when another comes, goes, or is forgotten.
 
-#[path = "common/memory.rs"]
-mod memory;
-
-use memory::{Memory, NOW, linked, me, peer};
+use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
     AtomicMessage, Begin, BeginRule, Change, Declaration, Edit, Effect, Epochs, Event, Expect,
     JoinState, KeyOperation, Member, Message, Millis, Node, NodeId, Notice, Operation, Reply,

@@ -1,9 +1,6 @@
 //! Peers whose clocks show anything.
 
-#[path = "common/memory.rs"]
-mod memory;
-
-use memory::{Memory, NOW, linked, me, peer};
+use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
     Change, Declaration, Dot, Effect, EntryRef, Epochs, Event, Mark, Member, Message, Millis, Node,
     Notice, OpRef, Settings, Stamp, Tables,

@@ -1,9 +1,6 @@
 //! A node makes, alters and opens the fragments of a table, in whatever order it hears of them.
 
-#[path = "common/memory.rs"]
-mod memory;
-
-use memory::{Memory, NOW, linked, me, peer};
+use crate::memory::{Memory, NOW, linked, me, peer};
 use std::collections::BTreeMap;
 use tombolo_core::{
     AlterError, Declaration, DeclarationError, DeclareError, Dropped, Effect, Epochs, Event, Merge,

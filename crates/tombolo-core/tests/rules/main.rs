@@ -1,0 +1,14 @@
+//! Tests of single rules, on tables and nodes of the core. They are one program, which builds faster
+//! than many. The random tests are in `laws.rs`.
+
+mod alterations;
+mod batches;
+mod clocks;
+mod dialogue;
+mod differences;
+mod fingerprints;
+mod fragments;
+mod memory;
+mod peers;
+mod rest;
+mod scripts;
