@@ -188,6 +188,13 @@ class Islands:
 
     def content(self, node):
         """The type, the expiry and the content of each key."""
+        try:
+            return self.read_content(node)
+        except redis.ResponseError:
+            # A string may expire between two questions, and show the members that it hid.
+            return self.read_content(node)
+
+    def read_content(self, node):
         client = self.clients[node]
 
         def ask(commands):
