@@ -1,4 +1,4 @@
-//! The changes that watchers of a table get when its policy is altered.
+//! Alterations of a table: the order of events across them, and the changes that watchers get.
 
 use tombolo_core::{
     BTreeStore, Change, Declaration, Entry, EntryRef, Epochs, Incarnation, Limits, Millis, OpRef,
@@ -83,4 +83,19 @@ fn another_policy_is_asked_about_what_the_last_one_left_undecided() {
     assert_eq!(table.alarms(), 0);
     assert_eq!(table.resolvable(NOW, 9), [conflict]);
     assert!(table.ledger().iter().all(|conflict| conflict.settled.is_some()));
+}
+
+#[test]
+fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
+    let before = put(&mut table(PEER), b"before");
+    let mut table = table(ME);
+    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    table.adopt(&Declaration::default(), Epochs::default().after(&newest).expect("the first"));
+    table.write(Millis(1), b"key", Change::Put { value: b"after", expires: None, owner: None });
+    table.attach(PEER);
+    table.on_attach(PEER, 0);
+    let entry = before.as_ref();
+    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], request: None });
+    let values: Vec<_> = table.visible(b"key", NOW).into_iter().map(|it| it.value).collect();
+    assert_eq!(values, [Some(b"after".as_slice().into())]);
 }
