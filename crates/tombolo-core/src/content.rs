@@ -89,6 +89,11 @@ impl<S: Store> Content<S> {
         &self.renewals
     }
 
+    /// The deletes that renewals are compared with, to forget them.
+    pub fn renewals_mut(&mut self) -> &mut Renewals {
+        &mut self.renewals
+    }
+
     /// The executed atomic operations.
     pub fn executed(&self) -> &Executed {
         &self.executed

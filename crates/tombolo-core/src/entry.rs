@@ -18,9 +18,18 @@ pub struct Mark {
     /// The process that the record belongs to (rule 10), if that is not the origin of its dot: the
     /// leader writes for the process that asked.
     pub owner: Option<Incarnation>,
-    /// The stamp of the write that made the value, in a renewal (rule 9). In a table without
-    /// tombstones a delete has it, too: that of the value which it removed.
-    pub original: Option<Stamp>,
+    /// The write that made the value, in a renewal (rule 9). In a table without tombstones a delete
+    /// has it, too: that of the value which it removed.
+    pub original: Option<Original>,
+}
+
+/// The write that made a value. Two processes may give out the same stamp, so both fields are needed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Original {
+    /// Its stamp.
+    pub stamp: Stamp,
+    /// The origin of its dot.
+    pub origin: Incarnation,
 }
 
 /// One event of a key, borrowed: a value, or a delete that must be remembered (rule 7).
@@ -56,14 +65,14 @@ impl EntryRef<'_> {
         self.rank() > other.rank()
     }
 
-    /// The stamp of the write that made the value. A renewal leaves it as it is.
-    pub fn written(&self) -> Stamp {
-        self.mark.original.unwrap_or(self.stamp)
+    /// The write that made the value: this one, unless it is a renewal.
+    pub fn original(&self) -> Original {
+        self.mark.original.unwrap_or(Original { stamp: self.stamp, origin: self.dot.origin })
     }
 
     /// The rank of the event among those of its key.
     pub fn rank(&self) -> Rank {
-        Rank(self.mark.epoch, self.written(), self.stamp, self.dot)
+        Rank(self.mark.epoch, self.original(), self.stamp, self.dot)
     }
 
     /// A copy that owns its value.
@@ -90,10 +99,10 @@ pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     Some(xxh3_64_with_seed(value, xxh3_64_with_seed(key, dot ^ expires)))
 }
 
-/// Rank of an event among those of its key: by epoch, then by the stamp of its value, then by its
-/// own stamp, then by dot. The two stamps differ only in renewals.
+/// Rank of an event among those of its key: by epoch, then by the write that made its value. Stamp
+/// and dot decide between renewals of one value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Rank(pub u8, pub Stamp, pub Stamp, pub Dot);
+pub struct Rank(pub u8, pub Original, pub Stamp, pub Dot);
 
 /// One event of a key, owned. See [`EntryRef`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -135,8 +144,8 @@ pub enum Change<'a> {
         /// The process that the record is to belong to; this one if none is given.
         owner: Option<Incarnation>,
     },
-    /// The key keeps its value with another expiry. A concurrent write or delete of that value wins
-    /// over a renewal (rule 9).
+    /// The key keeps its value with another expiry. A renewal ranks below every write
+    /// that replaced the value, and does not bring it back after a delete (rule 9).
     Renew {
         /// The value that the key shows.
         value: &'a [u8],

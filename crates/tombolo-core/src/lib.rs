@@ -52,7 +52,7 @@ pub use declaration::{
     Arguments, Declaration, DeclarationError, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
     PolicyFacts, Versioned,
 };
-pub use entry::{Change, Entry, EntryRef, Mark, Rank, fingerprint_of};
+pub use entry::{Change, Entry, EntryRef, Mark, Original, Rank, fingerprint_of};
 pub use error::{AlterError, DeclarationMismatch, DeclareError, DropError};
 pub use feed::{ChangeKind, KeyChange, TooOld};
 pub use fragment::{fragment_of, full_name, is_full_name, is_table_name};

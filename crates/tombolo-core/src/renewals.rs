@@ -6,11 +6,10 @@
 //! it by a write of its own. To forget a delete early loses nothing: the renewal stays.
 
 use crate::clock::{Dot, VersionVector};
-use crate::entry::EntryRef;
+use crate::entry::{EntryRef, Original};
 use crate::id::{Incarnation, mix};
 use crate::replica::Replica;
 use crate::store::Store;
-use crate::time::Stamp;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -25,14 +24,16 @@ const REMEMBERED: usize = 100_000;
 pub struct Renewals {
     newer: Deletes,
     older: Deletes,
-    /// The keys that may hold an overtaken renewal, each with the stamp of the deleted value.
-    overtaken: BTreeSet<(Box<[u8]>, Stamp)>,
+    /// The keys that may hold an overtaken renewal, each with the deleted value.
+    overtaken: BTreeSet<(Box<[u8]>, Original)>,
+    /// True while the table is held apart from an island.
+    is_held: bool,
 }
 
 /// Deletes that are forgotten together.
 #[derive(Default, Debug)]
 struct Deletes {
-    /// A hash of the key and the stamp of each deleted value.
+    /// A hash of the key and the original of each deleted value.
     values: BTreeSet<u64>,
     /// The last delete of each origin.
     last: VersionVector,
@@ -43,8 +44,8 @@ struct Deletes {
 pub struct Overtaken {
     /// The key.
     pub key: Box<[u8]>,
-    /// The stamp of the value.
-    pub original: Stamp,
+    /// The write that made the value.
+    pub original: Original,
     /// The renewals.
     pub dots: Vec<Dot>,
 }
@@ -53,9 +54,9 @@ impl Renewals {
     /// Notes an event of `key` that the replica has written or merged.
     #[inline]
     pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
-        let Some(original) = event.mark.original else { return };
+        let Some(original) = event.mark.original.filter(|_| !self.is_held) else { return };
         // Without `mix`, short keys that are alike would collide under stamps that are alike.
-        let value = xxh3_64_with_seed(key, mix(original.0));
+        let value = xxh3_64_with_seed(key, mix(original.origin.0 ^ mix(original.stamp.0)));
         let is_overtaken = match event.value {
             Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
             None => {
@@ -65,6 +66,14 @@ impl Renewals {
         };
         if is_overtaken {
             self.overtaken.insert((key.into(), original));
+        }
+    }
+
+    /// Forgets all deletes, and remembers none while the table `is_held` apart from an island. That
+    /// island may be chosen, and then its values count, whatever was deleted here.
+    pub fn set_held(&mut self, is_held: bool) {
+        if is_held || self.is_held {
+            *self = Renewals { is_held, ..Renewals::default() };
         }
     }
 
@@ -103,8 +112,8 @@ impl Renewals {
     }
 }
 
-/// Returns the renewals that `key` holds of the value with the stamp `original`.
-fn renewals<S: Store>(replica: &Replica<S>, key: &[u8], original: Stamp) -> Vec<Dot> {
+/// Returns the renewals that `key` holds of the value that `original` made.
+fn renewals<S: Store>(replica: &Replica<S>, key: &[u8], original: Original) -> Vec<Dot> {
     let mut dots = Vec::new();
     replica.store().entries(key, &mut |entry| {
         if entry.value.is_some() && entry.mark.original == Some(original) {

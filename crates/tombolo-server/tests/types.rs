@@ -463,6 +463,20 @@ fn clients_of_the_node_see_no_part_of_a_large_rename() {
 }
 
 #[test]
+fn a_waiting_pop_gets_the_end_of_a_large_list_that_is_renamed() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    let mut waiter = server.connect();
+    for number in 0..600 {
+        accepted(&mut client, &format!("rpush from {number:08000}"));
+    }
+    waiter.send("brpop to 0\r\n");
+    until("the client waits", || client.info("clients").contains("blocked_clients:1"));
+    client.ask("rename from to", "+OK|");
+    assert_eq!(waiter.reply(), json!(["to", format!("{:08000}", 599)]));
+}
+
+#[test]
 fn a_change_of_the_expiry_undoes_no_write_and_no_delete() {
     let mut split =
         Split::after(&["mset set old deleted old renewed old", "hset h gone 1 stays 1"]);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tombolo_core::{
-    Declaration, Dot, Epochs, Incarnation, Mark, Millis, OwnerDown, Rank, Stamp, TableId,
+    Declaration, Dot, Epochs, Incarnation, Mark, Millis, Original, OwnerDown, Rank, Stamp, TableId,
     VersionVector,
 };
 
@@ -57,7 +57,8 @@ pub struct Op {
 impl Op {
     /// Returns the rank, which orders the events of a key (rule 7).
     pub fn rank(&self) -> Rank {
-        Rank(self.mark.epoch, self.mark.original.unwrap_or(self.stamp), self.stamp, self.dot)
+        let own = Original { stamp: self.stamp, origin: self.dot.origin };
+        Rank(self.mark.epoch, self.mark.original.unwrap_or(own), self.stamp, self.dot)
     }
 }
 

@@ -12,7 +12,9 @@
 use crate::record::Record;
 use std::iter;
 use tombolo_core::CollectionType::{self, Hash, List, Set, SortedSet};
-use tombolo_core::{Dot, EntryRef, Incarnation, Lifetime, Mark, Millis, PartKey, Role, Stamp};
+use tombolo_core::{
+    Dot, EntryRef, Incarnation, Lifetime, Mark, Millis, Original, PartKey, Role, Stamp,
+};
 
 /// Size limit of a page in bytes. Larger collections have a record for each member.
 const MOST: usize = 2048;
@@ -34,7 +36,7 @@ const ORIGIN: u8 = 16;
 const EPOCH: u8 = 32;
 /// Flag: the event belongs to the lifetime, not to a member.
 const LIFETIME: u8 = 64;
-/// Flag: the event is a renewal. The stamp of its value follows the owner, in 8 bytes.
+/// Flag: the event is a renewal. Its original follows the owner, in 16 bytes.
 const ORIGINAL: u8 = 128;
 
 /// The reason why a change of a page is refused: the collection needs a record for each member.
@@ -119,7 +121,10 @@ impl<'a> Page<'a> {
         let epoch = if has(EPOCH) { take(&mut rest, 1)[0] } else { 0 };
         let expires = has(EXPIRES).then(|| Millis(eight(&mut rest)));
         let owner = has(OWNER).then(|| Incarnation(eight(&mut rest)));
-        let original = has(ORIGINAL).then(|| Stamp(eight(&mut rest)));
+        let original = has(ORIGINAL).then(|| Original {
+            stamp: Stamp(eight(&mut rest)),
+            origin: Incarnation(eight(&mut rest)),
+        });
         EntryRef {
             dot: Dot { origin, seq },
             stamp,
@@ -337,7 +342,9 @@ impl Draft {
             bytes.push(mark.epoch);
         }
         let owner = mark.owner.map(|owner| owner.0);
-        for number in [expires.map(|at| at.0), owner, mark.original.map(|stamp| stamp.0)] {
+        let written = mark.original.map(|original| original.stamp.0);
+        let writer = mark.original.map(|original| original.origin.0);
+        for number in [expires.map(|at| at.0), owner, written, writer] {
             bytes.extend(number.into_iter().flat_map(u64::to_le_bytes));
         }
         bytes.extend_from_slice(value.unwrap_or_default());
@@ -436,7 +443,8 @@ mod tests {
         let mut page = set(None, field(b""), &[first]).expect("it fits");
         for (number, seq) in [0, 1, 1 << 40, u64::MAX].into_iter().enumerate() {
             let owner = Some(Incarnation(u64::MAX));
-            let mark = Mark { epoch: 200, outcome: true, owner, original: Some(Stamp(7)) };
+            let original = Some(Original { stamp: Stamp(7), origin: Incarnation(8) });
+            let mark = Mark { epoch: 200, outcome: true, owner, original };
             let plain = EntryRef { stamp: Stamp(seq), ..event(seq, seq, 0, Some(&[9; 200])) };
             let full = EntryRef { mark, expires: Some(Millis(seq)), value: None, ..plain };
             for (name, event) in [([1, number as u8], plain), ([0, number as u8], full)] {

@@ -5,7 +5,9 @@
 
 use crate::error::{DecodeError, Problem};
 use crate::frame::{LENGTH_BYTES, length_of};
-use crate::parts::{EXPIRES, HAS_VALUE, LAST_SEQ, ORIGINAL, OUTCOME, OWNER, flags_of};
+use crate::parts::{
+    EXPIRES, HAS_VALUE, LAST_SEQ, ORIGINAL, OUTCOME, OWNER, flags_of, read_original, write_original,
+};
 use crate::read::{Read, Reader};
 use tombolo_core::{
     Dot, EntryRef, Incarnation, Mark, Millis, OpRef, RequestId, RequestRef, Stamp, TOLD_BYTES,
@@ -26,7 +28,7 @@ const REQUEST: u8 = 8;
 
 /// Returns the length of the owner and the original, which only ops with their flags have.
 fn marks_length(flags: u8) -> usize {
-    8 * (flags & (OWNER | ORIGINAL)).count_ones() as usize
+    8 * usize::from(flags & OWNER != 0) + 16 * usize::from(flags & ORIGINAL != 0)
 }
 
 /// The part of an op that identifies the request it executes, with the result.
@@ -119,7 +121,7 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
         out.extend_from_slice(&owner.0.to_le_bytes());
     }
     if let Some(original) = entry.mark.original {
-        out.extend_from_slice(&original.0.to_le_bytes());
+        write_original(out, original);
     }
     if let Some(request) = &op.request {
         write_answered(out, request);
@@ -197,7 +199,7 @@ pub(crate) fn read_op<'a>(
     };
     let original = match flags & ORIGINAL {
         0 => None,
-        _ => Some(Stamp(reader.u64("original")?)),
+        _ => Some(read_original(&mut reader, "original")?),
     };
     let request = match flags & REQUEST {
         0 => None,

@@ -7,8 +7,8 @@ use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    Dot, DotSet, Entry, EntryRef, Incarnation, LATEST_START, Mark, Member, Millis, NodeId, Stamp,
-    TableId, VersionVector,
+    Dot, DotSet, Entry, EntryRef, Incarnation, LATEST_START, Mark, Member, Millis, NodeId,
+    Original, Stamp, TableId, VersionVector,
 };
 
 /// Longest name of a node or cluster, and longest address, in bytes. Unauthenticated ones appear in
@@ -35,7 +35,7 @@ pub(crate) const OUTCOME: u8 = 4;
 /// Flag of an op or an entry: its record belongs to another process than its dot's origin.
 pub(crate) const OWNER: u8 = 16;
 
-/// Flag of an op or an entry: it has the stamp of the value that it renews or deletes.
+/// Flag of an op or an entry: it names the write whose value it renews or deletes.
 pub(crate) const ORIGINAL: u8 = 32;
 
 /// Flag of an entry that was written after an alteration of its table. Few tables are ever altered.
@@ -97,6 +97,15 @@ pub(crate) fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let owner = u8::from(entry.mark.owner.is_some()) * OWNER;
     let original = u8::from(entry.mark.original.is_some()) * ORIGINAL;
     has_value | expires | outcome | owner | original
+}
+
+pub(crate) fn write_original(out: &mut Vec<u8>, original: Original) {
+    write::u64(out, original.stamp.0);
+    write::u64(out, original.origin.0);
+}
+
+pub(crate) fn read_original(reader: &mut Reader<'_>, field: &'static str) -> Read<Original> {
+    Ok(Original { stamp: Stamp(reader.u64(field)?), origin: Incarnation(reader.u64(field)?) })
 }
 
 pub(crate) fn write_dot(out: &mut Vec<u8>, dot: Dot) {
@@ -238,7 +247,7 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
         write::u64(out, owner.0);
     }
     if let Some(original) = entry.mark.original {
-        write::u64(out, original.0);
+        write_original(out, original);
     }
     if let Some(expires) = entry.expires {
         write::varint(out, expires.0);
@@ -271,7 +280,7 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
     };
     let original = match flags & ORIGINAL {
         0 => None,
-        _ => Some(Stamp(reader.u64("entry's original")?)),
+        _ => Some(read_original(reader, "entry's original")?),
     };
     let expires = match flags & EXPIRES {
         0 => None,

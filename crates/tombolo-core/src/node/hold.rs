@@ -106,6 +106,7 @@ impl<T: Tables> Node<T> {
             told: None,
         };
         state.held.insert(peer, held);
+        self.host.with(id, |table| table.set_held(true));
         self.tell_standing(peer, id);
     }
 
@@ -126,6 +127,7 @@ impl<T: Tables> Node<T> {
     fn join(&mut self, now: Millis, peer: Incarnation, id: TableId) {
         let Some(state) = self.tables.get_mut(&id) else { return };
         state.peers.insert(peer, false);
+        self.host.with(id, |table| table.set_held(!state.held.is_empty()));
         self.effects.push(Effect::Attach { table: id, to: peer });
         // A table that is still being filled asks one peer after the other (`fill_tables`).
         if self.tables[&id].writable || self.tables[&id].synced {
@@ -147,6 +149,7 @@ impl<T: Tables> Node<T> {
             // `speak` has attached the peer, so only the sync is left.
             let state = self.tables.get_mut(&id).expect("it was there above");
             state.peers.insert(peer, false);
+            self.host.with(id, |table| table.set_held(!state.held.is_empty()));
             self.ask(now, peer, id);
         } else {
             self.join(now, peer, id);

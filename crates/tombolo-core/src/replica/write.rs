@@ -35,7 +35,7 @@ impl<S: Store> Replica<S> {
         self.delta.clear();
         let mut visible = false;
         let mut kept = 0;
-        let mut written = None;
+        let mut newest = None;
         let Replica { store, delta, owners, precedence, .. } = self;
         store.entries(key, &mut |entry| {
             let hidden = owners.hides(entry.owner());
@@ -47,16 +47,16 @@ impl<S: Store> Replica<S> {
                 return;
             }
             visible |= !hidden && entry.is_visible(now);
-            written = written.max(Some(entry.written()));
+            newest = newest.max(Some(entry.original()));
             delta.remove(entry.dot, fingerprint_of(key, &entry));
         });
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
-            Change::Renew { expires, owner, .. } => (expires, Some(owner), written),
+            Change::Renew { expires, owner, .. } => (expires, Some(owner), newest),
             // Only the delta was filled until here. The table is as it was.
             Change::Delete if !visible => return None,
             // A tombstone wins over renewals by its own stamp.
-            Change::Delete => (None, None, written.filter(|_| !self.remembers_deletes())),
+            Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),
         };
         let mark = Mark { owner, original, ..Mark::default() };
         let event = self.new_event(now, change.value(), expires, mark);

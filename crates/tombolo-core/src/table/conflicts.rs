@@ -109,6 +109,11 @@ impl<S: Store> Table<S> {
         if self.paused { None } else { self.content.delete_overtaken(now) }
     }
 
+    /// Notes if the table is held apart from any peer. No renewal is overtaken meanwhile.
+    pub fn set_held(&mut self, is_held: bool) {
+        self.content.renewals_mut().set_held(is_held);
+    }
+
     /// Writes the value of `key` anew, so that it overrides the writes `exclusive` of another
     /// island, and an exclusive delete. Returns also the entry that was written again; none in its
     /// place for a delete.

@@ -11,7 +11,7 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked 
     let log = view.log;
     let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
     let by_clients = deletes.filter(|op| op.cause == Cause::Client);
-    let deleted: Vec<Option<Stamp>> =
+    let deleted: Vec<Option<(Stamp, Dot)>> =
         by_clients.flat_map(|op| &op.replaces).map(|dot| written(log, *dot)).collect();
     match op.replaces.iter().find(|renewal| !deleted.contains(&written(log, **renewal))) {
         Some(renewal) => {
@@ -22,12 +22,12 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked 
     }
 }
 
-/// Returns the stamp of the write that made the value of an event. A renewal is followed back to
-/// the newest value that it replaced.
-fn written(log: &Log, dot: Dot) -> Option<Stamp> {
+/// Returns the stamp and the dot of the write that made the value of an event. A renewal is followed
+/// back to the newest value that it replaced.
+fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
     match op.mark.original {
         Some(_) => op.replaces.iter().filter_map(|dot| written(log, *dot)).max(),
-        None => Some(op.stamp),
+        None => Some((op.stamp, op.dot)),
     }
 }

@@ -81,3 +81,36 @@ fn a_renewal_keeps_a_value_that_has_expired_on_the_other_island() {
 fn a_delete_spares_the_renewal_of_a_value_that_it_has_not_seen() {
     in_a_split("del 0 a \n wait 20 \n put 1 a new \n renew 1 a 90000", "new");
 }
+
+#[test]
+fn a_delete_spares_the_renewal_of_another_value_with_the_same_stamp() {
+    scenario(
+        2,
+        "declare policy=newest
+         start all
+         wait 60
+         put 0 a one
+         put 1 a other
+         del 0 a
+         renew 1 a 90000
+         link 0 1
+         whole
+         expect 0 a other",
+    );
+}
+
+#[test]
+fn the_renewal_of_a_chosen_island_stays() {
+    scenario(
+        2,
+        "declare policy=newest merge=hold
+         start all \n wait 60 \n link all \n wait 60 \n put 0 a old \n wait 60
+         cut 0 1 \n unlink 0 1
+         del 0 a
+         renew 1 a 90000
+         heal 0 1 \n link 0 1 \n wait 400
+         choose 1
+         whole
+         expect 0 a old",
+    );
+}

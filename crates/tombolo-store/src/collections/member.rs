@@ -51,7 +51,7 @@ impl<'a> Member<'a> {
             name,
             value: entry.value.unwrap_or_default(),
             expires: entry.expires,
-            stamp: entry.stamp,
+            stamp: entry.original().stamp,
         }
     }
 }

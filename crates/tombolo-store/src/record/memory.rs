@@ -17,7 +17,7 @@ use std::cell::Cell;
 use std::ptr::NonNull;
 use std::slice;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 
 /// Flag: the event is the outcome of a conflict.
 const OUTCOME: u8 = 1;
@@ -31,7 +31,7 @@ const RARE: u8 = 8;
 const LONG: u8 = 16;
 /// The owner is not the origin of the dot; it lies in 8 bytes before the key, after the expiry.
 const OWNER: u8 = 32;
-/// Flag: the event is a renewal. The stamp of its value lies in 8 bytes after the owner.
+/// Flag: the event is a renewal. Its original lies in 16 bytes after the owner.
 const ORIGINAL: u8 = 64;
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
@@ -78,7 +78,7 @@ const _: () = assert!(HEADER == 36);
 /// Optional data between the header and the key.
 enum Extra {
     /// Of an event: its expiry, its owner if that is not the origin, and its original.
-    Event { expires: Option<u64>, owner: Option<u64>, original: Option<u64> },
+    Event { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
     /// Of anything else.
     Rare(*mut Rare),
 }
@@ -97,7 +97,7 @@ impl Record {
     pub(crate) fn new(key: &[u8], entry: EntryRef<'_>) -> Record {
         let expires = entry.expires.map(|at| at.0);
         let owner = entry.mark.owner.map(|owner| owner.0);
-        let original = entry.mark.original.map(|original| original.0);
+        let original = entry.mark.original;
         let flags = if entry.mark.outcome { OUTCOME } else { 0 }
             | if entry.value.is_none() { TOMBSTONE } else { 0 };
         let header = Header {
@@ -140,7 +140,9 @@ impl Record {
             let extra_at = record.add(HEADER);
             match extra {
                 Extra::Event { expires, owner, original } => {
-                    let numbers = [expires, owner, original].into_iter().flatten();
+                    let stamp = original.map(|original| original.stamp.0);
+                    let origin = original.map(|original| original.origin.0);
+                    let numbers = [expires, owner, stamp, origin].into_iter().flatten();
                     for (place, number) in numbers.enumerate() {
                         extra_at.cast::<u64>().add(place).write_unaligned(number);
                     }
@@ -230,8 +232,11 @@ impl Record {
         // SAFETY: With the flag the owner was written there.
         let owner = has_owner.then(|| Incarnation(unsafe { self.at(owner_at(header.flags)) }));
         let has_original = header.flags & ORIGINAL != 0;
-        // SAFETY: With the flag the stamp was written there.
-        let original = has_original.then(|| Stamp(unsafe { self.at(original_at(header.flags)) }));
+        let original = has_original.then(|| {
+            // SAFETY: With the flag these two numbers were written there.
+            let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
+            Original { stamp: Stamp(stamp), origin: Incarnation(origin) }
+        });
         let outcome = header.flags & OUTCOME != 0;
         EntryRef {
             dot: Dot {
@@ -321,7 +326,7 @@ fn original_at(flags: u8) -> usize {
 
 #[inline]
 fn key_at(flags: u8) -> usize {
-    let original = if flags & ORIGINAL != 0 { 8 } else { 0 };
+    let original = if flags & ORIGINAL != 0 { 16 } else { 0 };
     original_at(flags) + original + if flags & LONG != 0 { 4 } else { 0 }
 }
 
@@ -386,7 +391,7 @@ mod tests {
 
     fn entry(value: Option<&[u8]>, expires: Option<u64>, owner: Option<u64>) -> EntryRef<'_> {
         let owner = owner.map(Incarnation);
-        let original = value.map(|value| Stamp(u64::MAX - value.len() as u64));
+        let original = value.map(|_| Original { stamp: Stamp(3 << 61), origin: Incarnation(5) });
         EntryRef {
             dot: Dot { origin: Incarnation(u64::MAX - 1), seq: 1 << 60 },
             stamp: Stamp(1 << 63),

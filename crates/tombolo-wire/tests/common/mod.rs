@@ -9,8 +9,8 @@ use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, DIGEST_PARTS, Declaration,
     Done, Dot, DotSet, Dropped, Edit, Entry, Epochs, Evict, Expect, Expiry, FLOAT, INTEGER,
     Incarnation, JoinState, KeyOperation, Kind, LiveSet, Mark, Member, Merge, Message, Millis,
-    NodeId, OpRef, Operation, OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply,
-    Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId, VersionVector,
+    NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose, Refused, Remembered,
+    Reply, Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_batch, encode_op};
@@ -165,7 +165,8 @@ pub fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn mark() -> impl Strategy<Value = Mark> {
-    let original = option::of(any::<u64>().prop_map(Stamp));
+    let of = |(stamp, origin)| Original { stamp: Stamp(stamp), origin };
+    let original = option::of((any::<u64>(), incarnation()).prop_map(of));
     (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()), original)
         .prop_map(|(epoch, outcome, owner, original)| Mark { epoch, outcome, owner, original })
 }

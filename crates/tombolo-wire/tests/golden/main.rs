@@ -11,8 +11,8 @@ use tombolo_core::{
     Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Declaration, Done, Dot, DotSet,
     Dropped, Edit, Entry, EntryRef, Epochs, Evict, Expect, Expiry, Incarnation, JoinState,
     KeyOperation, Kind, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Operation,
-    OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request, RequestId, RequestRef, Rest,
-    Stamp, SyncBody, TableId, VersionVector, Versioned,
+    Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request, RequestId, RequestRef,
+    Rest, Stamp, SyncBody, TableId, VersionVector, Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, decode_frame, encode_batch,
@@ -23,7 +23,7 @@ use tombolo_wire::{
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
 const OTHER: Incarnation = Incarnation(0x52);
-const ORIGINAL: Stamp = Stamp(0x63);
+const ORIGINAL: Original = Original { stamp: Stamp(0x63), origin: Incarnation(0x64) };
 
 /// Parses hexadecimal digits. Spaces are ignored.
 fn hex(text: &str) -> Vec<u8> {
@@ -84,10 +84,10 @@ fn an_op_with_everything() {
     encode_op(&mut out, TABLE, &op);
     assert_bytes(
         &out,
-        "70000000 01 3f 01000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
+        "78000000 01 3f 01000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
          0504000000000000 e1 5200000000000000 2c01000000000000 5200000000000000 \
-         6300000000000000 5200000000000000 0400000000000000 0300000000000000 0300 776173 6b6579 \
-         76616c7565",
+         6300000000000000 6400000000000000 5200000000000000 0400000000000000 0300000000000000 \
+         0300 776173 6b6579 76616c7565",
     );
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
     let mut scratch = Vec::new();
@@ -358,11 +358,11 @@ fn sync_chunk() {
             requests: vec![remembered()],
             batches,
         })),
-        "a3000000 05 a100000000000000 02 03 \
+        "ab000000 05 a100000000000000 02 03 \
          01 5100000000000000 06 \
          01 03 6b6579 02 5100000000000000 06 5200000000000000 08 \
          02 5100000000000000 06 0700000000000000 3f e1 5200000000000000 6300000000000000 \
-         ac02 01 76 5200000000000000 08 0900000000000000 00 \
+         6400000000000000 ac02 01 76 5200000000000000 08 0900000000000000 00 \
          01 5100000000000000 05 02 01 00 01 5200000000000000 07 \
          01 5100000000000000 09 5200000000000000 0400000000000000 0300000000000000 feff 01",
     );

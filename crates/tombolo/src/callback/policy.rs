@@ -233,7 +233,7 @@ pub(crate) fn common_expiry(siblings: &[EntryRef<'_>]) -> Option<Millis> {
 fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
     Sibling {
         value: entry.value.unwrap_or_default(),
-        written: entry.written().millis().0,
+        written: entry.original().stamp.millis().0,
         expires: entry.expires.map(|at| at.0),
         outcome: entry.mark.outcome,
     }

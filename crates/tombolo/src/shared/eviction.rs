@@ -27,6 +27,9 @@ const MOST: usize = 10_000;
 /// Bytes that a record takes beside its key and value.
 const OVERHEAD: usize = 48;
 
+/// The key of a record that is to be deleted, or of a sum with the reset that replaces it.
+type Removal = (Vec<u8>, Option<Vec<u8>>);
+
 /// The records that are to be evicted next.
 #[derive(Default)]
 pub(super) struct Evictor {
@@ -188,7 +191,7 @@ impl SharedTable {
                 self.memory.count_eviction();
                 continue;
             }
-            if self.evict_key(machine, time, &victim.key, usize::MAX) > 0 {
+            if self.evict_key(machine, time, &victim.key) {
                 self.memory.count_eviction();
             }
             freed += victim.size;
@@ -196,42 +199,47 @@ impl SharedTable {
         freed > 0
     }
 
-    /// Does the next step of evicting a large collection, and returns the number of bytes that it
-    /// frees. Returns `None` if no such eviction is under way, or if the table is paused.
+    /// Does the next step of evicting a large collection, and returns a low estimate of the bytes
+    /// that it frees. Returns `None` if no such eviction is under way, or if the table is paused.
     pub(super) fn evict_on(&self, machine: &mut Machine, time: Millis) -> Option<usize> {
         let (key, steps) = machine.evictor.unfinished.take_if(|_| !machine.table.is_paused())?;
-        // The last step takes whatever the key holds by then.
-        let most = if steps > 0 { STEP } else { MAX_BATCH_WRITES };
-        let freed = self.evict_key(machine, time, &key, most);
-        if steps > 0 && freed > 0 {
+        // The last step takes whatever members the key holds by then.
+        let removals = self.removals(&key, time, if steps > 0 { STEP } else { MAX_BATCH_WRITES });
+        self.remove(machine, time, &removals);
+        if steps > 0 && !removals.is_empty() {
             machine.evictor.unfinished = Some((key, steps - 1));
         }
-        Some(freed)
+        Some(OVERHEAD * removals.len())
     }
 
-    /// Deletes the string of a key, and at most `most` of its members. Returns a low estimate of
-    /// the bytes that this frees; 0 if the key holds nothing.
-    fn evict_key(&self, machine: &mut Machine, time: Millis, key: &[u8], most: usize) -> usize {
-        let Some(found) = self.records.collections().get(key, || time) else {
-            return self
-                .write_unchecked(machine, time, key, Change::Delete)
-                .map_or(0, |_| OVERHEAD);
-        };
-        // As with DEL, increments are only taken away as far as this node has seen them.
-        let parts = found.records().take(most);
-        let parts = parts.map(|(part, sum)| (part.to_bytes(), sum.map(|it| it.reset().to_bytes())));
-        let parts: Vec<(Vec<u8>, Option<Vec<u8>>)> = parts.collect();
-        // A collection that somebody holds would be copied by the writes.
-        drop(found);
+    /// Deletes whatever a key holds. Returns false if that is nothing.
+    fn evict_key(&self, machine: &mut Machine, time: Millis, key: &[u8]) -> bool {
+        let mut removals = self.removals(key, time, usize::MAX);
+        if removals.is_empty() {
+            return self.write_unchecked(machine, time, key, Change::Delete).is_some();
+        }
         // A number has a string beside its increments.
-        let mut changes = vec![(key, Change::Delete)];
-        changes.extend(parts.iter().map(|(part, reset)| {
+        removals.push((key.to_vec(), None));
+        self.remove(machine, time, &removals)
+    }
+
+    /// Returns the writes that take away the first `most` members of a key.
+    fn removals(&self, key: &[u8], time: Millis, most: usize) -> Vec<Removal> {
+        let found = self.records.collections().get(key, || time);
+        let parts = found.iter().flat_map(|found| found.records()).take(most);
+        // As with DEL, increments are only taken away as far as this node has seen them.
+        parts.map(|(part, sum)| (part.to_bytes(), sum.map(|it| it.reset().to_bytes()))).collect()
+    }
+
+    /// Returns false if none of the removals was a write.
+    fn remove(&self, machine: &mut Machine, time: Millis, removals: &[Removal]) -> bool {
+        let changes = removals.iter().map(|(record, reset)| {
             let change = match reset {
                 Some(value) => Change::Put { value, expires: None, owner: None },
                 None => Change::Delete,
             };
-            (&part[..], change)
-        }));
-        self.write_in_batches(machine, time, &changes).map_or(0, |_| OVERHEAD * changes.len())
+            (&record[..], change)
+        });
+        self.write_in_batches(machine, time, &changes.collect::<Vec<_>>()).is_some()
     }
 }

@@ -1,16 +1,17 @@
 //! Plans: transactions that are too large for one hold of the table's lock.
 
+use super::calls::latest;
 use super::transaction::{Access, NewValue, Transaction};
 use super::{Machine, SharedTable};
 use crate::clock::now;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
-use tombolo_core::{Change, Millis, PartKey, Sum, VersionVector};
+use tombolo_core::{Change, Lifetime, Millis, PartKey, Role, Sum, VersionVector};
 
 /// Number of records that one step writes.
 pub(super) const STEP: usize = 256;
@@ -22,13 +23,15 @@ const LONGEST: Duration = Duration::from_secs(300);
 /// [`RawTable::plan`](crate::raw::RawTable::plan).
 ///
 /// Readers see each step. A key that gets new content loses its old one first. Keys that are only
-/// deleted go last, so a plan that moves a key loses nothing if it is cut off. A delete spares what
+/// deleted go last, so a plan that moves a key loses nothing of it if it is cut off. A delete spares what
 /// others have written since the plan began.
 pub struct Plan {
     table: Arc<SharedTable>,
     /// The writes that the table had when the plan began.
     seen: VersionVector,
     writes: IntoIter<(Vec<u8>, NewValue)>,
+    /// The deadlines that the plan gives to collections.
+    deadlines: BTreeMap<Vec<u8>, Millis>,
     /// Bytes for which the next step must find room. The first one does that for all.
     bytes: usize,
 }
@@ -41,7 +44,7 @@ impl SharedTable {
         self: &Arc<Self>,
         run: impl FnOnce(&mut Transaction) -> Result<R, E>,
     ) -> Result<(Plan, R), E> {
-        let (seen, time) = self.peek(|table| (table.seen(), super::calls::latest(table)));
+        let (seen, time) = self.peek(|table| (table.seen(), latest(table)));
         let mut transaction = Transaction::new(self, time, Instant::now() + LONGEST, Access::Plan);
         let result = run(&mut transaction)?;
         let mut writes: Vec<(Vec<u8>, NewValue)> = transaction.writes.into_iter().collect();
@@ -53,7 +56,9 @@ impl SharedTable {
         writes.sort_by_cached_key(|(record, new)| {
             (!filled.contains(key_of(record)), !is_removal(record, new))
         });
-        Ok((Plan { table: Arc::clone(self), seen, writes: writes.into_iter(), bytes }, result))
+        let deadlines = writes.iter().filter_map(|(record, new)| deadline(record, new)).collect();
+        let writes = writes.into_iter();
+        Ok((Plan { table: Arc::clone(self), seen, writes, deadlines, bytes }, result))
     }
 }
 
@@ -78,6 +83,10 @@ impl Plan {
         }
         self.bytes = 0;
         let mut writes: Vec<(Vec<u8>, NewValue)> = self.writes.by_ref().take(STEP).collect();
+        // A member that is written after the deadline of its collection would begin a new one, and
+        // stay for ever. The stamps of this step may run into the next millisecond.
+        let stamped = latest(&machine.table).plus(1);
+        writes.retain(|(record, new)| is_removal(record, new) || !self.is_over(record, stamped));
         writes.retain_mut(|(record, new)| self.spare_later_writes(&machine, time, record, new));
         let changes = writes.iter().map(|(record, new)| (&record[..], new.change(None)));
         let changes: Vec<(&[u8], Change<'_>)> = changes.collect();
@@ -85,6 +94,12 @@ impl Plan {
         drop(machine);
         table.mesh.schedule_flush();
         Ok(last.map(|seq| table.receipt(seq)))
+    }
+
+    /// Returns true if a record is a member of a collection whose deadline has come at `time`.
+    fn is_over(&self, record: &[u8], time: Millis) -> bool {
+        let member = PartKey::parse(record).filter(|part| part.role != Role::Lifetime);
+        member.and_then(|part| self.deadlines.get(part.key)).is_some_and(|at| *at <= time)
     }
 
     /// Adapts a removal to the writes that its record has got since the plan began. Returns false
@@ -115,6 +130,12 @@ fn is_removal(record: &[u8], new: &NewValue) -> bool {
     let is_sum = || PartKey::parse(record).is_some_and(|part| part.role.is_sum());
     let is_reset = |value| is_sum() && Sum::parse(value).is_some_and(|sum| sum.total().is_none());
     new.value.as_deref().is_none_or(is_reset)
+}
+
+/// Returns the key and the deadline of a collection, if the record is its lifetime.
+fn deadline(record: &[u8], new: &NewValue) -> Option<(Vec<u8>, Millis)> {
+    let part = PartKey::parse(record).filter(|part| part.role == Role::Lifetime)?;
+    Some((part.key.to_vec(), Lifetime::parse(new.value.as_deref()?)?.deadline))
 }
 
 /// Returns the key that a record belongs to, as users know it.

@@ -73,7 +73,7 @@ impl Writers {
         let node = self.0.get(&origin).cloned().unwrap_or_else(|| format!("{:016x}", origin.0));
         KeyEvent {
             dot: format!("{node}:{}", entry.dot.seq),
-            written: entry.as_ref().written().millis().0,
+            written: entry.as_ref().original().stamp.millis().0,
             value: entry.value.as_deref().map(<[u8]>::to_vec),
             expires: entry.expires.map(|at| at.0),
             outcome: entry.mark.outcome,

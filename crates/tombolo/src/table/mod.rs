@@ -115,7 +115,8 @@ pub enum Change {
         expires: Option<u64>,
     },
     /// Change only the expiry. The value and its owner stay (see [`OwnerDown`](crate::OwnerDown)).
-    /// Nothing happens if the key holds nothing. A concurrent write or delete on another node wins.
+    /// Nothing happens if the key holds nothing. With the policies `last_writer_wins` and `newest`,
+    /// a concurrent write or delete on another node wins.
     Expire {
         /// The new expiry, in milliseconds since the Unix epoch. Without one the table's TTL
         /// counts from now on, if it has any.

@@ -1,8 +1,10 @@
 //! Numbers with increments are read and written like any other value.
 
-use crate::common::{PATIENCE, builder, content, value};
+use crate::common::{PATIENCE, builder, content, until, value};
 use std::time::Duration;
-use tombolo::raw::{AtomicOp, Edit, Expect, Filter, RawTable, Transaction};
+use tombolo::raw::{
+    AtomicOp, CollectionType, Edit, Expect, Filter, PartKey, RawTable, Transaction, unix_millis,
+};
 use tombolo::{Ack, Declaration, Node, Policy, WatchEvent};
 
 async fn node_with_numbers() -> (Node, RawTable) {
@@ -94,4 +96,18 @@ async fn a_plan_deletes_only_what_was_there_when_it_began() {
     assert!(plan.is_done());
     let left = [(b"counted".to_vec(), b"2".to_vec()), (b"kept".to_vec(), b"new".to_vec())];
     assert_eq!(content(&table), left);
+}
+
+#[tokio::test]
+async fn a_plan_writes_no_member_after_the_end_of_its_collection() {
+    let (_node, table) = node_with_numbers().await;
+    let fill = |at: &mut Transaction| {
+        at.put_part(PartKey::member(CollectionType::Set, b"set", b"member"), b"", None)?;
+        let deadline = at.now() + 1;
+        at.set_expiry(b"set", Some(deadline)).map(|()| deadline)
+    };
+    let (mut plan, deadline) = table.plan(b"set", fill).unwrap();
+    until("the deadline has passed", || unix_millis() > deadline).await;
+    plan.step().unwrap();
+    assert!(table.collection(b"set").is_none());
 }

@@ -132,5 +132,5 @@ async fn transact(
         Err(failure) if large::is_needed(&failure) => {}
         done => return done,
     }
-    session.shared.large.transact(table, [key].into(), run).await
+    large::transact(session, table, [key].into(), run).await
 }

@@ -72,6 +72,7 @@ impl Group {
         let key = args.at(1);
         // The leader would hold back the writes to a paused table, and the commands behind them.
         if session.table.is_paused()
+            || session.shared.large.holds(&session.table, spec, args)
             || key.starts_with(&RESERVED)
             || is_large(key)
             || has_members(key)

@@ -6,16 +6,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::{
-    Mutex, MutexGuard, PoisonError,
+    Arc, Mutex, MutexGuard, PoisonError,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use tokio::task::{spawn_blocking, yield_now};
-use tombolo::raw::{RawTable, Transaction, TransactionError};
+use tokio::task::{JoinError, spawn_blocking, yield_now};
+use tombolo::raw::{Plan, RawTable, Transaction, TransactionError};
 use tombolo::{Receipt, WriteError};
 
 use super::{
     super::{
+        acl::key_positions,
         failure::Failure,
         parser::{Args, Command},
         reply::Reply,
@@ -39,11 +40,12 @@ impl LargeCommand {
     /// Returns true if a command has to wait, because it names one of the keys.
     #[inline]
     pub(super) fn holds(&self, table: &RawTable, spec: &Spec, args: Args<'_>) -> bool {
-        if !self.runs.load(Relaxed) {
+        // The large command waits for the end of a pause. Reads must go on meanwhile.
+        if !self.runs.load(Relaxed) || table.is_paused() {
             return false;
         }
         let (name, keys) = &*self.lock();
-        name == table.name() && spec.keys_of(args).any(|key| keys.contains(key))
+        name == table.name() && key_positions(spec, args).any(|at| keys.contains(args.at(at)))
     }
 
     fn lock(&self) -> MutexGuard<'_, (String, BTreeSet<Vec<u8>>)> {
@@ -55,11 +57,9 @@ impl LargeCommand {
         drop(self.turn.lock().await);
     }
 
-    /// Makes the writes of `run` in steps. `keys` are those that it uses, at least one. Returns the
-    /// receipt of the last write, and the result of `run`.
-    pub(super) async fn transact<R: Send + 'static>(
+    async fn run<R: Send + 'static>(
         &self,
-        table: &RawTable,
+        table: RawTable,
         keys: BTreeSet<Vec<u8>>,
         run: impl FnOnce(&mut Transaction) -> Result<R, Failure> + Send + 'static,
     ) -> Result<(Option<Receipt>, R), Failure> {
@@ -67,36 +67,55 @@ impl LargeCommand {
         let first = keys.first().cloned().unwrap_or_default();
         *self.lock() = (table.name().to_owned(), keys);
         self.runs.store(true, Relaxed);
-        let _running = Running(&self.runs);
         let planner = table.clone();
-        let (mut plan, result) = in_thread(move || planner.plan(&first, run)).await?;
-        let mut last = None;
-        while !plan.is_done() {
-            match plan.step() {
-                // A pause ends by itself, and the command has no answer for half of its writes.
-                Err(WriteError::Paused) => drop(table.unpaused().await?),
-                written => last = written?.or(last),
-            }
-            yield_now().await;
-        }
-        Ok((last, result))
+        let planned = in_thread(move || planner.plan(&first, run)).await;
+        let done = match planned {
+            Ok((plan, result)) => write(&table, plan).await.map(|last| (last, result)),
+            Err(failure) => Err(failure),
+        };
+        self.runs.store(false, Relaxed);
+        done
     }
 }
 
-/// Clears a flag when it is dropped, also if the connection is closed in the middle of a command.
-struct Running<'a>(&'a AtomicBool);
+/// Makes the writes of `run` in steps. `keys` are those that it uses, at least one. Returns the
+/// receipt of the last write, and the result of `run`.
+pub(super) async fn transact<R: Send + 'static>(
+    session: &Session,
+    table: &RawTable,
+    keys: BTreeSet<Vec<u8>>,
+    run: impl FnOnce(&mut Transaction) -> Result<R, Failure> + Send + 'static,
+) -> Result<(Option<Receipt>, R), Failure> {
+    let shared = Arc::clone(&session.shared);
+    let table = table.clone();
+    // A task of its own, because CLIENT KILL ends that of the connection at any step.
+    tokio::spawn(async move { shared.large.run(table, keys, run).await }).await.map_err(failed)?
+}
 
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Relaxed);
+/// Does all steps of a plan, and lets other clients go on between them.
+async fn write(table: &RawTable, mut plan: Plan) -> Result<Option<Receipt>, Failure> {
+    let mut last = None;
+    while !plan.is_done() {
+        match plan.step() {
+            // A pause ends by itself, and the command has no answer for half of its writes.
+            Err(WriteError::Paused) => drop(table.unpaused().await?),
+            written => last = written?.or(last),
+        }
+        yield_now().await;
     }
+    Ok(last)
+}
+
+fn failed(error: JoinError) -> Failure {
+    Failure::Other(format!(
+        "ERR the command was cut off; read its keys before you repeat it: {error}"
+    ))
 }
 
 /// Calls `work` on a thread that may block.
 pub(super) async fn in_thread<R: Send + 'static>(
     work: impl FnOnce() -> Result<R, Failure> + Send + 'static,
 ) -> Result<R, Failure> {
-    let failed = |error| Failure::Other(format!("ERR nothing was written: {error}"));
     spawn_blocking(work).await.map_err(failed)?
 }
 
@@ -113,7 +132,8 @@ pub(super) async fn execute(
     reply: &mut Reply,
 ) -> Result<(), Failure> {
     let spec = lookup::by_number(session.command).ok_or(Failure::Syntax)?;
-    let keys = spec.keys_of(command.args()).map(<[u8]>::to_vec).collect();
+    let args = command.args();
+    let keys = key_positions(spec, args).map(|at| args.at(at).to_vec()).collect();
     let limit = session.shared.settings.max_reply;
     let mut own = Reply::new(reply.protocol);
     let run = move |at: &mut Transaction| {
@@ -121,7 +141,7 @@ pub(super) async fn execute(
         inside::alone(spec, at, command.args(), &mut own, limit)?;
         Ok(own.into_bytes())
     };
-    let (receipt, answer) = session.shared.large.transact(&session.table, keys, run).await?;
+    let (receipt, answer) = transact(session, &session.table, keys, run).await?;
     session.wrote(receipt);
     reply.raw(&answer);
     Ok(())

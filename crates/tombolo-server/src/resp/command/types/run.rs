@@ -38,7 +38,10 @@ impl Run {
     pub(crate) fn take(&mut self, session: &mut Session, args: Args<'_>) -> bool {
         let Some((number, spec)) = lookup::find(args.at(0)) else { return false };
         // A command that is refused has to run by itself, which replies and logs the refusal.
-        let taken = spec.takes(args.len()) && session.permits(spec, args).is_ok() && self.add(args);
+        let taken = spec.takes(args.len())
+            && session.permits(spec, args).is_ok()
+            && !session.shared.large.holds(&session.table, spec, args)
+            && self.add(args);
         if taken {
             session.show_to_monitors(spec, args);
             session.command = number;

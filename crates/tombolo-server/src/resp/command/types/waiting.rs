@@ -127,6 +127,11 @@ pub(crate) async fn finish(
     let mut unblocked = session.client.expect_unblock();
     loop {
         pause::wait_for_end(session).await?;
+        // The first members of a large command wake this client before the last are there.
+        if session.shared.large.holds(&session.table, spec, command.args()) {
+            session.shared.large.ended().await;
+            continue;
+        }
         let done = match execute_here(session, spec, command.args(), reply) {
             // The table was paused again after the wait.
             Err(Failure::Paused) => continue,
