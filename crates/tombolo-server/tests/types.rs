@@ -400,6 +400,7 @@ fn a_small_hash_shows_its_fields_in_the_order_of_their_writes() {
         accepted(&mut clients[0], &format!("hset h {field} 1"));
     }
     assert_eq!(clients[1].call("hkeys h"), json!(["name", "age", "zip", "city"]));
+    assert_eq!(clients[1].call("hscan h 0 novalues")[1], clients[0].call("hkeys h"));
 }
 
 /// Adds more members to a set than one batch can delete.
@@ -441,4 +442,23 @@ fn collections_are_only_in_tables_that_can_read_them() {
     client.ask("tombolo alter default ttl 900000", "+OK|");
     client.refused(r#"eval "redis.call('hset', 'h', 'f', 1)" 0"#, &["only strings"]);
     client.ask("dbsize", ":0|");
+}
+
+#[test]
+fn a_job_is_claimed_by_one_client() {
+    let servers = pair();
+    let mut clients = servers.each_ref().map(Server::connect);
+    let kinds = [("zadd due 1 {}", "zrem due {}"), ("rpush taken {}", "lrem taken 1 {}")];
+    for (add, claim) in kinds {
+        let pipeline = |command: &str| -> String {
+            (0..200).map(|job| command.replace("{}", &job.to_string()) + "\r\n").collect()
+        };
+        clients[1].send(pipeline(add));
+        (0..200).for_each(|_| drop(clients[1].reply()));
+        clients.iter_mut().for_each(|client| client.send(pipeline(claim)));
+        for job in 0..200 {
+            let claims = clients.iter_mut().filter_map(|client| client.reply().as_u64());
+            assert_eq!(claims.sum::<u64>(), 1, "{claim} of {job}");
+        }
+    }
 }

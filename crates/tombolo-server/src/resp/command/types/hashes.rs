@@ -101,7 +101,7 @@ pub(crate) fn hvals(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Number of fields up to which Redis keeps them in the order of their writes. Programs rely on it.
-const ORDERED: usize = 128;
+pub(super) const ORDERED: usize = 128;
 
 /// Writes something of every field. Returns where that begins, and the number of fields.
 fn reply_fields(

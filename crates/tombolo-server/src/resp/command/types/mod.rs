@@ -75,6 +75,11 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     }
     if spec.has(spec::READ) || only_reads(spec, args) {
         session.table.glance(|transaction| inside::command(spec, transaction, args, reply))?;
+        for key in spec.keys_of(args) {
+            let table = &session.table;
+            let found = table.collection(key).is_some() || table.version(key).is_some();
+            session.looked_up(found);
+        }
         return Ok(Flow::Next);
     }
     if spec.has(spec::LEADER) && !replaces(spec, args) {
@@ -104,6 +109,8 @@ fn replaces(spec: &Spec, args: Args<'_>) -> bool {
     match spec.name {
         "restore" => args.from(4).any(|word| word.eq_ignore_ascii_case(b"replace")),
         "zadd" => !sorted::has_condition(args),
+        // Queues claim a job by ZREM of one member. The count of several is no use for that.
+        "zrem" => args.len() > 3,
         "hsetex" => !fields::has_condition(args),
         _ => false,
     }

@@ -184,7 +184,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
         "Adds members, or changes their scores.", sorted::zadd),
     typed("zincrby", 4, WRITE | FAST | LEADER, ONE, "sorted-set", "key increment member",
         "Adds to the score of a member.", sorted::zincrby),
-    typed("zrem", -3, WRITE | FAST, ONE, "sorted-set", "key member [member ...]",
+    typed("zrem", -3, WRITE | FAST | LEADER, ONE, "sorted-set", "key member [member ...]",
         "Deletes members.", sorted::zrem),
     typed("zcard", 2, READ | FAST, ONE, "sorted-set", "key",
         "The number of members.", sorted::zcard),

@@ -8,7 +8,7 @@ use super::super::{
 };
 
 /// Commands that write and reply no more than they name, so that many fit into one transaction.
-const SMALL: [&str; 5] = ["hincrby", "hincrbyfloat", "hsetnx", "zadd", "zincrby"];
+const SMALL: [&str; 6] = ["hincrby", "hincrbyfloat", "hsetnx", "zadd", "zincrby", "zrem"];
 /// Limits of such a command: its words, and their bytes.
 const WORDS: usize = 16;
 const BYTES: usize = 2 * 1024;

@@ -6,7 +6,7 @@ use super::super::{
     super::{failure::Failure, number::precise, parser::Args, reply::Reply},
     scan::{begin_page, parse_cursor, parse_page_size},
 };
-use super::{Done, held};
+use super::{Done, hashes::ORDERED, held};
 
 /// Default of COUNT, as in Redis.
 const DEFAULT_COUNT: usize = 10;
@@ -41,7 +41,7 @@ fn scan(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, of: CollectionT
     let now = Millis(at.now());
     let start = reply.len();
     let mut written = 0;
-    let next = members.scan(cursor, count, |member: Member<'_>| {
+    let show = |member: Member<'_>| {
         let fits = matcher.as_mut().is_none_or(|matcher| matcher.matches(member.name()));
         if !fits || !member.is_visible(now) {
             return;
@@ -56,7 +56,14 @@ fn scan(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, of: CollectionT
             }
             written += 1;
         }
-    });
+    };
+    // As in Redis, a small hash comes at once, in the order of HGETALL.
+    let next = if of == CollectionType::Hash && cursor == 0 && members.len() <= ORDERED {
+        members.by_age().into_iter().for_each(show);
+        0
+    } else {
+        members.scan(cursor, count, show)
+    };
     if matcher.is_some_and(|matcher| matcher.gave_up()) {
         return Err(Failure::Pattern);
     }
