@@ -82,6 +82,7 @@ fn the_client_chooses_what_it_caches() {
     let mut opt_in = tracking(&server, "optin");
     opt_in.ask("get a", "$1|1|");
     opt_in.ask("client caching yes", "+OK|");
+    assert_eq!(opt_in.call("client trackinginfo")["flags"], json!(["on", "optin", "caching-yes"]));
     opt_in.ask("get b", "$1|1|");
     let mut opt_out = tracking(&server, "optout");
     opt_out.ask("client caching no", "+OK|");
@@ -251,4 +252,41 @@ fn a_client_is_told_of_a_collection_that_it_has_read() {
         other.ask(change, ":1|");
         client.expect(stale(key));
     }
+}
+
+#[test]
+fn a_change_is_told_before_the_reply_to_a_later_command() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[1], "bcast");
+    for command in ["set k 1", "incr k", "eval 'redis.call([[del]], [[k]])' 0"].repeat(30) {
+        other.call(command);
+        client.ask("ping", &(stale("k") + "+PONG|"));
+    }
+}
+
+#[test]
+fn only_a_script_that_reads_makes_its_client_a_reader() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[1], "");
+    client.ask("eval 'redis.call([[set]], KEYS[1], 1)' 1 k", "_|");
+    other.ask("set k 2", "+OK|");
+    client.ask("ping", "+PONG|");
+    // The value that the script returns is stale by its own write.
+    let script =
+        "local old = redis.call([[get]], KEYS[1]); redis.call([[del]], KEYS[1]); return old";
+    client.ask(&format!("eval '{script}' 1 k"), &format!("$1|2|{}", stale("k")));
+}
+
+#[test]
+fn a_client_can_ignore_the_write_of_its_own_script() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[1], "noloop");
+    client.ask("mget written named", "*2|_|_|");
+    client.ask("eval 'redis.call([[set]], KEYS[1], 1)' 2 written named", "_|");
+    client.ask("ping", "+PONG|");
+    other.ask("set named 1", "+OK|");
+    client.expect(stale("named"));
 }

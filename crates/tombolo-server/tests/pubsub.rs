@@ -164,6 +164,8 @@ fn notifications_tell_of_keys_on_whichever_node_they_change() {
     client.ask("set k 1 px 1000", "+OK|");
     expect("__keyspace@3__:k", "set");
     expect("__keyevent@3__:set", "k");
+    expect("__keyspace@3__:k", "expire");
+    expect("__keyevent@3__:expire", "k");
     expect("__keyspace@3__:k", "expired");
     expect("__keyevent@3__:expired", "k");
 }
@@ -184,4 +186,76 @@ fn the_expiry_of_a_collection_or_counter_is_told_once() {
         support::until("its records are gone", || table.collections().is_empty());
     }
     subscriber.ask("ping", "*2|$4|pong|$0||");
+}
+
+#[test]
+fn a_subscription_is_confirmed_to_a_client_that_wants_no_replies() {
+    let (_server, mut client) = server();
+    client.send("client reply off\r\nget a\r\n");
+    client.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
+    client.send("ping\r\n");
+    client.ask("unsubscribe", "*3|$11|unsubscribe|$4|news|:0|");
+}
+
+#[test]
+fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
+    let [asked, other] = pair();
+    asked.connect().ask("config set notify-keyspace-events Eg", "+OK|");
+    drop(asked);
+    let mut subscriber = other.connect();
+    subscriber.call("subscribe __keyevent@0__:del");
+    let mut client = other.connect();
+    client.ask("set session 1", "+OK|");
+    client.ask("del session", ":1|");
+    assert_eq!(subscriber.reply()[2], "session");
+}
+
+#[test]
+fn a_command_on_several_members_is_one_event() {
+    let servers = pair();
+    let mut subscriber = servers[1].connect();
+    let mut client = servers[1].connect();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    let steps = [
+        ("sadd k a b c", "sadd"),
+        ("sadd k d e", "sadd"),
+        ("srem k a b", "srem"),
+        ("spop k 3", "srem del"),
+        ("rpush k c d e f", "rpush"),
+        ("lpush k b a", "lpush"),
+        ("linsert k after c x", "linsert"),
+        ("lset k 0 y", "lset"),
+        ("lrem k 0 d", "lrem"),
+        ("rpop k 2", "rpop"),
+        ("lpop k", "lpop"),
+    ];
+    // All are sent first: events must not run together because the subscriber is slow.
+    steps.iter().for_each(|(command, _)| drop(client.call(command)));
+    for (command, events) in steps {
+        events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{command}"));
+    }
+}
+
+#[test]
+fn increments_that_are_taken_away_are_told_once() {
+    let (server, mut client) = server();
+    let mut subscriber = server.connect();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    let table = server.node.raw_table("default").unwrap();
+    let cases = [
+        (["incr k", "del k"], "set del"),
+        (["zincrby k 1 m", "zrem k m"], "zincr zrem del"),
+        (["incr k", "set k 5"], "set set"),
+    ];
+    for (commands, events) in cases {
+        commands.iter().for_each(|command| drop(client.call(command)));
+        events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{events}"));
+        until("the increments are cleaned up", || table.collections().is_empty());
+        // The reply to a write follows the events of all earlier changes.
+        client.ask("set other 1", "+OK|");
+        client.ask("publish __keyspace@0__:k end", ":1|");
+        assert_eq!(subscriber.reply()[2], "end");
+    }
 }

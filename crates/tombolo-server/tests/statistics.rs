@@ -272,3 +272,30 @@ fn a_monitor_sees_the_commands_of_others_without_passwords() {
         assert!(line.contains(place) && line.trim_end().ends_with(command), "{line}");
     }
 }
+
+#[test]
+fn the_commands_of_a_script_are_counted_on_the_node_of_its_client() {
+    let servers = pair();
+    let mut client = servers[1].connect();
+    client.call("eval 'for i = 1, 3 do redis.call([[incr]], KEYS[1]) end' 1 k");
+    assert!(info(&mut client, "commandstats", "cmdstat_incr").starts_with("calls=3,"));
+}
+
+#[test]
+fn reads_of_collections_are_hits_and_misses() {
+    let (_server, mut client) = server();
+    client.ask("hset h a 1", ":1|");
+    for command in ["hget h a", "hget h b", "hgetall nothing"] {
+        client.call(command);
+    }
+    assert_eq!(info(&mut client, "stats", "keyspace_hits"), "2");
+    assert_eq!(info(&mut client, "stats", "keyspace_misses"), "1");
+}
+
+#[test]
+fn info_lists_all_tables_only_on_request() {
+    let (_server, mut client) = server();
+    for (section, lists) in [("", false), ("all", false), ("everything", true), ("tombolo", true)] {
+        assert_eq!(client.info(section).contains("table_default:"), lists, "{section}");
+    }
+}

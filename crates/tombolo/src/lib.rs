@@ -87,8 +87,8 @@ pub mod raw {
     pub use crate::topics::glob;
     pub use crate::watch::{CursorError, Filter, Watch};
     pub use tombolo_core::{
-        CollectionType, Edit, Expect, Expiry, INTEGER, Lifetime, Millis, PartKey, RESERVED, Role,
-        Sum, Total,
+        CollectionType, Edit, Expect, Expiry, INTEGER, Lifetime, Millis, PartKey, Place, RESERVED,
+        Role, Sum, Total,
     };
     pub use tombolo_store::{Collection, Member, Members};
 }

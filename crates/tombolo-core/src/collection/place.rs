@@ -32,6 +32,12 @@ impl Place {
         Some(Place { anchor: signed(*anchor), writer, number: signed(*number) })
     }
 
+    /// Returns true if the element with this name was pushed on the right, and false if on the
+    /// left. `None` if it was inserted.
+    pub fn was_pushed_right(name: &[u8]) -> Option<bool> {
+        Place::parse(name).filter(|_| name.len() == PUSHED).map(|place| place.number > 0)
+    }
+
     /// The name of an element that `writer` pushes beside `end`, the name of the last element on
     /// that side. `unique` is a number that the process has not used for any list, and that grows.
     pub fn pushed(end: Option<&[u8]>, writer: Incarnation, unique: u64, right: bool) -> Vec<u8> {

@@ -221,6 +221,11 @@ impl Connection {
 
     /// Executes every complete command that has arrived, and sends the replies.
     async fn answer(&mut self) -> io::Result<Next> {
+        if self.session.tracking.is_some() {
+            // A client with the reply to its PING has been told of all earlier changes.
+            let listens = self.session.listening.is_subscribed();
+            self.session.client.stale.write(listens, &mut self.reply);
+        }
         // Next step of a command that has waited for the end of a pause.
         let mut left = None;
         loop {
@@ -256,6 +261,7 @@ impl Connection {
             self.read_buffer.release();
             if matches!(end, BatchEnd::Close) {
                 self.session.client.ends();
+                self.session.tracking = None;
             }
             self.send().await?;
             match end {
@@ -434,6 +440,7 @@ impl Connection {
             self.await_acknowledgements().await;
             self.pending.clear();
         }
+        self.session.tell_of_writes();
         // The replies may confirm subscriptions, which the other nodes must know by then.
         self.session.listening.settled().await;
         let listens = self.session.listening.is_subscribed();

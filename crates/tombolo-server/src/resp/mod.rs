@@ -158,7 +158,7 @@ pub async fn run(
         tokio::select! {
             _ = seconds.tick() => {
                 commands = shared.counters.end_second(commands);
-                shared.follow_numbered(false);
+                shared.refresh_notices();
                 // Users can change on any node, and idle connections do not look by themselves.
                 let latest = shared.users.refresh();
                 if latest != generation {

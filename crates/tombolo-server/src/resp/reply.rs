@@ -32,6 +32,8 @@ pub(crate) struct Reply {
     most: usize,
     /// True if the current command tried to.
     overflowed: bool,
+    /// True if the current command has written a push, which looks like any array in RESP2.
+    pushed: bool,
     /// PUBLISH commands of a script, encoded. They are executed once the script's writes are
     /// acknowledged.
     pub(crate) messages: Vec<u8>,
@@ -44,6 +46,7 @@ impl Reply {
             protocol,
             most: usize::MAX,
             overflowed: false,
+            pushed: false,
             messages: Vec::new(),
         }
     }
@@ -57,12 +60,18 @@ impl Reply {
         let start = self.bytes.len();
         self.most = start.saturating_add(limit);
         self.overflowed = false;
+        self.pushed = false;
         start
     }
 
     /// True if the reply to the current command is over its limit. It has gaps then.
     pub(crate) fn has_overflowed(&self) -> bool {
         self.overflowed
+    }
+
+    /// True if the current command has answered with pushes, as SUBSCRIBE does.
+    pub(crate) fn has_pushed(&self) -> bool {
+        self.pushed
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -81,6 +90,7 @@ impl Reply {
     pub(crate) fn truncate(&mut self, length: usize) {
         self.bytes.truncate(length);
         self.overflowed = false;
+        self.pushed = false;
     }
 
     /// Empties the buffer after it was sent. Frees its memory if it has grown beyond `keep` bytes.
@@ -159,6 +169,7 @@ impl Reply {
     /// Begins a message that answers no command. Its elements have to follow. RESP2 has only
     /// arrays.
     pub(crate) fn push(&mut self, length: usize) {
+        self.pushed = true;
         match self.protocol {
             Protocol::Resp2 => self.header(b'*', length),
             Protocol::Resp3 => self.header(b'>', length),

@@ -81,6 +81,8 @@ pub(crate) struct Session {
     elsewhere: Option<RawTable>,
     /// Index in `written` of the connection's latest write.
     latest: Option<usize>,
+    /// True if there was a write since the last replies were sent.
+    has_written: bool,
     /// Keys that reads have found, and those that they have not, since the last batch.
     hits: u64,
     misses: u64,
@@ -114,6 +116,7 @@ impl Session {
             others: Vec::new(),
             elsewhere: None,
             latest: None,
+            has_written: false,
             hits: 0,
             misses: 0,
         }
@@ -207,6 +210,7 @@ impl Session {
         let slot = self.place_for(table, receipt, true);
         self.written[slot].latest = receipt;
         self.latest = Some(slot);
+        self.has_written = true;
     }
 
     /// Takes the latest write of the current command, with the index of its table in `written`. A
@@ -231,6 +235,7 @@ impl Session {
         self.written[slot].latest = receipt;
         self.written[slot].awaited = true;
         self.latest = Some(slot);
+        self.has_written = true;
         Some((slot, receipt))
     }
 
@@ -248,6 +253,11 @@ impl Session {
         // The table may have been dropped and created anew. The old one gets no acknowledgements.
         self.written[slot].table = table;
         slot
+    }
+
+    /// Returns true if the connection has written since the last call.
+    pub(crate) fn take_has_written(&mut self) -> bool {
+        take(&mut self.has_written)
     }
 
     /// The latest write of this connection, with its table.

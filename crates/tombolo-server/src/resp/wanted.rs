@@ -26,7 +26,7 @@ impl Wanted {
     /// does not want it.
     pub(crate) fn end(&mut self, reply: &mut Reply, start: usize) {
         // As in Redis, pushes are sent all the same, such as the confirmation of SUBSCRIBE.
-        if *self != Wanted::All && reply.bytes().get(start) != Some(&b'>') {
+        if *self != Wanted::All && !reply.has_pushed() {
             reply.truncate(start);
         }
         if *self == Wanted::AllButThis {

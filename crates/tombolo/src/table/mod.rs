@@ -419,6 +419,11 @@ impl RawTable {
         self.parts().iter().map(|part| part.with(|table| table.len())).sum()
     }
 
+    /// Returns the number of values that have expired and were ended by this process.
+    pub fn expired(&self) -> u64 {
+        self.parts().iter().map(|part| part.with(|table| table.expired())).sum()
+    }
+
     /// True if the table has no records.
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -19,7 +19,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tombolo_core::{ChangeKind, Incarnation, KeyChange, Kind, TableId};
+use tombolo_core::{ChangeKind, Incarnation, KeyChange, Kind, Sum, TableId};
 use tombolo_store::Kept;
 
 /// Stream of the changes of a table's keys; see [`RawTable::watch`].
@@ -136,6 +136,20 @@ impl Watch {
         std::future::poll_fn(|context| self.poll(context)).await
     }
 
+    /// Polls for the next event, and is pending only if all changes until now were told.
+    /// [`Watch::next`] gets a change a moment after its write, from another task.
+    pub fn poll_latest(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
+        if let Poll::Ready(event) = self.poll(context) {
+            return Poll::Ready(event);
+        }
+        for place in &mut self.places {
+            // The feed may have dropped the changes that the filter left out.
+            place.read = place.table.hub.reach(&place.inbox, place.read);
+            place.inbox.fall_behind();
+        }
+        self.poll(context)
+    }
+
     /// Returns the position after the events that were taken so far, for [`RawTable::watch_from`].
     /// It also moves past changes that the filter leaves out. Before the first
     /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there tells
@@ -208,6 +222,9 @@ impl Watch {
             if let Some((index, change)) = self.changes.pop_front() {
                 let place = &mut self.places[index];
                 place.told = change.number;
+                if ends_spent_sum(&change) {
+                    continue;
+                }
                 let event = shown(&place.table, &change, self.shape);
                 let record = counted_key(&change.key).unwrap_or(&change.key);
                 self.told.extend(follow(&mut self.deadlines, record, event));
@@ -358,6 +375,14 @@ fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
         Some((value, expires)) => WatchEvent::Update { key, value, expires },
         None => WatchEvent::Delete { key, value: Arc::default(), expires: None },
     })
+}
+
+/// Returns true for the delete of a record whose increments were all taken away before. Readers of
+/// the number see no change.
+fn ends_spent_sum(change: &KeyChange) -> bool {
+    change.kind == ChangeKind::Delete
+        && counted_key(&change.key).is_some()
+        && Sum::parse(&change.value).is_some_and(|sum| sum.total().is_none())
 }
 
 /// Returns true if one record alone holds all increments of `key`, and nobody has set the number.

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -16,7 +16,10 @@ use tombolo::{
     raw::{RawTable, Version},
 };
 
-use super::super::{shared::Shared, stale::Stale};
+use super::{
+    super::{shared::Shared, stale::Stale},
+    lock,
+};
 
 /// Default and upper limit of the keys of one table that are remembered. Redis has the same
 /// default.
@@ -115,11 +118,12 @@ impl Caches {
 }
 
 /// A key that was written.
-#[derive(PartialEq, Eq)]
 pub(super) struct Written {
     pub(super) key: Arc<[u8]>,
     /// True if the write was to a member of the collection under the key.
     pub(super) is_member: bool,
+    /// True if the latest write was a delete.
+    pub(super) is_delete: bool,
 }
 
 /// A key that has changed.
@@ -161,6 +165,18 @@ impl Readers {
         self.make_room(shared);
     }
 
+    /// Forgets that a client has read a key. Returns false if it has not, or was told already.
+    pub(crate) fn forget(&self, client: u64, key: &[u8]) -> bool {
+        lock(&self.0).forget(client, key)
+    }
+
+    /// Tells a client of a change that it has missed, unless it was told already.
+    pub(crate) fn tell_missed(&self, shared: &Shared, client: u64, key: &[u8]) {
+        if self.forget(client, key) {
+            tell_reader(shared, client, &key.into());
+        }
+    }
+
     /// Forgets keys beyond the limit. Their readers are told that they have changed.
     pub(super) fn make_room(&self, shared: &Shared) {
         let mut known = lock(&self.0);
@@ -194,11 +210,13 @@ impl Readers {
         let mut told = Vec::new();
         let mut changed = Vec::with_capacity(keys.len());
         let mut known = lock(&self.0);
-        for Written { key, is_member } in keys {
+        for Written { key, is_member, is_delete } in keys {
             let version = table.version(&key);
             // Collections and keys of a bag have no versions: clients are told of each change.
             let is_current = |seen| table.kind() != Kind::Bag && seen == version;
-            let own = known.own.remove(&key).filter(|(_, written)| is_current(*written));
+            // A value that has gone since is told of by its delete, which follows.
+            let has_gone = table.kind() != Kind::Bag && !is_delete && version.is_none();
+            let own = known.own.remove(&key).filter(|(_, it)| has_gone || is_current(*it));
             if let Some(readers) = known.readers.get_mut(&key) {
                 let stale = readers.extract_if(.., |(_, seen)| is_member || !is_current(*seen));
                 told.extend(stale.map(|(reader, _)| (reader, Arc::clone(&key))));
@@ -229,9 +247,16 @@ impl Known {
             self.own.clear();
         }
         self.own.insert(key.into(), (client, table.version(key)));
-        if let Some(readers) = self.readers.get_mut(key) {
-            readers.retain(|(reader, _)| *reader != client);
+        self.forget(client, key);
+    }
+
+    fn forget(&mut self, client: u64, key: &[u8]) -> bool {
+        let Some(readers) = self.readers.get_mut(key) else { return false };
+        let has_read = readers.extract_if(.., |(reader, _)| *reader == client).count() > 0;
+        if readers.is_empty() {
+            self.readers.remove(key);
         }
+        has_read
     }
 }
 
@@ -255,8 +280,4 @@ fn tell(shared: &Shared, client: u64, change: impl FnOnce(&Stale)) {
         Some(target) => change(&target.stale),
         None => client.stale.lose_redirect(id),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -46,9 +46,12 @@ impl Endings {
             }
         } else {
             self.expired.remove(key);
+            if part.is_some_and(|part| notices::is_spent(part, event)) {
+                self.shrunk = Some(Arc::clone(key));
+            }
         }
-        match role {
-            Some(role) => notices::names_of_member(role, event),
+        match part {
+            Some(part) => notices::names_of_member(table, part, event),
             None => notices::names(table.kind(), event),
         }
     }

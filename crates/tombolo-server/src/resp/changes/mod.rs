@@ -1,7 +1,9 @@
 //! Changes of tables, for keyspace notifications and for the caches of clients.
 //!
 //! Nothing is followed until a client asks for one of the two. Then one task for each table reads
-//! its changes, whichever node makes them, and ends when nobody wants them any more.
+//! its changes, whichever node makes them, and ends when nobody wants them any more. A connection
+//! that has written does the same work before it replies. So, as in Redis, the messages on a write
+//! are on their way when its client has the reply.
 
 mod caches;
 mod endings;
@@ -12,32 +14,40 @@ pub(crate) use notices::{Classes, Notices};
 
 use std::{
     collections::BTreeMap,
-    future::ready,
-    mem::take,
+    future::poll_fn,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU8, Ordering},
     },
+    task::{Context, Poll, Waker},
 };
 
 use tombolo::{
-    WatchEvent,
+    Declaration, WatchEvent,
     raw::{Filter, PartKey, RawTable, Watch},
 };
 
-use super::shared::Shared;
+use super::{failure::Failure, session::Session, shared::Shared};
+use crate::declare::{PATIENCE, declare};
 use caches::Written;
 use endings::Endings;
+use notices::Name;
 
-/// Changes that a task reads before it yields to others.
+/// Changes that are told before other tasks have a turn.
 const TURN: usize = 256;
 /// Stands for the number of a table that has none.
 const UNNUMBERED: u8 = u8::MAX;
+/// Table of the settings that all nodes share, under their names in Redis.
+const SETTINGS: &str = "tombolo:settings";
+/// Name of the setting with the classes of notifications.
+pub(crate) const NOTIFY: &str = "notify-keyspace-events";
 
 /// The tables whose changes are followed, and the clients that want to know of them.
 #[derive(Default)]
 pub(crate) struct Changes {
     tables: Mutex<BTreeMap<String, Arc<Followed>>>,
+    /// Held while the classes of `notices` are taken over from the table of settings.
+    refreshing: Mutex<()>,
     pub(crate) notices: Notices,
     pub(crate) caches: Caches,
 }
@@ -48,6 +58,25 @@ pub(crate) struct Followed {
     /// Its database number, for notifications.
     database: AtomicU8,
     pub(crate) readers: Readers,
+    /// Locked before `readers`.
+    reading: Mutex<Reading>,
+}
+
+/// The position in the changes of a table.
+struct Reading {
+    watch: Watch,
+    endings: Endings,
+    /// Waker of the table's task. Connections poll the watch with it, too.
+    task: Waker,
+}
+
+/// The changes that are told together. Mostly they are those of one command.
+#[derive(Default)]
+struct Turn {
+    /// Keys that are stale in the caches of clients.
+    written: Vec<Written>,
+    /// The latest notification, if it was on a collection or a counter.
+    latest: Option<(Arc<[u8]>, Name)>,
 }
 
 impl Changes {
@@ -56,8 +85,11 @@ impl Changes {
     }
 
     fn followed(&self) -> Vec<Arc<Followed>> {
-        let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        tables.values().cloned().collect()
+        lock(&self.tables).values().cloned().collect()
+    }
+
+    fn find(&self, table: &str) -> Option<Arc<Followed>> {
+        lock(&self.tables).get(table).cloned()
     }
 
     /// Number of the keys that clients have cached, and of the copies that they have.
@@ -69,7 +101,7 @@ impl Changes {
     /// Forgets a table unless somebody wants to know of changes. Returns false if so.
     fn drop_unwanted(&self, name: &str) -> bool {
         // Under the lock, because a client may just begin to follow the table.
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = lock(&self.tables);
         let unwanted = !self.is_wanted();
         if unwanted {
             tables.remove(name);
@@ -81,10 +113,7 @@ impl Changes {
 impl Shared {
     /// Tells clients that have cached anything that a table is being emptied.
     pub(crate) fn flushes(&self, table: &str) {
-        let tables = self.changes.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        let followed = tables.get(table).cloned();
-        drop(tables);
-        if let Some(followed) = followed {
+        if let Some(followed) = self.changes.find(table) {
             followed.readers.forget_all(self);
         }
     }
@@ -105,89 +134,124 @@ impl Shared {
         table: &RawTable,
         watch: impl FnOnce(&RawTable) -> Watch,
     ) -> Arc<Followed> {
-        let mut tables = self.changes.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = lock(&self.changes.tables);
         // The task of a dropped table has ended, and another table may have its name now.
         tables.retain(|_, followed| !followed.table.is_withdrawn());
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
+            // The watch begins here and not in the task, because the client may read at once.
+            let watch = watch(table);
+            let task = Waker::noop().clone();
             let followed = Arc::new(Followed {
                 table: table.clone(),
                 database: AtomicU8::new(UNNUMBERED),
                 readers: Readers::default(),
+                reading: Mutex::new(Reading { watch, endings: Endings::default(), task }),
             });
             // The task must not keep the node running.
-            let shared = Arc::downgrade(self);
-            // The watch begins here and not in the task, because the client may read at once.
-            tokio::spawn(run(shared, Arc::downgrade(&followed), watch(table)));
+            tokio::spawn(run(Arc::downgrade(self), Arc::downgrade(&followed)));
             followed
         });
         Arc::clone(followed)
     }
 
-    /// Follows the numbered tables if there are notifications. `first` is true when these have just
-    /// been enabled. A table that appears later is followed from its first record on.
-    pub(crate) fn follow_numbered(self: &Arc<Shared>, first: bool) {
-        if !self.changes.notices.classes().any() {
+    /// Takes over the classes of notifications, which any node may have set, and follows the
+    /// numbered tables if there are any.
+    pub(crate) fn refresh_notices(self: &Arc<Shared>) {
+        let _alone = lock(&self.changes.refreshing);
+        let letters = self.node.raw_table(SETTINGS).and_then(|it| it.get(NOTIFY.as_bytes()));
+        let classes = letters.and_then(|letters| Classes::parse(&letters)).unwrap_or_default();
+        let were_on = self.changes.notices.classes().any();
+        self.changes.notices.set(classes);
+        if !classes.any() {
             return;
         }
         for (number, name) in (0_u8..).zip(self.databases()) {
             // A database that nobody has selected yet has no table.
             let Some(table) = self.node.raw_table(&name) else { continue };
-            let followed = match first {
-                true => self.follow(&table),
-                false => self.follow_by(&table, |table| table.watch(Filter::All)),
+            let followed = match were_on {
+                // A table that appears later is followed from its first record on.
+                true => self.follow_by(&table, |table| table.watch(Filter::All)),
+                false => self.follow(&table),
             };
             followed.database.store(number, Ordering::Relaxed);
         }
     }
 }
 
-async fn run(shared: Weak<Shared>, followed: Weak<Followed>, mut watch: Watch) {
-    // Changed keys of one write. Clients with a cache get one message for all of them.
-    let mut changed: Vec<Written> = Vec::new();
-    let mut endings = Endings::default();
-    let mut is_behind = false;
-    let mut read = 0;
-    loop {
-        let event = tokio::select! {
-            biased;
-            event = watch.next() => Some(event),
-            // All changes until now have been read.
-            () = ready(()), if is_behind => None,
-        };
-        is_behind = event.is_some();
-        let (Some(shared), Some(followed)) = (shared.upgrade(), followed.upgrade()) else { return };
-        match event {
-            Some(Some(event)) => {
-                let key = followed.on_event(&shared, &event, &mut endings);
-                changed.extend(key.filter(|key| !changed.contains(key)));
-                read += 1;
-            }
-            // The table was dropped, and with it everything that clients have cached of it.
-            Some(None) => return followed.readers.forget_all(&shared),
-            None => {
-                followed.tell_emptied(&shared, &mut endings, None);
-                followed.readers.tell(&shared, &followed.table, take(&mut changed));
-            }
-        }
-        if read == TURN {
-            read = 0;
-            followed.readers.tell(&shared, &followed.table, take(&mut changed));
-            if shared.changes.drop_unwanted(followed.table.name()) {
-                return;
-            }
-            tokio::task::yield_now().await;
+impl Session {
+    /// Sets the classes of notifications on every node. Programs do that once, when they start, and
+    /// their subscribers go to another node when one ends.
+    pub(crate) async fn notify_of(&mut self, classes: Classes) -> Result<(), Failure> {
+        let table = declare(&self.shared.node, SETTINGS, Declaration::default(), PATIENCE).await?;
+        table.accept_writes_when_full();
+        let receipt = table.put(NOTIFY.as_bytes(), classes.letters().as_bytes(), None)?;
+        self.wrote_to(table, receipt);
+        self.shared.refresh_notices();
+        Ok(())
+    }
+
+    /// Tells subscribers and caches of what this connection has written since the last call.
+    pub(crate) fn tell_of_writes(&mut self) {
+        if self.take_has_written()
+            && self.shared.changes.is_wanted()
+            && let Some(followed) = self.shared.changes.find(self.table.name())
+        {
+            // The task sees the end of the table by itself.
+            let _ = followed.tell(&self.shared);
         }
     }
 }
 
+/// Tells of the changes of a table until it is dropped, or nobody wants to know of them.
+async fn run(shared: Weak<Shared>, followed: Weak<Followed>) {
+    poll_fn(|context| {
+        let (Some(shared), Some(followed)) = (shared.upgrade(), followed.upgrade()) else {
+            return Poll::Ready(());
+        };
+        if shared.changes.drop_unwanted(followed.table.name()) {
+            return Poll::Ready(());
+        }
+        lock(&followed.reading).task.clone_from(context.waker());
+        // The table was dropped, and with it everything that clients have cached of it.
+        followed.tell(&shared).map(|()| followed.readers.forget_all(&shared))
+    })
+    .await;
+}
+
 impl Followed {
-    /// Tells subscribers of a change. Returns the key that is stale in the caches of clients.
+    /// Tells clients of the next changes, and has the task woken for further ones. Ready if the
+    /// table has ended.
+    fn tell(&self, shared: &Shared) -> Poll<()> {
+        let Reading { watch, endings, task } = &mut *lock(&self.reading);
+        let mut context = Context::from_waker(task);
+        let mut turn = Turn::default();
+        let mut read = 0;
+        while read < TURN
+            && let Poll::Ready(event) = watch.poll_latest(&mut context)
+        {
+            let Some(event) = event else { return Poll::Ready(()) };
+            self.on_event(shared, &event, endings, &mut turn);
+            read += 1;
+        }
+        if read == TURN {
+            task.wake_by_ref();
+        } else {
+            self.tell_emptied(shared, endings, None);
+        }
+        if !turn.written.is_empty() {
+            self.readers.tell(shared, &self.table, turn.written);
+        }
+        Poll::Pending
+    }
+
+    /// Tells subscribers of a change, and notes its key for the caches of clients.
     fn on_event(
         &self,
         shared: &Shared,
         event: &WatchEvent,
         endings: &mut Endings,
-    ) -> Option<Written> {
+        turn: &mut Turn,
+    ) {
         let key = match event {
             WatchEvent::Insert { key, .. }
             | WatchEvent::Update { key, .. }
@@ -197,12 +261,16 @@ impl Followed {
             | WatchEvent::Conflict { key, .. } => key,
             WatchEvent::Reset => {
                 *endings = Endings::default();
-                self.readers.forget_all(shared);
-                return None;
+                return self.readers.forget_all(shared);
             }
-            _ => return None,
+            _ => return,
         };
         let part = PartKey::parse(key);
+        let is_delete = matches!(event, WatchEvent::Delete { .. });
+        if is_delete && part.is_some_and(|part| notices::is_spent(part, event)) {
+            // Its increments were told as gone when they were taken away.
+            return;
+        }
         // Clients know a collection by its key, and not the records of its members.
         let key = part.map_or(Arc::clone(key), |part| part.key.into());
         let database = self.database.load(Ordering::Relaxed);
@@ -210,9 +278,22 @@ impl Followed {
         if database != UNNUMBERED {
             self.tell_emptied(shared, endings, Some(&key));
             let names = endings.names(&self.table, &key, part, event);
-            shared.changes.notices.tell(&shared.node, database, names, &key);
+            // As in Redis, a command is one event, also if it changes several records.
+            let has_records = part.is_some() || self.table.collections().has(&key);
+            let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
+            if !names.is_empty() && (notice.is_none() || notice != turn.latest) {
+                shared.changes.notices.tell(&shared.node, database, names, &key);
+                turn.latest = notice;
+            }
         }
-        Some(Written { key, is_member: part.is_some() })
+        let is_member = part.is_some();
+        match turn.written.iter_mut().rfind(|known| known.key == key) {
+            Some(known) => {
+                known.is_member |= is_member;
+                known.is_delete = is_delete;
+            }
+            None => turn.written.push(Written { key, is_member, is_delete }),
+        }
     }
 
     fn tell_emptied(&self, shared: &Shared, endings: &mut Endings, next: Option<&[u8]>) {
@@ -221,4 +302,8 @@ impl Followed {
             shared.changes.notices.tell(&shared.node, database, notices::DELETED, &key);
         }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,7 +5,7 @@ use std::{
     time::SystemTime,
 };
 
-use tombolo::raw::{CollectionType, Role, Sum};
+use tombolo::raw::{CollectionType, PartKey, Place, RawTable, Role, Sum};
 use tombolo::{Kind, Node, WatchEvent};
 
 /// Letters of the classes of events, in the order in which Redis lists them. The last three say on
@@ -87,15 +87,33 @@ pub(super) type Name = (u8, &'static str);
 pub(super) const DELETED: &[Name] = &[(b'g', "del")];
 pub(super) const EXPIRED: &[Name] = &[(b'x', "expired")];
 
+/// True for the event of a record whose increments were all taken away.
+pub(super) fn is_spent(part: PartKey<'_>, event: &WatchEvent) -> bool {
+    let (WatchEvent::Insert { value, .. }
+    | WatchEvent::Update { value, .. }
+    | WatchEvent::Delete { value, .. }) = event
+    else {
+        return false;
+    };
+    part.role.is_sum() && Sum::parse(value).is_none_or(|sum| sum.total().is_none())
+}
+
 /// Names of the change of a collection.
-pub(super) fn names_of_member(role: Role, event: &WatchEvent) -> &'static [Name] {
-    let is_gone = match event {
-        WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => true,
-        // A reset only takes increments away. Another event tells what did that.
-        WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. } if role.is_sum() => {
-            Sum::parse(value).is_none_or(|sum| sum.total().is_none())
-        }
-        _ => false,
+pub(super) fn names_of_member(
+    table: &RawTable,
+    part: PartKey<'_>,
+    event: &WatchEvent,
+) -> &'static [Name] {
+    let is_gone = matches!(event, WatchEvent::Delete { .. } | WatchEvent::Hidden { .. })
+        || is_spent(part, event);
+    let is_left = || {
+        let found = table.collection(part.key);
+        found.is_some_and(|it| it.members().is_some_and(|it| it.get(part.member_name()).is_some()))
+    };
+    let role = match part.role {
+        // A member may consist of increments alone. If it stays, it was set, which has an event.
+        Role::Increments(of) if is_gone && !is_left() => Role::Member(of),
+        role => role,
     };
     match (role, is_gone) {
         (Role::Member(CollectionType::Hash), false) => &[(b'h', "hset")],
@@ -104,13 +122,38 @@ pub(super) fn names_of_member(role: Role, event: &WatchEvent) -> &'static [Name]
         (Role::Member(CollectionType::SortedSet), true) => &[(b'z', "zrem")],
         (Role::Member(CollectionType::Set), false) => &[(b's', "sadd")],
         (Role::Member(CollectionType::Set), true) => &[(b's', "srem")],
-        // The end of the list is not known any more.
-        (Role::Member(CollectionType::List), false) => &[(b'l', "rpush")],
-        (Role::Member(CollectionType::List), true) => &[(b'l', "lpop")],
+        (Role::Member(CollectionType::List), false) => names_of_element(part.name, event),
+        (Role::Member(CollectionType::List), true) => names_of_removal(table, part),
         (Role::Increments(CollectionType::Hash), false) => &[(b'h', "hincrby")],
         (Role::Increments(CollectionType::SortedSet), false) => &[(b'z', "zincr")],
         _ => &[],
     }
+}
+
+/// Names of the write of an element. Its place says how it came into the list.
+fn names_of_element(place: &[u8], event: &WatchEvent) -> &'static [Name] {
+    match (event, Place::was_pushed_right(place)) {
+        (WatchEvent::Update { .. }, _) => &[(b'l', "lset")],
+        (_, Some(true)) => &[(b'l', "rpush")],
+        (_, Some(false)) => &[(b'l', "lpush")],
+        (_, None) => &[(b'l', "linsert")],
+    }
+}
+
+/// Names of the removal of an element, by its place among those that are left.
+fn names_of_removal(table: &RawTable, part: PartKey<'_>) -> &'static [Name] {
+    let list = table.collection(part.key);
+    let left = list.as_ref().and_then(|list| list.members());
+    let first = left.and_then(|left| left.range(0..1).next());
+    let last = left.and_then(|left| left.range_back(0..left.len()).next());
+    let is_right = match first.zip(last) {
+        Some((first, _)) if part.name < first.name() => false,
+        Some((_, last)) if part.name > last.name() => true,
+        Some(_) => return &[(b'l', "lrem")],
+        // The only element was at both ends. A queue is read at the one that is not written.
+        None => Place::was_pushed_right(part.name) == Some(false),
+    };
+    if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
 }
 
 /// Names of the change of a string, or of an object of a bag.
@@ -122,7 +165,12 @@ pub(super) fn names(kind: Kind, event: &WatchEvent) -> &'static [Name] {
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if is_bag => &[(b's', "srem")],
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,
         _ if is_bag => &[(b's', "sadd")],
+        WatchEvent::Insert { expires: Some(_), .. } => {
+            &[(b'n', "new"), (b'$', "set"), (b'g', "expire")]
+        }
         WatchEvent::Insert { .. } => &[(b'n', "new"), (b'$', "set")],
+        // The value before is not known, so SET with an expiry and EXPIRE look the same.
+        WatchEvent::Update { expires: Some(_), .. } => &[(b'$', "set"), (b'g', "expire")],
         _ => &[(b'$', "set")],
     }
 }

@@ -14,13 +14,13 @@ use super::{
     super::{
         failure::Failure,
         number::parse_i64,
-        parser::{Advance, Args, Limits, Outcome, Parser},
+        parser::{Advance, Args, Command, Limits, Outcome, Parser},
         pending::refusal,
         reply::{Protocol, Reply},
         session::Session,
     },
     inside::{self, Caller},
-    pubsub,
+    lookup, pubsub,
 };
 
 /// Limit of the commands in a call. The array of their replies has one word more, and is as long as
@@ -182,22 +182,23 @@ impl Call {
     }
 
     /// Executes a call that only reads on this node. It sees the table as it is at one moment.
-    pub(crate) async fn look(self, session: &Session) -> Result<Replies, Failure> {
+    pub(crate) async fn look(self, session: &mut Session) -> Result<Replies, Failure> {
         let table = session.table.clone();
         let time = session.shared.settings.ack_timeout;
         // A script can take long, and other clients have to be served meanwhile.
-        let _turn = session.shared.readers.acquire().await;
+        let turn = session.shared.readers.acquire().await;
         let look = move || {
             table.look(&self.key, time, |transaction| procedure(transaction, &self.argument))
         };
         let answer = tokio::task::spawn_blocking(look).await;
+        drop(turn);
         // A task that was cancelled belongs to a runtime that ends.
         read_answer(session, &answer.map_err(|_| Failure::Stopped)??)
     }
 }
 
 /// Returns the replies of an answer, and publishes its messages.
-fn read_answer(session: &Session, answer: &[u8]) -> Result<Replies, Failure> {
+fn read_answer(session: &mut Session, answer: &[u8]) -> Result<Replies, Failure> {
     if let Some(number) = answer.strip_prefix(b">").and_then(parse_i64) {
         return Err(Failure::Elsewhere(number as u8));
     }
@@ -209,6 +210,7 @@ fn read_answer(session: &Session, answer: &[u8]) -> Result<Replies, Failure> {
         match args.at(0) {
             b"refused" => session.script_was_refused(args.at(1), args.at(2)),
             b"called" => session.show_called(args),
+            b"ran" => count_ran(session, args),
             b"replies" => replies = Some(args.from(1).map(<[u8]>::to_vec).collect()),
             // The message is not too large, because the whole answer was not.
             _ => {
@@ -218,6 +220,18 @@ fn read_answer(session: &Session, answer: &[u8]) -> Result<Replies, Failure> {
         Ok(())
     });
     Ok(replies)
+}
+
+/// Counts the calls that scripts have made of a command. `args` are a word, the name of the command
+/// and that number.
+fn count_ran(session: &mut Session, args: Args<'_>) {
+    let words: Command = args.at(1).split(|byte| *byte == b'|').collect();
+    let Ok(Some((number, spec))) = lookup::resolve(words.args()) else { return };
+    let calls = parse_i64(args.at(2)).unwrap_or_default();
+    session.shared.statistics.ran_in_script(number, calls as u64);
+    if let Some(tracking) = &mut session.tracking {
+        tracking.script_ran(spec);
+    }
 }
 
 /// Reason why a call ends before its last command.

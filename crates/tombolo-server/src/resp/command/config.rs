@@ -6,7 +6,7 @@ use tombolo::raw::glob;
 
 use super::{
     super::{
-        changes::{Classes, KEYS},
+        changes::{Classes, KEYS, NOTIFY},
         databases,
         failure::{Failure, quoted},
         number::parse_i64,
@@ -40,8 +40,10 @@ struct Setting {
 /// Change of a setting whose value is valid.
 enum Change {
     Here(Box<dyn FnOnce(&Session)>),
-    /// Change of the selected table on every node. It alone can still fail.
+    /// Change of the selected table on every node. It can still fail.
     Table(DeclarationChanges),
+    /// Change of the notifications on every node.
+    Notices(Classes),
 }
 /// Parses a value. The error says why it is refused.
 type Parse = fn(&[u8]) -> Result<Change, String>;
@@ -126,12 +128,15 @@ const SETTINGS: &[Setting] = &[
         }),
     },
     Setting {
-        name: "notify-keyspace-events",
-        get: |session| session.shared.changes.notices.classes().letters(),
+        name: NOTIFY,
+        get: |session| {
+            session.shared.refresh_notices();
+            session.shared.changes.notices.classes().letters()
+        },
         parse: Some(|value| {
             let classes = Classes::parse(value)
                 .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?;
-            here(move |session| session.shared.changes.notices.set(classes))
+            Ok(Change::Notices(classes))
         }),
     },
 ];
@@ -213,18 +218,21 @@ pub(crate) fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
         }
     }
     let mut changes_here = Vec::new();
+    let mut notices = None;
     for change in changes {
         match change {
             Change::Here(change) => changes_here.push(change),
+            Change::Notices(classes) => notices = Some(classes),
             Change::Table(changes) => {
                 operate::alter(&session.shared.node, session.table.name(), changes)?;
             }
         }
     }
-    // Made once nothing can fail any more.
+    // Made once no value can be refused any more.
     changes_here.into_iter().for_each(|change| change(session));
-    // Notifications may have begun. The look that comes every second would miss the first events.
-    session.shared.follow_numbered(true);
+    if let Some(classes) = notices {
+        return Ok(Flow::Slow(Slow::Notify(classes)));
+    }
     reply.ok();
     Ok(Flow::Next)
 }

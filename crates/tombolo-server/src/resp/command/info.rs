@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use tombolo::Status;
+use tombolo::raw::RawTable;
 
 use super::{
     super::{
@@ -20,52 +20,62 @@ use super::{
     census::Census,
 };
 
-type Section = fn(&Shared, &Status, &mut String) -> fmt::Result;
+type Section = fn(&Shared, &mut String) -> fmt::Result;
 
-/// Sections, and whether they are shown without being asked for, as in Redis.
-const SECTIONS: [(&str, bool, Section); 13] = [
-    ("Server", true, server),
-    ("Clients", true, clients),
-    ("Memory", true, memory),
-    ("Persistence", true, persistence),
-    ("Stats", true, stats),
-    ("Replication", true, replication),
-    ("CPU", true, cpu),
-    ("Commandstats", false, command_stats),
-    ("Errorstats", true, error_stats),
-    ("Latencystats", false, latency_stats),
-    ("Cluster", true, cluster),
-    ("Tombolo", true, tombolo),
-    ("Keyspace", true, keyspace),
+/// The smallest group of sections that has a section, as in Redis.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Group {
+    Default,
+    All,
+    Everything,
+}
+
+const SECTIONS: [(&str, Group, Section); 13] = [
+    ("Server", Group::Default, server),
+    ("Clients", Group::Default, clients),
+    ("Memory", Group::Default, memory),
+    ("Persistence", Group::Default, persistence),
+    ("Stats", Group::Default, stats),
+    ("Replication", Group::Default, replication),
+    ("CPU", Group::Default, cpu),
+    ("Commandstats", Group::All, command_stats),
+    ("Errorstats", Group::Default, error_stats),
+    ("Latencystats", Group::All, latency_stats),
+    ("Cluster", Group::Default, cluster),
+    // It looks at every table. Clients ask for the others whenever they connect.
+    ("Tombolo", Group::Everything, tombolo),
+    ("Keyspace", Group::Default, keyspace),
 ];
 
 pub(crate) fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let status = session.shared.node.status();
     let mut text = String::new();
-    for (name, by_default, write) in SECTIONS {
+    for (name, group, write) in SECTIONS {
         let is_wanted = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
-            b"default" => by_default,
-            b"all" | b"everything" => true,
+            b"default" => group == Group::Default,
+            b"all" => group <= Group::All,
+            b"everything" => true,
             word => name.as_bytes().eq_ignore_ascii_case(word),
         };
-        let wanted = if args.len() == 1 { by_default } else { args.from(1).any(is_wanted) };
+        let wanted =
+            if args.len() == 1 { is_wanted(b"default") } else { args.from(1).any(is_wanted) };
         if wanted {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
             text += &format!("# {name}\r\n");
             // Writing to a string cannot fail.
-            let _ = write(&session.shared, &status, &mut text);
+            let _ = write(&session.shared, &mut text);
         }
     }
     reply.verbatim(&text);
     Ok(Flow::Next)
 }
 
-fn server(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
+fn server(shared: &Shared, text: &mut String) -> fmt::Result {
     let uptime = shared.started.elapsed().as_secs();
     write!(text, "redis_version:{REDIS_VERSION}\r\n")?;
-    write!(text, "tombolo_version:{}\r\n", status.version)?;
+    write!(text, "tombolo_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
+    write!(text, "node:{}\r\n", shared.node.name())?;
     write!(text, "redis_mode:standalone\r\n")?;
     write!(text, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
     write!(text, "arch_bits:{}\r\n", usize::BITS)?;
@@ -77,17 +87,18 @@ fn server(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
     write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)
 }
 
-fn clients(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result {
+fn clients(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "connected_clients:{}\r\n", shared.registry.len())?;
     write!(text, "maxclients:{}\r\n", shared.settings.max_connections)?;
     write!(text, "blocked_clients:{}\r\n", shared.blocked.count())?;
     write!(text, "tracking_clients:{}\r\n", shared.changes.caches.count())
 }
 
-fn memory(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
-    let used = status.memory.used;
+fn memory(shared: &Shared, text: &mut String) -> fmt::Result {
+    let memory = shared.node.memory();
+    let used = memory.used;
     let resident = resident_bytes().unwrap_or(used);
-    let limit = status.memory.limit.unwrap_or(0);
+    let limit = memory.limit.unwrap_or(0);
     for (name, bytes) in
         [("used_memory", used), ("used_memory_rss", resident), ("maxmemory", limit)]
     {
@@ -118,13 +129,21 @@ fn resident_bytes() -> Option<u64> {
     Some(kibibytes * 1024)
 }
 
+/// The numbered tables that exist, with their numbers.
+fn databases(shared: &Shared) -> impl Iterator<Item = (usize, RawTable)> {
+    let names = shared.databases().into_iter().enumerate();
+    names.filter_map(|(number, name)| Some((number, shared.node.raw_table(&name)?)))
+}
+
 /// Reports if the node is loading. Clients wait with their first command while it is. So a table
 /// that cannot be loaded, because nodes declare it differently, does not count.
-fn persistence(_: &Shared, status: &Status, text: &mut String) -> fmt::Result {
-    let loading = status.tables.iter().any(|table| !table.writable && table.conflict.is_none());
+fn persistence(shared: &Shared, text: &mut String) -> fmt::Result {
+    let is_open = databases(shared).all(|(_, table)| table.is_writable());
+    let tables = if is_open { Vec::new() } else { shared.node.status().tables };
+    let loading = tables.iter().any(|table| !table.writable && table.conflict.is_none());
     write!(text, "loading:{}\r\n", u8::from(loading))?;
     if loading {
-        let progress = status.tables.iter().filter_map(|table| table.progress.as_ref());
+        let progress = tables.iter().filter_map(|table| table.progress.as_ref());
         let longest = progress.filter_map(|it| it.remaining).max().unwrap_or_default();
         // Clients ask again after this time, so it must not be 0.
         write!(text, "loading_eta_seconds:{}\r\n", longest.as_millis().div_ceil(1000).max(1))?;
@@ -132,7 +151,7 @@ fn persistence(_: &Shared, status: &Status, text: &mut String) -> fmt::Result {
     write!(text, "rdb_bgsave_in_progress:0\r\naof_enabled:0\r\n")
 }
 
-fn stats(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
+fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
     let counters = &shared.counters;
     let counters = [
         ("total_connections_received", &counters.connections),
@@ -147,8 +166,8 @@ fn stats(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
     for (name, counter) in counters {
         write!(text, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
-    let expired: u64 = status.tables.iter().map(|table| table.expired).sum();
-    write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", status.memory.evicted)?;
+    let expired: u64 = databases(shared).map(|(_, table)| table.expired()).sum();
+    write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", shared.node.memory().evicted)?;
     let topics = shared.node.topics();
     let count = |kind: Kind| topics.keys().filter_map(|topic| kind.channel(topic)).count();
     write!(text, "pubsub_channels:{}\r\n", count(Kind::Channel))?;
@@ -161,7 +180,7 @@ fn stats(shared: &Shared, status: &Status, text: &mut String) -> fmt::Result {
     write!(text, "total_error_replies:{errors}\r\n")
 }
 
-fn command_stats(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result {
+fn command_stats(shared: &Shared, text: &mut String) -> fmt::Result {
     for (name, figures) in shared.statistics.used() {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let calls = load(&figures.calls);
@@ -179,12 +198,12 @@ fn command_stats(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result 
     Ok(())
 }
 
-fn error_stats(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result {
+fn error_stats(shared: &Shared, text: &mut String) -> fmt::Result {
     let errors = shared.statistics.errors();
     errors.iter().try_for_each(|(code, count)| write!(text, "errorstat_{code}:count={count}\r\n"))
 }
 
-fn latency_stats(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result {
+fn latency_stats(shared: &Shared, text: &mut String) -> fmt::Result {
     for (name, figures) in shared.statistics.used() {
         let Some(durations) = figures.durations.get() else { continue };
         let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
@@ -197,7 +216,7 @@ fn latency_stats(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result 
 }
 
 /// Reports the processor time of the whole process. Known on Linux only.
-fn cpu(_: &Shared, _: &Status, text: &mut String) -> fmt::Result {
+fn cpu(_: &Shared, text: &mut String) -> fmt::Result {
     let Some((user, system)) = processor_ticks() else { return Ok(()) };
     // Linux counts these times in hundredths of a second on every architecture of today.
     for (name, ticks) in [("used_cpu_sys", system), ("used_cpu_user", user)] {
@@ -215,18 +234,18 @@ fn processor_ticks() -> Option<(u64, u64)> {
     Some((times.next()?.ok()?, times.next()?.ok()?))
 }
 
-fn cluster(_: &Shared, _: &Status, text: &mut String) -> fmt::Result {
+fn cluster(_: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "cluster_enabled:0\r\n")
 }
 
 /// Reports the role `master`, because every node takes writes.
-fn replication(_: &Shared, status: &Status, text: &mut String) -> fmt::Result {
-    write!(text, "role:master\r\nconnected_slaves:0\r\n")?;
-    write!(text, "tombolo_links:{}\r\n", status.links.len())
+fn replication(shared: &Shared, text: &mut String) -> fmt::Result {
+    write!(text, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
+    write!(text, "tombolo_links:{}\r\n", shared.node.other_nodes().len())
 }
 
-fn tombolo(_: &Shared, status: &Status, text: &mut String) -> fmt::Result {
-    write!(text, "node:{}\r\n", status.name)?;
+fn tombolo(shared: &Shared, text: &mut String) -> fmt::Result {
+    let status = shared.node.status();
     write!(text, "cluster:{}\r\n", status.cluster)?;
     write!(text, "cluster_address:{}\r\n", status.address)?;
     write!(text, "summary:{}\r\n", status.verdict_line)?;
@@ -243,9 +262,8 @@ fn tombolo(_: &Shared, status: &Status, text: &mut String) -> fmt::Result {
 }
 
 /// Lists the numbered tables that are not empty, as Redis does.
-fn keyspace(shared: &Shared, _: &Status, text: &mut String) -> fmt::Result {
-    for (database, name) in shared.databases().iter().enumerate() {
-        let Some(table) = shared.node.raw_table(name) else { continue };
+fn keyspace(shared: &Shared, text: &mut String) -> fmt::Result {
+    for (database, table) in databases(shared) {
         let Census { keys, expires, average_ttl } = Census::of(&table);
         if keys > 0 {
             write!(text, "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl}\r\n")?;

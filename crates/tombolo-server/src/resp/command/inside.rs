@@ -1,6 +1,9 @@
 //! Execution of commands inside a transaction or a script.
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+};
 
 use tombolo::raw::{RESERVED, Transaction};
 
@@ -33,6 +36,8 @@ pub(crate) struct Caller {
     /// Messages for the node of the client: `refused` with the reason and the object for ACL LOG,
     /// and `called` with the database and the words of a command for MONITOR.
     notes: RefCell<Vec<Note>>,
+    /// Calls that scripts have made of each command. Each becomes a note `ran`.
+    ran: RefCell<BTreeMap<&'static str, u64>>,
     /// Number of refusals that are still to be noted.
     refusals: Cell<usize>,
     /// Number of commands that are still to be noted for MONITOR.
@@ -57,6 +62,7 @@ impl Caller {
         Caller {
             user: (!rights.is_empty()).then(|| User::parse(rights)),
             notes: RefCell::default(),
+            ran: RefCell::default(),
             refusals: Cell::new(REFUSALS),
             shown: Cell::new(shown),
             here,
@@ -110,8 +116,9 @@ impl Caller {
         })
     }
 
-    /// Notes a command of a script for MONITOR.
-    fn calls(&self, args: Args<'_>) {
+    /// Notes a command of a script, for the statistics and for MONITOR.
+    fn calls(&self, spec: &Spec, args: Args<'_>) {
+        *self.ran.borrow_mut().entry(spec.name).or_default() += 1;
         self.note(&self.shown, || {
             let database = self.selected.get().map_or_else(String::new, |it| it.to_string());
             let Words(words) = Words::of(args);
@@ -128,7 +135,10 @@ impl Caller {
     }
 
     pub(crate) fn into_notes(self) -> Vec<Note> {
-        self.notes.into_inner()
+        let ran = self.ran.into_inner().into_iter();
+        let ran =
+            ran.map(|(name, calls)| vec!["ran".into(), name.into(), calls.to_string().into()]);
+        self.notes.into_inner().into_iter().chain(ran).collect()
     }
 }
 
@@ -186,8 +196,8 @@ pub(super) fn execute_for_script(
                 "ERR Write commands are not allowed from read-only scripts."
             }
             Ok(()) => {
-                // Noted for MONITOR, because the client may be connected to another node.
-                caller.calls(args);
+                // Noted, because the client may be connected to another node.
+                caller.calls(spec, args);
                 return run(spec, transaction, caller, args, reply);
             }
         },

@@ -10,6 +10,7 @@ use tombolo::raw::{RESERVED, RawTable};
 use tombolo::{Ack, Declaration, Kind};
 
 use super::{
+    changes::Classes,
     failure::{Failure, quoted},
     parser::{Args, Command},
     reply::{Protocol, Reply},
@@ -112,6 +113,8 @@ pub(crate) enum Slow {
     WrongPassword,
     /// A change of users on all nodes.
     Users(acl::Change),
+    /// A change of the keyspace notifications on all nodes.
+    Notify(Classes),
     SetRange(Box<ranges::SetRange>),
     Wait {
         peers: usize,
@@ -219,6 +222,7 @@ pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply)
         Slow::Flush => flush::flush_selected(session, reply).await,
         Slow::WrongPassword => greeting::refuse_login(session).await,
         Slow::Users(change) => acl::change_now(session, change, reply).await,
+        Slow::Notify(classes) => session.notify_of(classes).await.map(|()| reply.ok()),
         Slow::FlushAll => flush::flush_numbered(session, reply).await,
         Slow::SetRange(range) => ranges::write_now(session, *range, reply).await,
         Slow::Wait { peers, timeout } => wait::wait_now(session, peers, timeout, reply).await,

@@ -76,6 +76,8 @@ pub(crate) fn ssubscribe(
 }
 
 fn listen(kind: Kind, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    // Another node may just have turned notifications on.
+    session.shared.refresh_notices();
     let limit = session.shared.settings.max_unread;
     let mut added = Vec::new();
     for name in args.from(1) {

@@ -197,6 +197,10 @@ pub(super) async fn eval_now(
     }
     let home = session.selected();
     let mut replies = eval.run(session, home.number).await;
+    let own = session.latest_write().map(|(_, receipt)| receipt);
+    if let Some(tracking) = &mut session.tracking {
+        tracking.script_ended(own);
+    }
     // The script works in another database than the client.
     if let Err(Failure::Elsewhere(number)) = replies {
         let table = session.shared.open_database(number).await?;

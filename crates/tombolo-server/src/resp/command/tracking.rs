@@ -1,8 +1,8 @@
 //! Commands for the caches of clients: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, mem::take, sync::Arc};
 
-use tombolo::raw::RawTable;
+use tombolo::{Receipt, raw::RawTable};
 
 use crate::resp::acl::key_positions;
 
@@ -17,10 +17,10 @@ use super::{
         session::Session,
         shared::Shared,
     },
-    CommandResult, Flow,
-    call::Commands,
+    CommandResult, Flow, Slow,
+    call::{Commands, Watched},
     lookup,
-    spec::{READ, Spec, WRITE},
+    spec::{READ, SCRIPTING, Spec, WRITE},
 };
 
 /// Limit of the prefixes of one client. Every changed key is compared with all of them.
@@ -37,6 +37,9 @@ pub(crate) struct Tracking {
     current: Option<bool>,
     /// The selected table.
     followed: Arc<Followed>,
+    /// Keys of the running script, as they were before it. True for one that the client is a reader
+    /// of, once the script has ended.
+    script_keys: Vec<(Watched, bool)>,
 }
 
 /// Options of CLIENT TRACKING ON.
@@ -62,13 +65,16 @@ impl Tracking {
         self.followed = self.shared.follow(table);
     }
 
+    /// True if the client caches what the current command reads.
+    fn caches(&self) -> bool {
+        // With OPTIN only reads after CLIENT CACHING YES count, and without it all.
+        !self.options.broadcast && self.current.unwrap_or(!self.options.opt_in)
+    }
+
     /// Notes the keys that a command reads, unless the client does not cache them.
     fn reads(&self, spec: &Spec, args: Args<'_>) {
-        let Options { broadcast, opt_in, .. } = self.options;
-        // With OPTIN only reads after CLIENT CACHING YES count, and without it all.
         // A script may read the keys that it names.
-        let reads = spec.has(READ) || spec.by_caller.is_some();
-        if reads && !broadcast && self.current.unwrap_or(!opt_in) {
+        if (spec.has(READ) || spec.by_caller.is_some()) && self.caches() {
             let Followed { table, readers, .. } = &*self.followed;
             for at in key_positions(spec, args) {
                 readers.note(&self.shared, self.client, table, args.at(at));
@@ -85,6 +91,44 @@ impl Tracking {
             Ok(())
         });
     }
+
+    /// Notes the keys that a script names. Only its end shows if it reads or writes them.
+    fn script_begins(&mut self, spec: &Spec, args: Args<'_>) {
+        let Followed { table, readers, .. } = &*self.followed;
+        let note = |at| {
+            let key = args.at(at);
+            // Otherwise the client would be told of its own write before the script has ended.
+            let has_read = self.options.skips_own && readers.forget(self.client, key);
+            (Watched::new(table, key), has_read)
+        };
+        self.script_keys = key_positions(spec, args).map(note).collect();
+    }
+
+    /// Notes a command of the script. As in Redis, any read counts for all keys that it names.
+    pub(super) fn script_ran(&mut self, spec: &Spec) {
+        if spec.has(READ) && self.caches() {
+            self.script_keys.iter_mut().for_each(|(_, has_read)| *has_read = true);
+        }
+    }
+
+    /// Makes the client a reader of the keys that the script has read, and tells it of those that
+    /// have changed meanwhile. `own` is the latest write of the client.
+    pub(super) fn script_ended(&mut self, own: Option<Receipt>) {
+        let Followed { table, readers, .. } = &*self.followed;
+        for (before, _) in take(&mut self.script_keys).iter().filter(|(_, has_read)| *has_read) {
+            let key = &before.key;
+            // Noted before the comparison, so that no change falls in between.
+            readers.note(&self.shared, self.client, table, key);
+            if Watched::new(table, key) == *before {
+                continue;
+            }
+            if self.options.skips_own && own.is_some() && table.last_write(key) == own {
+                readers.forget(self.client, key);
+            } else {
+                readers.tell_missed(&self.shared, self.client, key);
+            }
+        }
+    }
 }
 
 /// Runs a command of a connection whose client has a cache.
@@ -96,8 +140,15 @@ pub(super) fn run(
 ) -> CommandResult {
     let Some(tracking) = &mut session.tracking else { return (spec.run)(session, args, reply) };
     // CLIENT CACHING chooses for one command, or for all between MULTI and EXEC.
-    if spec.name != "multi" {
+    if spec.name != "multi" && !spec.name.starts_with("client|") {
         tracking.current = tracking.caching.take();
+    }
+    if spec.group == SCRIPTING {
+        let flow = (spec.run)(session, args, reply)?;
+        if let (Flow::Slow(Slow::Eval(_)), Some(tracking)) = (&flow, &mut session.tracking) {
+            tracking.script_begins(spec, args);
+        }
+        return Ok(flow);
     }
     tracking.reads(spec, args);
     if !spec.has(WRITE) || !tracking.options.skips_own {
@@ -229,10 +280,10 @@ fn enable(session: &mut Session, options: Options) {
     let shared = Arc::clone(&session.shared);
     let caches = &shared.changes.caches;
     let client = session.client.id;
-    // The old entry goes first, because its end removes the prefixes.
-    session.tracking = None;
-    // Counted before the table is followed. Otherwise the table could be dropped as unwanted.
+    // Counted first. Otherwise the table could be dropped as unwanted.
     caches.enter();
+    // The old entry goes before the new one comes, because its end removes the prefixes.
+    session.tracking = None;
     if options.broadcast {
         let prefixes = options.prefixes.clone();
         caches.broadcast(client, Broadcast { prefixes, skips_own: options.skips_own });
@@ -245,6 +296,7 @@ fn enable(session: &mut Session, options: Options) {
         caching: None,
         current: None,
         followed,
+        script_keys: Vec::new(),
     }));
 }
 

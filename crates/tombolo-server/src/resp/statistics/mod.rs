@@ -75,6 +75,13 @@ impl Statistics {
         figures.durations.get_or_init(Box::default).add(nanos / calls, calls);
     }
 
+    /// Adds calls that a script has made. Their time is that of the script.
+    pub(crate) fn ran_in_script(&self, number: u16, calls: u64) {
+        if let Some(figures) = self.of(number) {
+            figures.calls.fetch_add(calls, Relaxed);
+        }
+    }
+
     /// Counts an error reply by its code, the first word.
     pub(crate) fn replied(&self, error: &str) {
         let code = error.split(' ').next().unwrap_or_default();
