@@ -22,7 +22,12 @@ ROOT = pathlib.Path(__file__).parent.parent
 PAGE = ROOT / "docs/programs.md"
 PROBES = ROOT / "soak/probes"
 BASE = int(os.environ.get("PORTS", "8540"))
-REDIS, BALANCER = BASE + 40, BASE + 41
+# The nodes have the same ports on different addresses, as they have behind a name.
+HOSTS = ["127.0.0.11", "127.0.0.12", "127.0.0.13"]
+RESP, HTTP, LISTEN = BASE, BASE + 1, BASE + 2
+NODES = [(host, RESP) for host in HOSTS]
+NAME = "tombolo.test"
+REDIS, BALANCER = ("127.0.0.1", BASE + 40), ("127.0.0.1", BASE + 41)
 LANGUAGES = {
     "Python": [[sys.executable, "python_caches.py"], [sys.executable, "python_messages.py"]],
     "JavaScript": [["node", "node.js"]],
@@ -33,8 +38,8 @@ LANGUAGES = {
 PATIENCE = 30
 
 
-def redis_cli(port, *words):
-    return subprocess.run(["redis-cli", "-p", str(port), *words],
+def redis_cli(server, *words):
+    return subprocess.run(["redis-cli", "-h", server[0], "-p", str(server[1]), *words],
                           capture_output=True, text=True, timeout=30).stdout
 
 
@@ -48,8 +53,9 @@ class Nodes:
         wait_for(self.whole, "the nodes are one cluster, and HAProxy has found them")
 
     def start(self, node):
-        ports = [f"--{what}=127.0.0.1:{port(node, what)}" for what in ("resp", "http", "listen")]
-        seeds = ",".join(f"127.0.0.1:{port(other, 'listen')}" for other in range(3))
+        ports = [f"--{what}={HOSTS[node]}:{port}"
+                 for what, port in [("resp", RESP), ("http", HTTP), ("listen", LISTEN)]]
+        seeds = ",".join(f"{host}:{LISTEN}" for host in HOSTS)
         log = open(self.folder / f"n{node + 1}.log", "ab")
         options = ["--name", f"n{node + 1}", "--cluster-name", "programs", "--join", seeds,
                    "--expect", "3", *ports]
@@ -58,9 +64,9 @@ class Nodes:
     def configuration(self):
         """Takes the recipe out of the page, and gives it the ports of these nodes."""
         recipe = re.search(r"```haproxy\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
-        recipe = recipe.replace("*:6379", f"127.0.0.1:{BALANCER}")
+        recipe = recipe.replace("*:6379", "%s:%d" % BALANCER)
         for node in range(3):
-            at = f"127.0.0.1:{port(node, 'resp')} check port {port(node, 'http')}"
+            at = f"{HOSTS[node]}:{RESP} check port {HTTP}"
             recipe = re.sub(rf"(server n{node + 1}) .*", rf"\1 {at}", recipe)
         path = self.folder / "haproxy.cfg"
         path.write_text(recipe)
@@ -68,7 +74,7 @@ class Nodes:
 
     def whole(self):
         def is_whole(node):
-            status = f"http://127.0.0.1:{port(node, 'http')}/api/v1/status"
+            status = f"http://{HOSTS[node]}:{HTTP}/api/v1/status"
             with urllib.request.urlopen(status, timeout=5) as page:
                 return json.load(page)["verdict"] == "whole"
         try:
@@ -79,7 +85,7 @@ class Nodes:
     def kill_busiest(self):
         """Kills the node with the most clients, so that the program loses its connection."""
         def clients(node):
-            return redis_cli(port(node, "resp"), "client", "list").count("\n")
+            return redis_cli(NODES[node], "client", "list").count("\n")
         self.killed = max(range(3), key=clients)
         self.processes[self.killed].kill()
         self.processes[self.killed].wait()
@@ -94,15 +100,20 @@ class Nodes:
             process.wait()
 
 
-def port(node, what):
-    return BASE + 10 * node + ["resp", "http", "listen"].index(what)
+def give_name(folder):
+    """Lets the programs that start from now on find all nodes under one name."""
+    hosts = folder / "hosts"
+    hosts.write_text("".join(f"{host} {NAME}\n" for host in HOSTS))
+    os.environ.update(LD_PRELOAD="libnss_wrapper.so", NSS_WRAPPER_HOSTS=str(hosts))
 
 
-def run(command, server, name, in_between):
-    """The lines that a program prints. Calls `in_between` when it pauses."""
-    process = subprocess.Popen([*command, str(server), name], cwd=PROBES, text=True,
-                               stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                               stderr=subprocess.DEVNULL)
+def run(command, server, nodes, name, in_between):
+    """The lines that a program prints. Calls `in_between` when it pauses. `nodes` are for programs
+    that take a list of addresses in the place of `server`."""
+    addresses = {"SERVER": server[0], "NODES": ",".join("%s:%d" % node for node in nodes)}
+    process = subprocess.Popen([*command, str(server[1]), name], cwd=PROBES, text=True,
+                               env=os.environ | addresses, stdin=subprocess.PIPE,
+                               stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     timer = threading.Timer(PATIENCE, process.kill)
     timer.start()
     lines = []
@@ -148,7 +159,7 @@ def break_connections():
         redis_cli(REDIS, "client", "kill", "type", kind)
 
 
-def try_all(nodes, wanted):
+def try_all(nodes, server, wanted):
     """A row for each program: language, name, version, result and remark."""
     for language, commands in LANGUAGES.items():
         for command in commands:
@@ -159,10 +170,10 @@ def try_all(nodes, wanted):
                     continue
                 redis_cli(REDIS, "flushall")
                 redis_cli(REDIS, "config", "resetstat")
-                expected = run(command, REDIS, name, break_connections)
+                expected = run(command, REDIS, [REDIS], name, break_connections)
                 redis_cli(BALANCER, "flushall")
                 nodes.killed = None
-                found = run(command, BALANCER, name, nodes.kill_busiest)
+                found = run(command, server, NODES, name, nodes.kill_busiest)
                 if nodes.killed is not None:
                     nodes.mend()
                 row = [language, name, version, *judge(expected, found)]
@@ -176,20 +187,25 @@ def main():
     options = argparse.ArgumentParser(description=__doc__)
     options.add_argument("names", nargs="*")
     options.add_argument("--binary", required=True)
+    options.add_argument("--by-name", action="store_true",
+                         help="connect to a name with three addresses, and not to HAProxy")
     options = options.parse_args()
     with tempfile.TemporaryDirectory(prefix="tombolo-programs-") as folder:
-        redis = subprocess.Popen(["redis-server", "--port", str(REDIS), "--bind", "127.0.0.1",
+        redis = subprocess.Popen(["redis-server", "--port", str(REDIS[1]), "--bind", REDIS[0],
                                   "--save", "", "--dir", folder], stdout=subprocess.DEVNULL)
         nodes = None
         try:
             nodes = Nodes(os.path.abspath(options.binary), pathlib.Path(folder))
-            rows = list(try_all(nodes, options.names))
+            if options.by_name:
+                give_name(pathlib.Path(folder))
+            server = (NAME, RESP) if options.by_name else BALANCER
+            rows = list(try_all(nodes, server, options.names))
         finally:
             if nodes:
                 nodes.stop()
             redis.terminate()
             redis.wait()
-    if not options.names:
+    if not options.names and not options.by_name:
         table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
         head, rest = PAGE.read_text().split("|---|---|---|---|---|\n")
         end = rest[rest.index("\n\n"):]

@@ -1,11 +1,13 @@
 """What the programs of Python print, and where they wait until a node was killed."""
 
+import os
 import sys
 import time
 from importlib.metadata import version
 
 PORT = int(sys.argv[1])
-URL = f"redis://127.0.0.1:{PORT}"
+HOST = os.environ.get("SERVER")
+URL = f"redis://{HOST}:{PORT}"
 ATTEMPTS = 20
 
 programs = {}

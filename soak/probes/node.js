@@ -7,7 +7,8 @@ const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const port = Number(process.argv[2]);
-const url = `redis://127.0.0.1:${port}`;
+const host = process.env.SERVER;
+const url = `redis://${host}:${port}`;
 const attempts = 20;
 const programs = {};
 let paused = false;
@@ -43,7 +44,7 @@ async function pause() {
 
 function ioredis(options) {
   const Redis = require("ioredis");
-  const client = new Redis({ port, ...options });
+  const client = new Redis({ host, port, ...options });
   client.on("error", () => {});
   return client;
 }
@@ -52,6 +53,16 @@ async function nodeRedis() {
   const client = require("redis").createClient({ url });
   client.on("error", () => {});
   return client.connect();
+}
+
+function keyv() {
+  const { Keyv } = require("keyv");
+  const KeyvRedis = require("@keyv/redis").default;
+  // Otherwise a broken connection is a miss, which cannot be told from a lost write.
+  const options = { throwOnErrors: true };
+  const cache = new Keyv(new KeyvRedis(url, options), options);
+  cache.on("error", () => {});
+  return cache;
 }
 
 /** Serves on a free port, and visits the page with one browser. */
@@ -78,6 +89,22 @@ programs.ioredis = async () => {
   await pause();
   await show("pipeline", () => client.pipeline().get("a").ttl("a").exec());
   await show("script", () => client.double("a"));
+};
+
+// The recipe of docs/programs.md.
+programs["ioredis (list of nodes)"] = async () => {
+  const nodes = process.env.NODES.split(",").map((node) => {
+    const [host, port] = node.split(":");
+    return { host, port: Number(port) };
+  });
+  const client = ioredis(nodes[0]);
+  let next = 0;
+  client.on("reconnecting", () => Object.assign(client.options, nodes[++next % nodes.length]));
+  await show("incr", () => client.incr("a"));
+  await pause();
+  await show("incr", () => client.incr("a"));
+  // The node that was killed is still down.
+  await show("multi", () => client.multi().incr("a").get("a").exec());
 };
 
 programs["node-redis"] = async () => {
@@ -139,10 +166,7 @@ programs["rate-limiter-flexible"] = async () => {
 };
 
 programs.keyv = async () => {
-  const { Keyv } = require("keyv");
-  const KeyvRedis = require("@keyv/redis").default;
-  const cache = new Keyv(new KeyvRedis(url));
-  cache.on("error", () => {});
+  const cache = keyv();
   await show("set", () => cache.set("a", { b: 1 }, 100_000));
   await show("setMany", () => cache.setMany([{ key: "c", value: 1 }, { key: "d", value: 2 }]));
   await pause();
@@ -154,14 +178,15 @@ programs.keyv = async () => {
 
 programs["cache-manager"] = async () => {
   const { createCache } = require("cache-manager");
-  const { Keyv } = require("keyv");
-  const KeyvRedis = require("@keyv/redis").default;
-  const cache = createCache({ stores: [new Keyv(new KeyvRedis(url))] });
+  const store = keyv();
+  const cache = createCache({ stores: [store] });
   let made = 0;
   const page = () => cache.wrap("page", async () => (made += 1), 100_000);
   await show("wrap", page);
   await show("mset", () => cache.mset([{ key: "a", value: 1 }, { key: "b", value: 2 }]));
   await pause();
+  // `wrap` would take a broken connection for a miss.
+  await show("get", () => store.get("a"));
   await show("wrap", page);
   await show("mget", () => cache.mget(["a", "b", "c"]));
   await show("mdel", () => cache.mdel(["a", "b"]));
@@ -176,6 +201,28 @@ programs.unstorage = async () => {
   await show("get", () => storage.getItem("a:b"));
   await show("keys", () => storage.getKeys("a"));
   await show("clear", () => storage.clear());
+};
+
+// Called as Next.js calls it for the data of `fetch`.
+programs["Next.js cache handler"] = async () => {
+  const { CacheHandler } = require("@fortedigital/nextjs-cache-handler");
+  const redisStrings = require("@fortedigital/nextjs-cache-handler/redis-strings").default;
+  const client = await nodeRedis();
+  CacheHandler.onCreation(() => ({ handlers: [redisStrings({ client })] }));
+  const cache = new CacheHandler({ serverDistDir: __dirname, dev: false });
+  const put = (key, tags) =>
+    cache.set(key, { kind: "FETCH", data: { body: key }, revalidate: 100 }, { tags });
+  const get = (...keys) => Promise.all(keys.map(async (key) => (await cache.get(key))?.value.data));
+  await put("ada", ["people"]);
+  await put("rome", ["places"]);
+  await show("get", () => get("ada", "rome"));
+  await pause();
+  // The handler answers with a miss, without a question, until its client is ready again.
+  await show("ping", () => client.ping());
+  if (!client.isReady) await once(client, "ready");
+  await show("get", () => get("ada", "rome"));
+  await show("revalidateTag", () => cache.revalidateTag("people"));
+  await show("get", () => get("ada", "rome"));
 };
 
 programs.redlock = async () => {
@@ -231,7 +278,7 @@ programs["socket.io"] = async () => {
 
 programs.BullMQ = async () => {
   const { Queue, QueueEvents, Worker } = require("bullmq");
-  const connection = { port, maxRetriesPerRequest: null };
+  const connection = { host, port, maxRetriesPerRequest: null };
   const queue = new Queue("jobs", { connection });
   const events = new QueueEvents("jobs", { connection });
   const worker = new Worker("jobs", async (job) => job.data * 2, { connection });
@@ -245,7 +292,12 @@ programs.BullMQ = async () => {
 
 /** The version of the package that a program is named after. */
 function version(name) {
-  const packages = { "node-redis": "redis", "BullMQ": "bullmq" };
+  const packages = {
+    "ioredis (list of nodes)": "ioredis",
+    "node-redis": "redis",
+    "Next.js cache handler": "@fortedigital/nextjs-cache-handler",
+    "BullMQ": "bullmq",
+  };
   const manifest = `${process.env.NODE_PATH}/${packages[name] ?? name}/package.json`;
   return JSON.parse(readFileSync(manifest, "utf8")).version;
 }

@@ -3,7 +3,8 @@
 
 error_reporting(E_ALL & ~E_DEPRECATED);
 $port = (int) $argv[1];
-$url = "redis://127.0.0.1:$port";
+define('HOST', getenv('SERVER'));
+$url = 'redis://' . HOST . ":$port";
 $paused = false;
 
 /** Prints a result. After a node was killed, failed calls are repeated until one fails for good. */
@@ -53,11 +54,25 @@ function laravel(int $port): Illuminate\Cache\Repository
 {
     require_once 'Illuminate/Redis/autoload.php';
     require_once 'Illuminate/Cache/autoload.php';
-    $server = ['host' => '127.0.0.1', 'port' => $port, 'database' => 0];
+    $server = ['host' => HOST, 'port' => $port, 'database' => 0];
     $options = ['client' => 'phpredis', 'default' => $server, 'options' => []];
     $container = new Illuminate\Container\Container();
     $redis = new Illuminate\Redis\RedisManager($container, 'phpredis', $options);
     return new Illuminate\Cache\Repository(new Illuminate\Cache\RedisStore($redis, 'shop:'));
+}
+
+/** Symfony takes a broken connection for a miss, and only logs it. This makes the call fail. */
+function loud(Psr\Log\LoggerAwareInterface $cache): object
+{
+    $cache->setLogger(new class extends Psr\Log\AbstractLogger {
+        public function log($level, $message, array $context = []): void
+        {
+            if (isset($context['exception'])) {
+                throw $context['exception'];
+            }
+        }
+    });
+    return $cache;
 }
 
 $programs = [
@@ -65,7 +80,7 @@ $programs = [
         ini_set('session.use_cookies', '0');
         ini_set('session.cache_limiter', '');
         ini_set('session.save_handler', 'redis');
-        ini_set('session.save_path', "tcp://127.0.0.1:$port");
+        ini_set('session.save_path', 'tcp://' . HOST . ":$port");
         ini_set('redis.session.locking_enabled', '1');
         show('visit', fn () => visit('ada'));
         show('visit', fn () => visit('ada'));
@@ -75,7 +90,7 @@ $programs = [
     },
     'phpredis' => function () use ($port) {
         $redis = new Redis();
-        $redis->connect('127.0.0.1', $port);
+        $redis->connect(HOST, $port);
         show('multi', fn () => $redis->multi()->set('a', 1)->incr('a')->exec());
         pause();
         show('get', fn () => $redis->get('a'));
@@ -126,7 +141,7 @@ $programs = [
     'Symfony cache' => function () use ($url) {
         require_once 'Symfony/Component/Cache/autoload.php';
         $connect = fn () => Symfony\Component\Cache\Adapter\RedisAdapter::createConnection($url);
-        $cache = new Symfony\Component\Cache\Adapter\RedisAdapter($connect());
+        $cache = loud(new Symfony\Component\Cache\Adapter\RedisAdapter($connect()));
         show('get', fn () => $cache->get('page', fn () => 'made'));
         pause();
         show('get', fn () => $cache->get('page', fn () => 'made again'));
@@ -137,7 +152,7 @@ $programs = [
     'Symfony cache tags' => function () use ($url) {
         require_once 'Symfony/Component/Cache/autoload.php';
         $connect = fn () => Symfony\Component\Cache\Adapter\RedisAdapter::createConnection($url);
-        $cache = new Symfony\Component\Cache\Adapter\RedisTagAwareAdapter($connect());
+        $cache = loud(new Symfony\Component\Cache\Adapter\RedisTagAwareAdapter($connect()));
         $page = fn (string $text) => $cache->get('page', function ($item) use ($text) {
             $item->tag(['people']);
             return $text;

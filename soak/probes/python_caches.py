@@ -2,7 +2,7 @@
 
 import asyncio
 
-from common import PORT, URL, main, pause, program, show
+from common import HOST, PORT, URL, main, pause, program, show
 
 
 def serve_flask(app, visit):
@@ -140,7 +140,7 @@ def django_redis():
 def cachelib():
     from cachelib import RedisCache
 
-    cache = RedisCache(port=PORT)
+    cache = RedisCache(host=HOST, port=PORT)
     show("set_many", lambda: cache.set_many({"a": 1, "b": "two"}))
     show("add", lambda: cache.add("a", 2))
     pause()
@@ -176,7 +176,7 @@ def aiocache():
     from aiocache.lock import RedLock
     from aiocache.serializers import JsonSerializer
 
-    cache = RedisCache(endpoint="127.0.0.1", port=PORT, serializer=JsonSerializer())
+    cache = RedisCache(endpoint=HOST, port=PORT, serializer=JsonSerializer())
 
     async def locked():
         async with RedLock(cache, "job", lease=2):

@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from common import PORT, URL, main, pause, program, show
+from common import URL, main, pause, program, show
 
 
 @program("redis-py", "redis")

@@ -1,7 +1,7 @@
 # Programs of Ruby. See common.py for what they print, and where they wait.
 
 PORT = Integer(ARGV[0])
-URL = "redis://127.0.0.1:#{PORT}"
+URL = "redis://#{ENV["SERVER"]}:#{PORT}"
 PROGRAMS = {}
 $stdout.sync = true
 $paused = false
