@@ -77,7 +77,8 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         session.table.glance(|transaction| inside::command(spec, transaction, args, reply))?;
         for key in spec.keys_of(args) {
             let table = &session.table;
-            let found = table.collection(key).is_some() || table.version(key).is_some();
+            // This costs less than a look at the members, which may have expired just now.
+            let found = table.collections().has(key) || table.version(key).is_some();
             session.looked_up(found);
         }
         return Ok(Flow::Next);
