@@ -255,6 +255,32 @@ fn a_node_gives_its_lease_to_one_leader_at_a_time() {
     assert!(is_granted(&mut node, &next));
 }
 
+/// The peer may have writes of an earlier leader, which only a sync after the lease is sure to bring.
+#[test]
+fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
+    let mut node = begun();
+    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
+    let leads = |node: &Node<Memory>| node.tables().with(table, |table| table.leads());
+    let answer = |node: &mut Node<Memory>, effects| {
+        let session = session(effects, &peer()).expect("the node asks for a sync");
+        let done = SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() };
+        for body in [SyncBody::Begin(Begin::default()), done] {
+            receives(node, &peer(), Message::Sync { table, session, body });
+        }
+        while node.finish_some(NOW).is_some() {}
+    };
+    let mut effects = links_open(&mut node, &peer());
+    effects.extend(receives(&mut node, &peer(), Message::Join(JoinState::Joined)));
+    effects.extend(tick(&mut node, NOW.0));
+    answer(&mut node, effects);
+    let request = atomic(AtomicMessage::RequestLease { lease: 1 });
+    assert!(told(node.collect_leases(NOW, table), &peer()).contains(&request));
+    let effects = receives(&mut node, &peer(), atomic(AtomicMessage::GrantLease { lease: 1 }));
+    assert!(!leads(&node));
+    answer(&mut node, effects);
+    assert!(leads(&node));
+}
+
 /// Rule 1: such a process may have a part of a table.
 #[test]
 fn a_process_that_has_not_joined_fills_nobody() {

@@ -39,11 +39,17 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) ->
 
 /// Tests if neither the write nor a replacement of it is known. A delete leaves no trace in tables
 /// without tombstones, nor where a node has dropped its tombstone, so it is never missing there.
+/// Neither is a write that such a delete replaced.
 fn is_missing<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op: &Op) -> bool {
-    let leaves_nothing =
-        op.value.is_none() && (!view.log.is_always_lww() || is_dropped(world, view.table, op.dot));
+    let leaves_nothing = |op: &Op| {
+        op.value.is_none() && (!view.log.is_always_lww() || is_dropped(world, view.table, op.dot))
+    };
     let over = world.oracle.may_be_over(op.expires) || loss::is_banished(world, view, op);
-    !leaves_nothing && !over && !view.knows(op.dot) && !loss::is_accounted_for(world, view, op)
+    !leaves_nothing(op)
+        && !over
+        && !view.knows(op.dot)
+        && !loss::is_accounted_for(world, view, op)
+        && !loss::beaters(view, op).any(leaves_nothing)
 }
 
 /// Tests if a process has seen the delete `dot` and dropped its tombstone.

@@ -124,7 +124,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "12: no sync after a lease",
-        seeds: 3000,
+        seeds: 0,
         file: "node/leader.rs",
         right: "leadership.held.insert(from, Lease::Granted { number: lease, syncing: false });",
         wrong: "leadership.held.insert(from, Lease::Synced(lease));",
