@@ -375,6 +375,28 @@ fn http_has_the_same_users() {
     assert_eq!(request(server.http, "GET", "/login", reader, "").0, 303);
 }
 
+#[test]
+fn refusals_over_http_are_in_the_log() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser reader on >secret ~app:* +@read db=0", "+OK|");
+    admin.ask("tombolo create orders", "+OK|");
+    admin.call("hello 3");
+    let cases = [
+        ("reader:wrong", "status", 401, ["auth", "AUTH", "reader"]),
+        ("reader:secret", "record?table=default&key=other", 403, ["key", "other", "reader"]),
+        ("reader:secret", "record?table=orders&key=app:a", 403, ["database", "get", "reader"]),
+        ("reader:secret", "backup", 403, ["command", "every command", "reader"]),
+    ];
+    for (token, path, code, expected) in cases {
+        let header = format!("Authorization: Bearer {token}\r\n");
+        assert_eq!(request(server.http, "GET", &format!("/api/v1/{path}"), &header, "").0, code);
+        let entry = &admin.call("acl log 1")[0];
+        assert_eq!(["reason", "object", "username"].map(|field| &entry[field]), expected);
+        assert_eq!(entry["context"], "http");
+        assert!(entry["client-info"].as_str().unwrap().contains("addr=127.0.0.1:"), "{entry}");
+    }
+}
+
 const TWO_USERS: &str = "user bob on >old ~* +@all\nuser eve on >pw ~* +@all\n";
 
 #[test]

@@ -262,6 +262,7 @@ impl Servers {
             max_reply: config.max_reply,
             ..resp::Settings::default()
         };
+        let refusals = Arc::clone(&settings.refusals);
         let resp = resp::run(listeners.resp, node.clone(), settings, shutdown.clone());
         let settings = http::Settings {
             access: http::Access {
@@ -269,6 +270,7 @@ impl Servers {
                 acl_file,
                 open: config.insecure,
                 hosts: names_of(node),
+                refusals,
             },
             tls,
             drills: config.drills,

@@ -17,9 +17,9 @@ use tombolo::Node;
 
 use super::idle::Connection;
 use super::response::ApiError;
-use super::rights::Caller;
+use super::rights::{Caller, Origin};
 use crate::password::Password;
-use crate::resp::acl::{AclFile, DEFAULT_USER, User, Users};
+use crate::resp::acl::{AclFile, DEFAULT_USER, Log, User, Users};
 
 /// Paths for probes and scrapers, which show no record.
 const PUBLIC: [&str; 3] = ["/health", "/ready", "/metrics"];
@@ -43,6 +43,8 @@ pub struct Access {
     /// Host names of the node. A request without a password must be addressed to one of them, to
     /// `localhost` or to an IP address.
     pub hosts: Vec<String>,
+    /// Gets the wrong passwords and missing rights, for `ACL LOG`.
+    pub refusals: Arc<Log>,
 }
 
 /// The rules with the users of the cluster.
@@ -85,7 +87,8 @@ impl Gate {
         // Tools that know only a password send any name, or none.
         let (name, user) = named.unwrap_or_else(|| default(self.users.default_user()));
         if !user.accepts(&password) {
-            return Err(Denied::WrongPassword);
+            // Not the name that was sent: some tools put the password in its place.
+            return Err(Denied::WrongPassword { user: name });
         }
         if user.needs_no_password() {
             // Such a user accepts every password, so the credentials prove nothing.
@@ -109,17 +112,21 @@ pub(super) async fn check(
         request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.wait());
     }
     let Some(identified) = identified else { return next.run(request).await };
+    let origin = Origin { peer, refusals: Arc::clone(&gate.access.refusals) };
     match identified {
         Ok((name, user)) => {
             let path = request.uri().path();
-            let caller = Caller::new(name, user, Arc::clone(&gate.users), gate.node.clone(), path);
+            let users = Arc::clone(&gate.users);
+            let caller = Caller::new(name, user, users, gate.node.clone(), origin, path);
             if let Err(refusal) = caller.check_path(path) {
                 return refusal.into_response();
             }
             request.extensions_mut().insert(caller);
             next.run(request).await
         }
-        Err(Denied::WrongPassword) => {
+        Err(Denied::WrongPassword { user }) => {
+            origin.log(&user, "auth", b"AUTH");
+            origin.refusals.warn_of_wrong_password(peer);
             // A wait for each wrong password makes guessing slow.
             tokio::time::sleep(GUESS_PAUSE).await;
             unauthorized("the user or the password is wrong")
@@ -149,7 +156,7 @@ fn unauthorized(error: &str) -> Response {
 /// Reason to refuse a request.
 #[derive(Debug, PartialEq, Eq)]
 enum Denied {
-    WrongPassword,
+    WrongPassword { user: String },
     NoPassword,
     Foreign(String),
 }

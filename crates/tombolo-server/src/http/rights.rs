@@ -1,14 +1,16 @@
 //! Rights of HTTP requests. Each request needs the same rights as a command of the Redis protocol.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::http::StatusCode;
 use tombolo::Node;
 
 use super::response::ApiError;
 use crate::databases;
-use crate::resp::acl::{Request, User, Users};
+use crate::resp::acl::{Context, Denied, Log, Request, User, Users, log};
 use crate::resp::command::{Spec, named};
 use crate::resp::parser::Command;
 
@@ -38,6 +40,31 @@ const COMMANDS: &[(&str, &str)] = &[
     ("digest", "tombolo|fingerprint"),
 ];
 
+/// Object of a refusal for a request that needs all rights.
+const EVERY_COMMAND: &str = "every command";
+
+/// The address that a request comes from, and the log of its refusals.
+#[derive(Clone)]
+pub(super) struct Origin {
+    pub(super) peer: SocketAddr,
+    pub(super) refusals: Arc<Log>,
+}
+
+impl Origin {
+    /// Adds a refusal to ACL LOG.
+    pub(super) fn log(&self, user: &str, reason: &'static str, object: &[u8]) {
+        self.refusals.add(log::Entry {
+            count: 1,
+            reason,
+            context: Context::Http,
+            object: object.to_vec(),
+            user: user.to_owned(),
+            client: format!("id=0 addr={} user={user}", self.peer),
+            latest: Instant::now(),
+        });
+    }
+}
+
 /// The user that a request comes from.
 #[derive(Clone)]
 pub(super) struct Caller {
@@ -45,6 +72,7 @@ pub(super) struct Caller {
     pub(super) user: Arc<User>,
     users: Arc<Users>,
     node: Node,
+    origin: Origin,
     /// Command whose rights the request needs. `None` if it needs all rights.
     command: Option<&'static Spec>,
 }
@@ -61,13 +89,14 @@ impl Caller {
         user: Arc<User>,
         users: Arc<Users>,
         node: Node,
+        origin: Origin,
         path: &str,
     ) -> Caller {
         let known = path.strip_prefix(API).and_then(|path| {
             COMMANDS.iter().find(|(known, _)| *known == path).map(|(_, command)| *command)
         });
         let command = known.and_then(|command| named(command.as_bytes()));
-        Caller { name, user, users, node, command }
+        Caller { name, user, users, node, origin, command }
     }
 
     /// Returns false once the user was changed or deleted. A stream must end then.
@@ -84,23 +113,27 @@ impl Caller {
         if is_open || self.command.is_some_and(|spec| self.user.may_run(spec)) {
             return Ok(());
         }
-        Err(self.refusal(self.command.map_or("every command", |spec| spec.name)))
+        let command = self.command.map_or(EVERY_COMMAND, |spec| spec.name);
+        self.origin.log(&self.name, Denied::Command.reason(), command.as_bytes());
+        Err(self.refusal(command))
     }
 
     /// Checks if the user may do what the request asks for in a table, and with a key. Without a
     /// table it concerns all.
     pub(super) fn check(&self, table: Option<&str>, key: Option<&[u8]>) -> Result<(), ApiError> {
-        match self.command {
-            Some(spec) if self.may(spec, table, key) => Ok(()),
+        let checked = match self.command {
+            Some(spec) => self.permits(spec, table, key),
             None if self.user.is_unrestricted() => Ok(()),
-            // The refusal names the missing right, for the administrator who can grant it.
-            command => {
-                let command = command.map_or("every command", |spec| spec.name);
-                let table = table.map_or(String::new(), |table| format!(" in table {table:?}"));
-                let key = if key.is_some() { ", for this key" } else { "" };
-                Err(self.refusal(&format!("{command}{table}{key}")))
-            }
-        }
+            None => Err(Denied::Command),
+        };
+        let Err(denied) = checked else { return Ok(()) };
+        let command = self.command.map_or(EVERY_COMMAND, |spec| spec.name);
+        let object = key.filter(|_| matches!(denied, Denied::Key(_)));
+        self.origin.log(&self.name, denied.reason(), object.unwrap_or(command.as_bytes()));
+        // The refusal names the missing right, for the administrator who can grant it.
+        let table = table.map_or(String::new(), |table| format!(" in table {table:?}"));
+        let key = if key.is_some() { ", for this key" } else { "" };
+        Err(self.refusal(&format!("{command}{table}{key}")))
     }
 
     /// True if the user may read a key.
@@ -109,12 +142,18 @@ impl Caller {
     }
 
     fn may_call(&self, command: &str, table: &str, key: &[u8]) -> bool {
-        named(command.as_bytes()).is_some_and(|spec| self.may(spec, Some(table), Some(key)))
+        named(command.as_bytes())
+            .is_some_and(|spec| self.permits(spec, Some(table), Some(key)).is_ok())
     }
 
-    fn may(&self, spec: &'static Spec, table: Option<&str>, key: Option<&[u8]>) -> bool {
+    fn permits(
+        &self,
+        spec: &'static Spec,
+        table: Option<&str>,
+        key: Option<&[u8]>,
+    ) -> Result<(), Denied> {
         if self.user.is_unrestricted() {
-            return true;
+            return Ok(());
         }
         // The words as a Redis client would send them.
         let mut words: Vec<&[u8]> = spec.name.split('|').map(str::as_bytes).collect();
@@ -127,7 +166,7 @@ impl Caller {
         let table = table.unwrap_or_default();
         let database = |number| databases::table_name(&self.node, number);
         let request = Request { spec, args: command.args(), table, database: &database };
-        self.user.check(&request).is_ok()
+        self.user.check(&request)
     }
 
     /// Classes of requests that the user can make, so that the dashboard offers no others.

@@ -144,7 +144,7 @@ impl Session {
         object: &[u8],
         user: Option<String>,
     ) {
-        self.shared.refusals.add(log::Entry {
+        self.shared.settings.refusals.add(log::Entry {
             count: 1,
             reason,
             context,

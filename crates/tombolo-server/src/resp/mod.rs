@@ -104,6 +104,9 @@ pub struct Settings {
     /// Times for which replies to writes waited for acknowledgements. Pass the same to
     /// [`http::Settings`](crate::http::Settings), which shows them.
     pub ack_latencies: Arc<Latencies>,
+    /// Refusals for `ACL LOG`. Pass the same to [`http::Access`](crate::http::Access), which adds
+    /// those of HTTP.
+    pub refusals: Arc<acl::Log>,
 }
 
 impl Default for Settings {
@@ -124,6 +127,7 @@ impl Default for Settings {
             stall_timeout: Duration::from_secs(60),
             login_timeout: Duration::from_secs(10),
             ack_latencies: Arc::default(),
+            refusals: Arc::default(),
         }
     }
 }

@@ -2,9 +2,8 @@
 
 use std::{
     hash::{BuildHasher, RandomState},
-    net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -14,7 +13,7 @@ use tokio::sync::Semaphore;
 use tombolo::Node;
 use tombolo::raw::RawTable;
 
-use crate::resp::acl::{Log, Users};
+use crate::resp::acl::Users;
 
 use super::command::ClientPause;
 use super::{
@@ -46,9 +45,6 @@ pub(crate) struct Shared {
     pub(crate) changes: Changes,
     pub(crate) statistics: Statistics,
     pub(crate) users: Users,
-    /// Refusals for ACL LOG.
-    pub(crate) refusals: Log,
-    pub(crate) wrong_passwords: WrongPasswords,
     pub(crate) tuning: Tuning,
     pub(crate) client_pause: ClientPause,
     pub(crate) monitors: Monitors,
@@ -131,8 +127,6 @@ impl Shared {
             changes: Changes::default(),
             statistics: Statistics::default(),
             users,
-            refusals: Log::default(),
-            wrong_passwords: WrongPasswords::default(),
             tuning: Tuning::default(),
             client_pause: ClientPause::default(),
             monitors: Monitors::default(),
@@ -147,34 +141,6 @@ impl Shared {
 
     pub(crate) fn set_idle_timeout(&self, limit: Duration) {
         self.idle_timeout.store(limit.as_millis() as u64, Ordering::Relaxed);
-    }
-}
-
-/// Log of refused logins. It has one line for many of them, so that strangers cannot fill the log.
-#[derive(Default)]
-pub(crate) struct WrongPasswords(Mutex<Refusals>);
-
-#[derive(Default)]
-struct Refusals {
-    /// Refused logins since the latest line.
-    count: u64,
-    /// Time of the latest line.
-    logged: Option<Instant>,
-}
-
-impl WrongPasswords {
-    /// Time between two lines.
-    const QUIET: Duration = Duration::from_secs(10);
-
-    pub(crate) fn note(&self, client: SocketAddr) {
-        // A count and a time are valid even if another thread has panicked.
-        let mut refusals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        refusals.count += 1;
-        if refusals.logged.is_none_or(|at| at.elapsed() >= Self::QUIET) {
-            let count = refusals.count;
-            tracing::warn!("{count} Redis logins with a wrong password, the latest from {client}");
-            *refusals = Refusals { count: 0, logged: Some(Instant::now()) };
-        }
     }
 }
 

@@ -61,7 +61,10 @@ impl Server {
                 let web = tokio::net::TcpListener::bind(listen).await.unwrap();
                 let ports = (listener.local_addr().unwrap(), web.local_addr().unwrap());
                 tell.send((ports, node.clone())).unwrap();
-                let settings_of_http = http::Settings { drills, ..http::Settings::default() };
+                let refusals = settings.refusals.clone();
+                let access = http::Access { refusals, ..http::Access::default() };
+                let settings_of_http =
+                    http::Settings { access, drills, ..http::Settings::default() };
                 let web = http::run(web, node.clone(), settings_of_http, token.clone());
                 let redis = resp::run(listener, node.clone(), settings, token);
                 let (web, redis) = tokio::join!(web, redis);

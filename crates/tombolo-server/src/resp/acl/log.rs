@@ -1,7 +1,8 @@
-//! The latest commands and logins that were refused, for ACL LOG.
+//! The latest commands, HTTP requests and logins that were refused, for ACL LOG.
 
 use std::{
     collections::VecDeque,
+    net::SocketAddr,
     sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -16,13 +17,16 @@ const LOOKED_THROUGH: usize = 10;
 const TOGETHER: Duration = Duration::from_secs(60);
 /// Bytes of a key, a channel or a user's name that are kept.
 const OBJECT_BYTES: usize = 1024;
+/// Time between two lines about wrong passwords in the node's log, which strangers must not fill.
+const QUIET: Duration = Duration::from_secs(10);
 
-/// Place where a command was refused, by Redis's names.
+/// Place where a command was refused, by Redis's names where it has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Context {
     TopLevel,
     Multi,
     Script,
+    Http,
 }
 
 impl Context {
@@ -31,6 +35,7 @@ impl Context {
             Context::TopLevel => "toplevel",
             Context::Multi => "multi",
             Context::Script => "lua",
+            Context::Http => "http",
         }
     }
 }
@@ -50,12 +55,36 @@ pub(crate) struct Entry {
     pub(crate) latest: Instant,
 }
 
-#[derive(Default)]
-pub(crate) struct Log(Mutex<VecDeque<Entry>>);
+/// The refusals of a node, which `ACL LOG` shows.
+#[derive(Debug, Default)]
+pub struct Log {
+    entries: Mutex<VecDeque<Entry>>,
+    wrong_passwords: Mutex<WrongPasswords>,
+}
+
+#[derive(Debug, Default)]
+struct WrongPasswords {
+    /// Refused logins since the latest line in the node's log.
+    count: u64,
+    /// Time of the latest line.
+    logged: Option<Instant>,
+}
 
 impl Log {
+    /// Warns of a wrong password in the node's log, with one line for many.
+    pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
+        // A count and a time are valid even if another thread has panicked.
+        let mut wrong = self.wrong_passwords.lock().unwrap_or_else(PoisonError::into_inner);
+        wrong.count += 1;
+        if wrong.logged.is_none_or(|at| at.elapsed() >= QUIET) {
+            let count = wrong.count;
+            tracing::warn!("{count} logins with a wrong password, the latest from {client}");
+            *wrong = WrongPasswords { count: 0, logged: Some(Instant::now()) };
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn add(&self, mut new: Entry) {

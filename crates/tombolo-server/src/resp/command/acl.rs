@@ -154,7 +154,7 @@ pub(crate) fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Com
 }
 
 pub(crate) fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let log = &session.shared.refusals;
+    let log = &session.shared.settings.refusals;
     if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"reset")) {
         log.clear();
         reply.ok();

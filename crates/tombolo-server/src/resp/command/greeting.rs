@@ -133,7 +133,7 @@ const GUESS_PAUSE: Duration = Duration::from_millis(100);
 
 /// Refuses a wrong password, late.
 pub(crate) async fn refuse_login(session: &Session) -> Result<(), Failure> {
-    session.shared.wrong_passwords.note(session.client.address);
+    session.shared.settings.refusals.warn_of_wrong_password(session.client.address);
     tokio::time::sleep(GUESS_PAUSE).await;
     Err(Failure::WrongPassword)
 }
