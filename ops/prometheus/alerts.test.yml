@@ -240,6 +240,8 @@ tests:
         values: '86520x9'
       - series: 'tombolo_certificate_expiry_timestamp_seconds{job="tombolo", instance="n1", shown_to="nodes"}'
         values: '8640000x9'
+      - series: 'tombolo_certificate_expiry_timestamp_seconds{job="tombolo", instance="n1", shown_to="nodes", authority="true"}'
+        values: '86520x9'
     alert_rule_test:
       - eval_time: 2m
         alertname: TomboloCertificateExpires
@@ -251,4 +253,13 @@ tests:
               shown_to: clients
             exp_annotations:
               summary: The certificate of n1 for clients expires in 1d 0h 0m 0s
+              runbook: docs/alerts.md#tombolocertificateexpires
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              instance: n1
+              shown_to: nodes
+              authority: "true"
+            exp_annotations:
+              summary: The authority of n1 for nodes expires in 1d 0h 0m 0s
               runbook: docs/alerts.md#tombolocertificateexpires

@@ -122,5 +122,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
+          summary: "The {{ if $labels.authority }}authority{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#tombolocertificateexpires

@@ -5,13 +5,14 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use tombolo_tls::End;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
 use crate::text::{print_error, print_line};
@@ -19,6 +20,8 @@ use crate::text::{print_error, print_line};
 /// Validity of the authority and of the certificates that it issues, in days.
 const AUTHORITY_DAYS: u64 = 3_650;
 const ISSUED_DAYS: u64 = 365;
+
+const DAY: u64 = 24 * 3_600;
 
 /// Names under which programs on the same machine reach a node.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -64,12 +67,14 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     let authority_key = fs::read_to_string(&file).with_context(missing)?;
     let authority_key =
         KeyPair::from_pem(&authority_key).context("the authority's key cannot be used")?;
-    // All authorities differ in their keys only, so `ca.pem` has nothing that is needed here.
+    // All authorities differ in their keys only, so `ca.pem` is needed for its end alone.
     let issuer = Issuer::new(authority()?, authority_key);
     let key = KeyPair::generate()?;
     let hosts: Vec<&str> =
         [name.as_str()].into_iter().chain(args.hosts.iter().map(String::as_str)).collect();
-    let mut params = params(name, &hosts, ISSUED_DAYS)?;
+    let authority = dir.join("ca.pem");
+    let days = days_within(&authority)?;
+    let mut params = params(name, &hosts, days)?;
     // All authorities have the same name. Clients that trust several find the right one by its key.
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -82,13 +87,27 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     write_pair(&private, &key, &certificate, &issued.pem())?;
     let certificate = certificate.display();
     let private = private.display();
-    let authority = dir.join("ca.pem");
     Ok(format!(
-        "valid for {ISSUED_DAYS} days, for clients and for other nodes:\n\
+        "valid for {days} days, for clients and for other nodes:\n\
          tombolo serve --tls-cert {certificate} --tls-key {private} \\\n    \
          --link-cert {certificate} --link-key {private} --link-ca {}",
         authority.display()
     ))
+}
+
+/// Days for which a new certificate is valid. It ends before its authority: clients refuse it
+/// after that, and a node warns only of the files that it has.
+fn days_within(authority: &Path) -> anyhow::Result<u64> {
+    let Some(end) = End::of_authority(authority)? else { return Ok(ISSUED_DAYS) };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+    let days = end.expires.saturating_sub(now) / DAY;
+    anyhow::ensure!(
+        days > 0,
+        "the authority in {} is at its end: make a new one with `tombolo certs init` in another \
+         folder",
+        authority.display()
+    );
+    Ok(days.min(ISSUED_DAYS))
 }
 
 /// Content of the authority's certificate.
@@ -112,7 +131,7 @@ fn params(name: &str, hosts: &[&str], days: u64) -> anyhow::Result<CertificatePa
     params.distinguished_name.push(DnType::CommonName, name);
     // The clocks of clients may be behind.
     params.not_before = (SystemTime::now() - Duration::from_secs(3_600)).into();
-    params.not_after = (SystemTime::now() + Duration::from_secs(days * 24 * 3_600)).into();
+    params.not_after = (SystemTime::now() + Duration::from_secs(days * DAY)).into();
     Ok(params)
 }
 

@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tombolo::status::CertificateStatus;
 use tombolo_server::resp::acl::AclFile;
-use tombolo_tls::{MutualTls, Tls, TlsError};
+use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
 use crate::config::Config;
@@ -166,25 +166,20 @@ fn readable(file: &Path) -> Option<String> {
 /// Lists the certificates that are unusable or expire soon.
 fn certificates(config: &Config) -> Vec<String> {
     let clients = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
-    let clients =
-        clients.map(|(file, key)| ("clients", file, Tls::open(file, key).map(|tls| tls.expires())));
+    let clients = clients.map(|(file, key)| ("clients", Tls::open(file, key).map(|it| it.ends())));
     let nodes = config.link_cert.as_deref().zip(config.link_key.as_deref());
     let nodes = nodes.zip(config.link_ca.as_deref()).map(|((file, key), authority)| {
-        ("nodes", file, MutualTls::open(file, key, authority).map(|tls| tls.expires()))
+        ("nodes", MutualTls::open(file, key, authority).map(|it| it.ends()))
     });
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let weakness = |(whom, file, opened): (&str, &Path, Result<u64, TlsError>)| match opened {
-        Ok(expires) => {
-            let shown = CertificateStatus {
-                shown_to: whom.to_owned(),
-                file: file.to_owned(),
-                expires: expires * 1_000,
-            };
-            shown.warning(now.as_millis() as u64)
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let mut weak = Vec::new();
+    for (whom, opened) in clients.into_iter().chain(nodes) {
+        match opened.map(|ends| CertificateStatus::list(whom, ends)) {
+            Ok(all) => weak.extend(all.iter().filter_map(|it| it.warning(now))),
+            Err(error) => weak.push(error.to_string()),
         }
-        Err(error) => Some(error.to_string()),
-    };
-    clients.into_iter().chain(nodes).filter_map(weakness).collect()
+    }
+    weak
 }
 
 #[cfg(test)]

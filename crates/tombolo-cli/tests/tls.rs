@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use common::{Node, tombolo, wait_until};
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 /// Runs `tombolo certs`, and returns whether it succeeded.
 fn certs(dir: &Path, words: &[&str]) -> bool {
@@ -135,6 +135,49 @@ fn a_certificate_that_expires_soon_is_reported_everywhere() {
             assert!(check.contains(&warning), "{check}");
         }
     }
+}
+
+#[test]
+fn an_authority_that_expires_soon_is_reported_everywhere() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = |name: &str| folder.path().join(name).display().to_string();
+    let output = |command: &mut Command| {
+        String::from_utf8_lossy(&command.output().unwrap().stdout).into_owned()
+    };
+    let certs = |words: &[&str]| output(tombolo().args(["certs", "--dir", &file("")]).args(words));
+    certs(&["init"]);
+    assert!(certs(&["issue", "n1"]).starts_with("valid for 365 days"));
+    let end = SystemTime::now() + Duration::from_secs(73 * 3_600);
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = end.into();
+    let ending = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+    let [authority, own, key, chain] = ["ca.pem", "n1.pem", "n1-key.pem", "chain.pem"].map(file);
+    for (from, to) in [(&authority, &authority), (&own, &chain)] {
+        std::fs::write(to, std::fs::read_to_string(from).unwrap() + &ending).unwrap();
+    }
+    assert!(certs(&["issue", "n2"]).starts_with("valid for 3 days"));
+
+    let clients = ["--tls-cert", &chain, "--tls-key", &key];
+    let nodes = ["--link-cert", &own, "--link-key", &key, "--link-ca", &authority];
+    let flags = [clients.as_slice(), nodes.as_slice()].concat();
+    let node = Node::start("n1", &flags);
+    node.wait_until_ready();
+    let metrics = node.request("GET", "/metrics").body;
+    let status = output(tombolo().args(["status", "--http", &node.http()]));
+    let check = output(tombolo().arg("check").args(&flags));
+    let seconds = end.duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let cases = [
+        ("authority for nodes", &authority, r#"{shown_to="nodes",authority="true"}"#),
+        ("certificate for clients", &chain, r#"{shown_to="clients"}"#),
+    ];
+    for (what, file, labels) in cases {
+        node.process.wait_for_output(&format!("the certificate in {file} expires in 3 days"));
+        assert!(metrics.contains(&format!("{labels} {seconds}")), "{metrics}");
+        let warning = format!("the {what} expires in 3 days: replace {file}");
+        assert!(status.contains(&warning) && check.contains(&warning), "{status}{check}");
+    }
+    assert!(!check.contains("certificate for nodes"), "{check}");
 }
 
 #[test]

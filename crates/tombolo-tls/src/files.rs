@@ -37,6 +37,34 @@ pub fn ending(expires: u64, now: u64) -> Option<String> {
     }
 }
 
+/// The end of the certificates in a file: the earliest, if there are several.
+#[derive(Clone, Debug)]
+pub struct End {
+    /// The file.
+    pub file: PathBuf,
+    /// True if it is the file of the authority.
+    pub is_authority: bool,
+    /// Seconds since the Unix epoch.
+    pub expires: u64,
+}
+
+impl End {
+    /// Reads the end of an authority. `None` if no certificate tells it.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or has no certificate.
+    pub fn of_authority(file: &Path) -> Result<Option<End>, TlsError> {
+        Ok(End::of(file, &certificates(file, &read(file)?)?, true))
+    }
+
+    fn of(file: &Path, certificates: &[CertificateDer<'_>], is_authority: bool) -> Option<End> {
+        // Peers refuse a certificate as soon as one of its issuers has ended.
+        let expires = certificates.iter().filter_map(expiry).min()?;
+        Some(End { file: file.to_owned(), is_authority, expires })
+    }
+}
+
 /// Content of the files, as rustls takes it.
 pub(crate) struct Content {
     /// The certificate, with those of its issuers after it.
@@ -59,8 +87,7 @@ struct Current<C> {
     /// The content of all files.
     bytes: Vec<Vec<u8>>,
     configuration: C,
-    /// End of the certificate, in seconds since the Unix epoch.
-    expires: u64,
+    ends: Vec<End>,
 }
 
 impl<C> fmt::Debug for Certificate<C> {
@@ -88,14 +115,9 @@ impl<C: Clone> Certificate<C> {
         })
     }
 
-    /// Returns the time at which the certificate expires, in seconds since the Unix epoch.
-    pub fn expires(&self) -> u64 {
-        self.current().expires
-    }
-
-    /// Returns the file of the certificate.
-    pub fn file(&self) -> &Path {
-        &self.file
+    /// Returns the end of the certificate, and that of the authority if one was named.
+    pub fn ends(&self) -> Vec<End> {
+        self.current().ends.clone()
     }
 
     pub(crate) fn configuration(&self) -> C {
@@ -108,12 +130,8 @@ impl<C: Clone> Certificate<C> {
         let mut wrong = String::new();
         let mut warned = None;
         loop {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            if let Some(ending) = ending(self.expires(), now.as_secs())
-                && warned.is_none_or(|warned: Instant| warned.elapsed() >= WARN_EVERY)
-            {
+            if warned.is_none_or(|warned: Instant| warned.elapsed() >= WARN_EVERY) && self.warn() {
                 warned = Some(Instant::now());
-                tracing::warn!("the certificate in {} {ending}: replace it", self.file.display());
             }
             let read_again = tokio::time::sleep(READ_EVERY);
             if shutdown.run_until_cancelled(read_again).await.is_none() {
@@ -126,6 +144,18 @@ impl<C: Clone> Certificate<C> {
             }
             wrong = error;
         }
+    }
+
+    /// Logs the certificates that end soon. Returns true if there are any.
+    fn warn(&self) -> bool {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let mut has_warned = false;
+        for end in self.ends() {
+            let Some(ending) = ending(end.expires, now) else { continue };
+            tracing::warn!("the certificate in {} {ending}: replace it", end.file.display());
+            has_warned = true;
+        }
+        has_warned
     }
 
     fn read_again(&self) -> Result<(), TlsError> {
@@ -154,9 +184,6 @@ impl<C> Current<C> {
     ) -> Result<Current<C>, TlsError> {
         // `read_all` returns the certificate first, then the key, and the authority last.
         let chain = certificates(file, &bytes[0])?;
-        // Peers refuse the certificate as soon as one of its issuers has ended.
-        let issuers = chain[1..].iter().map(expiry).filter(|end| *end > 0);
-        let expires = issuers.fold(expiry(&chain[0]), u64::min);
         let private = PrivateKeyDer::from_pem_slice(&bytes[1]);
         let wrong = |error| TlsError::Pem { file: key.to_owned(), what: "private key", error };
         let content = Content {
@@ -167,12 +194,14 @@ impl<C> Current<C> {
                 None => Vec::new(),
             },
         };
+        let of_authority = authority.and_then(|file| End::of(file, &content.authority, true));
+        let ends = End::of(file, &content.chain, false).into_iter().chain(of_authority).collect();
         let configuration = configure(content).map_err(|error| TlsError::Unfit {
             certificate: file.to_owned(),
             key: key.to_owned(),
             error,
         })?;
-        Ok(Current { bytes, configuration, expires })
+        Ok(Current { bytes, configuration, ends })
     }
 }
 
@@ -197,9 +226,8 @@ pub(crate) fn certificates(
     if chain.is_empty() { Err(wrong(pem::Error::NoItemsFound)) } else { Ok(chain) }
 }
 
-/// Returns the end of a certificate in seconds since the Unix epoch, or 0 if it cannot be read.
-/// Then rustls refuses the certificate as well.
-fn expiry(certificate: &CertificateDer<'_>) -> u64 {
+/// Returns the end of a certificate in seconds since the Unix epoch, if rustls can read it.
+fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
     // rustls tells the end of a certificate only in its refusal of one that has expired. It looks
     // at the time first, so that neither an authority nor an algorithm is needed.
     let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
@@ -211,7 +239,7 @@ fn expiry(certificate: &CertificateDer<'_>) -> u64 {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
             not_after,
             ..
-        })) => not_after.as_secs(),
-        _ => 0,
+        })) => Some(not_after.as_secs()),
+        _ => None,
     }
 }

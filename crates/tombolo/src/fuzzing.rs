@@ -99,6 +99,7 @@ pub fn handshake(input: &[u8]) {
         clusters: vec!["tombolo".to_owned()],
         address: "here:1".to_owned(),
         secrets: vec![Secret::from("hush")],
+        #[cfg(feature = "tls")]
         certificate: None,
         encrypts: true,
         max_drift: u64::MAX,

@@ -44,6 +44,7 @@ fn local(id: &NodeId) -> Local {
         clusters: vec!["tombolo".to_owned()],
         address: "127.0.0.1:1".to_owned(),
         secrets: vec![Secret::none()],
+        #[cfg(feature = "tls")]
         certificate: None,
         encrypts: false,
         max_drift: 1_000,

@@ -90,7 +90,12 @@ fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
     let name = "tombolo_certificate_expiry_timestamp_seconds";
     text.family(name, "gauge", "Unix time at which the certificate expires.");
     for certificate in certificates {
-        text.sample(name, &[("shown_to", &certificate.shown_to)], certificate.expires / 1_000);
+        let whom = &certificate.shown_to;
+        let seconds = certificate.expires / 1_000;
+        match certificate.authority {
+            true => text.sample(name, &[("shown_to", whom), ("authority", &true)], seconds),
+            false => text.sample(name, &[("shown_to", whom)], seconds),
+        }
     }
 }
 

@@ -135,12 +135,9 @@ impl ApiState {
     /// Returns the node's status, and the certificate that only clients are shown.
     fn status(&self) -> Status {
         let mut status = self.node.status();
-        let shown = self.settings.tls.as_ref().map(|tls| CertificateStatus {
-            shown_to: "clients".to_owned(),
-            file: tls.file().to_owned(),
-            expires: tls.expires() * 1_000,
-        });
-        status.certificates.extend(shown);
+        if let Some(tls) = &self.settings.tls {
+            status.certificates.extend(CertificateStatus::list("clients", tls.ends()));
+        }
         status
     }
 }

@@ -71,6 +71,7 @@ fn status() -> Status {
         certificates: vec![CertificateStatus {
             shown_to: "nodes".into(),
             file: "/c.pem".into(),
+            authority: false,
             expires: 11_000,
         }],
     }

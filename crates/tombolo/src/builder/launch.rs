@@ -1,6 +1,6 @@
 //! Starting a node from its builder.
 
-use super::{CertificateFiles, NodeBuilder};
+use super::NodeBuilder;
 use crate::builder::start_error::StartError;
 use crate::callback::cleaning::Cleaning;
 use crate::callback::events::{Hook, run_hook};
@@ -19,6 +19,7 @@ use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
 use crate::swim::Swim;
 use std::io;
+use std::mem::take;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +27,12 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tombolo_core::{Limits, NodeId, Settings};
 use tombolo_discovery::Static;
-use tombolo_tls::MutualTls;
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 
 impl NodeBuilder {
     /// Creates the node and starts its tasks.
     pub(super) async fn launch(
-        self,
+        mut self,
         runtime: &tokio::runtime::Handle,
         thread: Option<oneshot::Sender<()>>,
     ) -> Result<Node, StartError> {
@@ -40,25 +40,24 @@ impl NodeBuilder {
             return Err(StartError::Detector);
         }
         let (listener, address) = self.bind(runtime)?;
-        let mut backends = self.discovery;
+        let mut backends = take(&mut self.discovery);
         if !self.join.is_empty() {
             backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
         }
-        let name = self.name.unwrap_or_else(|| {
+        let name = self.name.take().unwrap_or_else(|| {
             format!("{}-{}", host_name(), address.rsplit(':').next().unwrap_or_default())
         });
         check_name(&name)?;
         self.clusters.iter().try_for_each(|name| check_name(name))?;
-        let clusters = distinct("cluster names", self.clusters)?;
-        let certificate = open_certificate(self.certificate)?;
-        let secrets = accepted(runtime, self.secrets, certificate.is_some()).await?;
-        let encrypts = !self.plain_links && secrets.iter().any(Secret::is_some);
-        let max_drift = self.max_drift.as_millis() as u64;
-        let (snapshots, found) = match self.snapshots {
+        let clusters = distinct("cluster names", take(&mut self.clusters))?;
+        let (snapshots, found) = match self.snapshots.take() {
             Some(kept) => open_snapshots(runtime, kept, clusters.clone()).await?,
             None => (None, None),
         };
         let id = next_process(name, found.as_ref(), self.started_after);
+        let local = self.local(runtime, id, clusters, address).await?;
+        let Local { id, address, secrets, .. } = &local;
+        let max_drift = local.max_drift;
         let common = Common::new(self.functions, self.max_memory);
         let registry = Arc::new(Registry::default());
         let tasks = Arc::clone(&common.functions.tasks);
@@ -79,9 +78,7 @@ impl NodeBuilder {
             ..Settings::new(id.clone(), address.clone())
         };
         let node = tombolo_core::Node::new(settings, host, steady());
-        let swim = Swim::new(&id, &address, self.detector.swim(), rand::random());
-        let local =
-            Local { id, clusters, address, secrets, certificate, encrypts, max_drift, clock: now };
+        let swim = Swim::new(id, address, self.detector.swim(), rand::random());
         let throttle = self.sync_rate.map(Throttle::new);
         let cleaners = self.hooks.iter().filter(|hook| hook.cleans_up).count();
         let cleaning = Arc::new(Cleaning::new(cleaners, self.hold_back));
@@ -99,6 +96,38 @@ impl NodeBuilder {
         discovery::spawn(&engine, backends);
         let ack = (self.ack, self.ack_timeout);
         Ok(Node { handle: Handle::new(engine, thread), ack, snapshots })
+    }
+
+    /// Prepares all that the node needs for handshakes.
+    async fn local(
+        &mut self,
+        runtime: &tokio::runtime::Handle,
+        id: NodeId,
+        clusters: Vec<String>,
+        address: String,
+    ) -> Result<Local, StartError> {
+        let secrets = stretched(runtime, distinct("secrets", take(&mut self.secrets))?).await?;
+        #[cfg(feature = "tls")]
+        let certificate = self.certificate.take().map(super::CertificateFiles::open).transpose()?;
+        let encrypts = !self.plain_links && secrets.iter().any(Secret::is_some);
+        // With a certificate and no word of secrets, nothing else is accepted.
+        #[cfg(feature = "tls")]
+        let secrets = if certificate.is_some() && !secrets.iter().any(Secret::is_some) {
+            Vec::new()
+        } else {
+            secrets
+        };
+        Ok(Local {
+            id,
+            clusters,
+            address,
+            secrets,
+            #[cfg(feature = "tls")]
+            certificate,
+            encrypts,
+            max_drift: self.max_drift.as_millis() as u64,
+            clock: now,
+        })
     }
 
     /// Opens the listener. Returns it with the address that other nodes dial.
@@ -148,6 +177,7 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, due: Timers) {
     spawn(engine, driver::run_syncs(Arc::clone(engine)));
     spawn(engine, driver::run_upkeep(Arc::clone(engine)));
     spawn(engine, memory::run(Arc::clone(engine)));
+    #[cfg(feature = "tls")]
     if let Some(certificate) = engine.local.certificate.clone() {
         let running = engine.running.clone();
         spawn(engine, async move { certificate.follow(running).await });
@@ -171,12 +201,6 @@ fn spawn(engine: &Arc<Engine>, task: impl Future<Output = ()> + Send + 'static) 
     });
 }
 
-fn open_certificate(files: Option<CertificateFiles>) -> Result<Option<MutualTls>, StartError> {
-    let open =
-        |files: CertificateFiles| MutualTls::open(&files.certificate, &files.key, &files.authority);
-    files.map(open).transpose().map_err(|error| StartError::Certificate(error.to_string()))
-}
-
 /// Loads the tables that the previous process left, and keeps snapshots from then on.
 async fn load_snapshots(
     engine: &Arc<Engine>,
@@ -191,18 +215,11 @@ async fn load_snapshots(
     Ok(())
 }
 
-/// Returns the secrets that the node accepts. Stretches them, which takes too long for a thread
-/// that runs other tasks.
-async fn accepted(
+/// Stretches the secrets, which takes too long for a thread that runs other tasks.
+async fn stretched(
     runtime: &tokio::runtime::Handle,
     secrets: Vec<Secret>,
-    has_certificate: bool,
 ) -> Result<Vec<Secret>, StartError> {
-    // With a certificate and no word of secrets, nothing else is accepted.
-    if has_certificate && secrets == [Secret::none()] {
-        return Ok(Vec::new());
-    }
-    let secrets = distinct("secrets", secrets)?;
     let stretching =
         runtime.spawn_blocking(move || secrets.iter().map(Secret::stretched).collect());
     stretching.await.map_err(|error| StartError::Thread(io::Error::other(error)))

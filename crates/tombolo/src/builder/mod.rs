@@ -31,6 +31,7 @@ pub struct NodeBuilder {
     join: Vec<String>,
     discovery: Vec<Box<dyn Discovery>>,
     secrets: Vec<Secret>,
+    #[cfg(feature = "tls")]
     certificate: Option<CertificateFiles>,
     plain_links: bool,
     ack: Ack,
@@ -53,10 +54,19 @@ pub struct NodeBuilder {
 debug_as!(NodeBuilder, node, name: node.name, listen: node.listen, join: node.join);
 
 /// Files of a node's certificate for other nodes.
+#[cfg(feature = "tls")]
 struct CertificateFiles {
     certificate: PathBuf,
     key: PathBuf,
     authority: PathBuf,
+}
+
+#[cfg(feature = "tls")]
+impl CertificateFiles {
+    fn open(self) -> Result<tombolo_tls::MutualTls, StartError> {
+        let opened = tombolo_tls::MutualTls::open(&self.certificate, &self.key, &self.authority);
+        opened.map_err(|error| StartError::Certificate(error.to_string()))
+    }
 }
 
 impl Default for NodeBuilder {
@@ -69,6 +79,7 @@ impl Default for NodeBuilder {
             join: Vec::new(),
             discovery: Vec::new(),
             secrets: vec![Secret::none()],
+            #[cfg(feature = "tls")]
             certificate: None,
             plain_links: false,
             ack: Ack::All,
@@ -211,6 +222,9 @@ impl NodeBuilder {
     /// Every holder of such a certificate can join, so use an authority that issues no others. A
     /// node that also has a [`secret`](NodeBuilder::secret) accepts links by either, while a
     /// running cluster changes from one to the other.
+    ///
+    /// Needs the feature `tls`.
+    #[cfg(feature = "tls")]
     #[must_use]
     pub fn certificate(
         mut self,

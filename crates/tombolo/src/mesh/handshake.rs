@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tombolo_core::{Member, Millis, NodeId};
-use tombolo_tls::MutualTls;
 use tombolo_wire::hello::{
     self, Handshake, Hello, Identity, Lane, Proof, Refusal, Role, Secret, Welcome,
 };
@@ -66,7 +65,8 @@ pub(crate) struct Local {
     /// empty one. There is none if only certificates count.
     pub(crate) secrets: Vec<Secret>,
     /// Certificate of this node for other nodes.
-    pub(crate) certificate: Option<MutualTls>,
+    #[cfg(feature = "tls")]
+    pub(crate) certificate: Option<tombolo_tls::MutualTls>,
     /// True if this node wants its links encrypted. One side is enough.
     pub(crate) encrypts: bool,
     /// Largest difference to a peer's clock, in milliseconds.
@@ -165,7 +165,11 @@ impl HandshakeError {
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> HandshakeError {
-        tombolo_tls::describe(&error).map_or(HandshakeError::Io(error), HandshakeError::Tls)
+        #[cfg(feature = "tls")]
+        if let Some(why) = tombolo_tls::describe(&error) {
+            return HandshakeError::Tls(why);
+        }
+        HandshakeError::Io(error)
     }
 }
 

@@ -10,12 +10,15 @@
 
 use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
 use super::noise::{self, Cipher, Forged};
+use crate::model::node::CertificateStatus;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsStream;
 use tombolo_core::Member;
-use tombolo_tls::MutualTls;
-use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
+use tombolo_wire::hello::{Hello, Lane, Refusal};
+
+/// First byte that a TLS client sends. A node without the feature `tls` knows it, too, to say why
+/// there is no link.
+const FIRST_BYTE_OF_TLS: u8 = 0x16;
 
 /// A connection after its handshake, with both directions of its encryption if it has one.
 pub(crate) type Connection = (TcpStream, Option<(Sealer, Opener)>);
@@ -23,12 +26,14 @@ pub(crate) type Connection = (TcpStream, Option<(Sealer, Opener)>);
 /// The encrypting direction of a connection.
 pub(crate) enum Sealer {
     Noise(noise::Sealer),
+    #[cfg(feature = "tls")]
     Tls(tombolo_tls::Sealer),
 }
 
 /// The decrypting direction of a connection.
 pub(crate) enum Opener {
     Noise(noise::Opener),
+    #[cfg(feature = "tls")]
     Tls(tombolo_tls::Opener),
 }
 
@@ -37,6 +42,7 @@ impl Sealer {
     pub(crate) fn seal(&mut self, clear: &[u8], sealed: &mut Vec<u8>) {
         match self {
             Sealer::Noise(sealer) => sealer.seal(clear, sealed),
+            #[cfg(feature = "tls")]
             Sealer::Tls(sealer) => sealer.seal(clear, sealed),
         }
     }
@@ -61,6 +67,7 @@ impl Opener {
                 Ok(opened)
             }
             // rustls keeps an incomplete record itself.
+            #[cfg(feature = "tls")]
             Opener::Tls(opener) => {
                 opener.open(sealed, clear, end).map(|()| sealed.len()).map_err(|_| Forged)
             }
@@ -77,14 +84,15 @@ pub(crate) async fn dial(
     confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
 ) -> Result<(Connection, Peer), HandshakeError> {
     // A node that has a secret dials by it, also while the cluster changes to certificates.
-    let Some(tls) = local.certificate.as_ref().filter(|_| local.secrets.is_empty()) else {
-        let peer = handshake::dial(&mut stream, local, lane, link, confirm).await?;
-        return Ok(by_secret(stream, peer));
-    };
-    let connecting = timeout(TIME_LIMIT, tls.connect(stream)).await;
-    let mut stream = connecting.map_err(|_| HandshakeError::Timeout)??;
-    let peer = handshake::dial(&mut stream, &within_tls(local), lane, link, confirm).await?;
-    Ok(by_certificate(stream, peer))
+    #[cfg(feature = "tls")]
+    if let Some(tls) = local.certificate.as_ref().filter(|_| local.secrets.is_empty()) {
+        let connecting = timeout(TIME_LIMIT, tls.connect(stream)).await;
+        let mut stream = connecting.map_err(|_| HandshakeError::Timeout)??;
+        let peer = handshake::dial(&mut stream, &within_tls(local), lane, link, confirm).await?;
+        return Ok(by_certificate(stream, peer));
+    }
+    let peer = handshake::dial(&mut stream, local, lane, link, confirm).await?;
+    Ok(by_secret(stream, peer))
 }
 
 /// Makes a lane of a connection that another node opened; see [`handshake::accept`].
@@ -97,31 +105,36 @@ pub(crate) async fn accept(
     let mut first = [0];
     let peeked = timeout(TIME_LIMIT, stream.peek(&mut first)).await;
     peeked.map_err(|_| HandshakeError::Timeout)??;
-    let is_tls = first == [tombolo_tls::FIRST_BYTE];
-    let Some(tls) = local.certificate.as_ref().filter(|_| is_tls) else {
-        let accepted = handshake::accept(&mut stream, local, admit).await;
-        // If the other side uses TLS and this node does not, the refusal has already told it so.
-        let peer = accepted.map_err(|error| if is_tls { no_certificate() } else { error })?;
-        return Ok(by_secret(stream, peer));
-    };
-    let (mut stream, local) = accept_tls(tls, stream, local).await?;
-    let peer = handshake::accept(&mut stream, &local, admit).await?;
-    Ok(by_certificate(stream, peer))
+    let is_tls = first == [FIRST_BYTE_OF_TLS];
+    #[cfg(feature = "tls")]
+    if let Some(tls) = local.certificate.as_ref().filter(|_| is_tls) {
+        let accepting = timeout(TIME_LIMIT, tls.accept(stream)).await;
+        let mut stream = accepting.map_err(|_| HandshakeError::Timeout)??;
+        let peer = handshake::accept(&mut stream, &within_tls(local), admit).await?;
+        return Ok(by_certificate(stream, peer));
+    }
+    let accepted = handshake::accept(&mut stream, local, admit).await;
+    // If the other side uses TLS and this node does not, the refusal has already told it so.
+    let peer = accepted.map_err(|error| if is_tls { no_certificate() } else { error })?;
+    Ok(by_secret(stream, peer))
 }
 
-async fn accept_tls(
-    tls: &MutualTls,
-    stream: TcpStream,
-    local: &Local,
-) -> Result<(TlsStream<TcpStream>, Local), HandshakeError> {
-    let accepting = timeout(TIME_LIMIT, tls.accept(stream)).await;
-    let stream = accepting.map_err(|_| HandshakeError::Timeout)??;
-    Ok((stream, within_tls(local)))
+/// Describes the certificate that this node shows to other nodes, and their authority.
+#[cfg(feature = "tls")]
+pub(crate) fn certificates(local: &Local) -> Vec<CertificateStatus> {
+    let ends = local.certificate.iter().flat_map(|it| it.ends());
+    CertificateStatus::list("nodes", ends.collect())
+}
+
+#[cfg(not(feature = "tls"))]
+pub(crate) fn certificates(_: &Local) -> Vec<CertificateStatus> {
+    Vec::new()
 }
 
 /// Settings for a handshake inside of TLS: certificates have proved already what a secret would.
+#[cfg(feature = "tls")]
 fn within_tls(local: &Local) -> Local {
-    Local { secrets: vec![Secret::none()], encrypts: false, ..local.clone() }
+    Local { secrets: vec![tombolo_wire::hello::Secret::none()], encrypts: false, ..local.clone() }
 }
 
 fn no_certificate() -> HandshakeError {
@@ -136,7 +149,8 @@ fn by_secret(stream: TcpStream, mut peer: Peer) -> (Connection, Peer) {
     ((stream, both), peer)
 }
 
-fn by_certificate(stream: TlsStream<TcpStream>, peer: Peer) -> (Connection, Peer) {
+#[cfg(feature = "tls")]
+fn by_certificate(stream: tokio_rustls::TlsStream<TcpStream>, peer: Peer) -> (Connection, Peer) {
     let (stream, sealer, opener) = tombolo_tls::split(stream);
     ((stream, Some((Sealer::Tls(sealer), Opener::Tls(opener)))), peer)
 }

@@ -179,7 +179,7 @@ pub struct LinkStatus {
     pub overflows: u64,
 }
 
-/// A certificate that a node shows to others.
+/// A certificate that a node shows to others, or the authority by which it checks theirs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateStatus {
     /// The others: `nodes` or `clients`.
@@ -187,17 +187,33 @@ pub struct CertificateStatus {
     /// File of the certificate.
     #[serde(with = "json::path")]
     pub file: PathBuf,
-    /// Time at which it expires.
+    /// True for the authority.
+    pub authority: bool,
+    /// Time at which it expires, or another one in the same file if that is earlier.
     pub expires: u64,
 }
 
+#[cfg(feature = "tls")]
 impl CertificateStatus {
+    /// Describes the files of a certificate.
+    #[doc(hidden)]
+    pub fn list(shown_to: &str, ends: Vec<tombolo_tls::End>) -> Vec<CertificateStatus> {
+        let status = |end: tombolo_tls::End| CertificateStatus {
+            shown_to: shown_to.to_owned(),
+            file: end.file,
+            authority: end.is_authority,
+            expires: end.expires * 1_000,
+        };
+        ends.into_iter().map(status).collect()
+    }
+
     /// Returns the warning that it is time to replace the certificate, from 14 days before its end.
     /// `now` is in milliseconds since the Unix epoch.
     pub fn warning(&self, now: u64) -> Option<String> {
         let ending = tombolo_tls::ending(self.expires / 1_000, now / 1_000)?;
         let whom = &self.shown_to;
-        Some(format!("the certificate for {whom} {ending}: replace {}", self.file.display()))
+        let what = if self.authority { "authority" } else { "certificate" };
+        Some(format!("the {what} for {whom} {ending}: replace {}", self.file.display()))
     }
 }
 

@@ -26,6 +26,7 @@ pub use tombolo_core::{Evidence, MemberState};
 use crate::clock::steady;
 use crate::engine::{Engine, freshness};
 use crate::mesh::link::Link;
+use crate::mesh::security;
 use crate::model::node::Status;
 use crate::snapshot::Keeper;
 use crate::table::conflict::ledger_status;
@@ -34,7 +35,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tombolo_core::{HeldView, Incarnation, JoinState, Known, LinkView, Store, Table, TableView};
-use tombolo_tls::MutualTls;
 
 /// Names of incarnations.
 struct Names(BTreeMap<Incarnation, String>);
@@ -110,13 +110,8 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
         faults: engine.tasks.faults(),
         snapshots: snapshots.map(Keeper::status),
         memory: engine.memory_status(),
-        certificates: engine.local.certificate.iter().map(certificate).collect(),
+        certificates: security::certificates(&engine.local),
     }
-}
-
-fn certificate(shown: &MutualTls) -> CertificateStatus {
-    let file = shown.file().to_owned();
-    CertificateStatus { shown_to: "nodes".to_owned(), file, expires: shown.expires() * 1_000 }
 }
 
 fn joining(name: &str) -> (Verdict, String) {

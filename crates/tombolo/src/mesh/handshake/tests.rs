@@ -21,6 +21,7 @@ fn local(name: &str) -> Local {
         clusters: vec!["prod".to_owned()],
         address: format!("{name}.example:7381"),
         secrets: vec![Secret::none()],
+        #[cfg(feature = "tls")]
         certificate: None,
         encrypts: false,
         max_drift: 1_000,
