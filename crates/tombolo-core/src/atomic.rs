@@ -181,6 +181,7 @@ pub struct Done {
 
 /// Refusal of an atomic request. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Refused {
     /// The key holds something else than a number of that kind.
     #[error("the value is not {0}")]

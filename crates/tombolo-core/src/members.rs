@@ -72,6 +72,7 @@ pub enum DownCause {
 
 /// The last evidence of whether a process that is not linked still runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Evidence {
     /// There is no evidence: the process is linked, or never was.
     None,

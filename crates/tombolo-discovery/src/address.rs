@@ -91,6 +91,7 @@ fn is_label(label: &str) -> bool {
 
 /// Error for a text that is not an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AddressError {
     /// The text has no colon, and so no port.
     #[error("`{address}` has no port. An address is HOST:PORT")]

@@ -207,6 +207,7 @@ impl<S: Store + Default> World<S> {
     /// Counts the table's policy and kind for the coverage report.
     pub(crate) fn sight_of_table(&mut self, process: usize, table: TableId) {
         let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
+        #[deny(clippy::wildcard_enum_match_arm)]
         let sight = match declared.policy {
             Policy::LastWriterWins => Sight::LastWriterWins,
             Policy::Newest => Sight::Newest,
@@ -216,6 +217,7 @@ impl<S: Store + Default> World<S> {
             Policy::Resolve(_) => Sight::Resolve,
             Policy::Ignore => Sight::Ignore,
             Policy::YieldIsland => Sight::YieldIsland,
+            _ => unreachable!("clippy refuses a policy without an arm"),
         };
         self.sight(sight);
         if declared.kind == Kind::Bag {

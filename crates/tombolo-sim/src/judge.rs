@@ -58,6 +58,7 @@ pub fn shown<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a [u8]> {
 
 /// Returns the sibling that the policy prefers. Readers see it at once, while [`judge`] may still
 /// wait for stability.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
     match policy {
         // Siblings have the order of rule 7, the newest last.
@@ -71,6 +72,7 @@ fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
         Policy::LastVersion(_) | Policy::LastModified { .. } => {
             siblings.iter().max_by_key(|entry| (version(entry), entry.as_ref().rank()))
         }
+        _ => unreachable!("clippy refuses a policy without an arm"),
     }
 }
 

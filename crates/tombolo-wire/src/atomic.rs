@@ -265,23 +265,31 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
             out.push(UNMET);
             write_told(out, holds.as_ref());
         }
-        Reply::Refused(Refused::NotANumber(kind)) => {
+        Reply::Refused(refused) => write_refused(out, refused),
+        Reply::Again => out.push(AGAIN),
+        Reply::Uncertain => out.push(UNCERTAIN),
+    }
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
+    match refused {
+        Refused::NotANumber(kind) => {
             // Only the type travels: both sides have the words for it.
             out.push(if *kind == FLOAT { NOT_A_FLOAT } else { NOT_AN_INTEGER });
         }
-        Reply::Refused(Refused::OutOfRange) => out.push(OUT_OF_RANGE),
-        Reply::Refused(Refused::TooLarge) => out.push(TOO_LARGE),
-        Reply::Refused(Refused::Memory) => out.push(MEMORY),
-        Reply::Refused(Refused::Quorum { members, required }) => {
+        Refused::OutOfRange => out.push(OUT_OF_RANGE),
+        Refused::TooLarge => out.push(TOO_LARGE),
+        Refused::Memory => out.push(MEMORY),
+        Refused::Quorum { members, required } => {
             out.push(QUORUM);
             write::u32(out, *members);
             write::u32(out, *required);
         }
-        Reply::Refused(Refused::NoProcedure) => out.push(NO_PROCEDURE),
-        Reply::Refused(Refused::Panicked) => out.push(PANICKED),
-        Reply::Refused(Refused::Contended) => out.push(CONTENDED),
-        Reply::Again => out.push(AGAIN),
-        Reply::Uncertain => out.push(UNCERTAIN),
+        Refused::NoProcedure => out.push(NO_PROCEDURE),
+        Refused::Panicked => out.push(PANICKED),
+        Refused::Contended => out.push(CONTENDED),
+        _ => unreachable!("clippy refuses a reason without an arm"),
     }
 }
 

@@ -139,6 +139,7 @@ fn read_record(bytes: &[u8]) -> Option<(Saved<'_>, &[u8])> {
 
 /// Result of a restore, or of its dry run, for one table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct RestoredTable {
     /// Name of the table.
     pub name: String,

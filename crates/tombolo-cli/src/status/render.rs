@@ -56,7 +56,7 @@ pub fn verdict_line(view: &Status, colours: bool) -> String {
     let tone = match view.verdict {
         Verdict::Whole | Verdict::Alone => Tone::Good,
         Verdict::Joining | Verdict::Converging | Verdict::Apart => Tone::Busy,
-        Verdict::Down | Verdict::Split => Tone::Bad,
+        _ => Tone::Bad,
     };
     let verdict = view.verdict.to_string();
     let line = &view.verdict_line;
@@ -142,8 +142,8 @@ fn life(view: &Status) -> Vec<String> {
         match &found.reach {
             Reach::Nobody(why) => lines.push(format!("nobody answers at {address}: {why}")),
             Reach::NotTombolo(what) => lines.push(format!("{address} is not Tombolo: {what}")),
-            // The list of members or the refusals show these already.
-            Reach::Unknown | Reach::Linked(_) | Reach::Node(_) | Reach::Refused(_) => {}
+            // The list of members or the refusals show the others already.
+            _ => {}
         }
     }
     for peer in &view.peer_tables {

@@ -11,6 +11,7 @@ use core::str::FromStr;
 /// All policies but the first keep concurrent values as siblings. They say which of them is read,
 /// and which value replaces them once every member has all of them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+#[non_exhaustive]
 pub enum Policy {
     /// The latest write or delete stays, by the writer's clock. Of two at one moment, one stays on
     /// every node.

@@ -85,6 +85,7 @@ impl Judge {
                 Merged::Value(value) => Verdict::Value(value),
             };
         }
+        #[deny(clippy::wildcard_enum_match_arm)]
         match &self.policy {
             // The policy `newest` chooses the newest sibling. With the others siblings only stem
             // from before an alteration of the table, or from concurrent writers of one island.
@@ -96,6 +97,7 @@ impl Judge {
             }
             Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(siblings),
             Policy::Resolve(name) => self.resolved(name, key, siblings),
+            _ => unreachable!("clippy refuses a policy without an arm"),
         }
     }
 

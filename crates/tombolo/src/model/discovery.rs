@@ -40,6 +40,7 @@ impl DiscoveredStatus {
 /// Result of dialling an address.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "reach", content = "detail", rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Reach {
     /// The address was not dialled yet.
     #[serde(with = "json::empty")]
@@ -93,6 +94,7 @@ impl BackendStatus {
 /// Phase of a discovery back-end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum DiscoveryPhase {
     /// The back-end has found no other node's address yet, and is asked every second.
     StartUp,

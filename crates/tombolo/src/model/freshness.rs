@@ -37,6 +37,7 @@ pub struct MemberFreshness {
 /// if that is good enough, or try again.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not known to be newer than {} ms: {freshness}", .bound.as_millis())]
+#[non_exhaustive]
 pub struct Stale {
     /// The age that was allowed.
     pub bound: Duration,

@@ -93,6 +93,7 @@ pub struct Status {
 /// State of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Verdict {
     /// This node has not joined a cluster yet, nor begun one, and serves no table.
     #[default]

@@ -8,6 +8,7 @@ use tombolo_core::{Dot, Incarnation};
 
 /// Nodes that must have a write before it resolves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub enum Ack {
     /// Every node that was linked at the time of the write. A node that goes down meanwhile is no
     /// longer waited for. One whose links keep breaking is waited for again once it has caught up.
@@ -68,6 +69,7 @@ impl Receipt {
 
 /// Acknowledgements of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct Acked {
     /// Peers that have the write.
     pub by: Arc<[String]>,
@@ -89,6 +91,7 @@ pub struct Acked {
         "it goes on replicating, so do not write it again for that"
     }
 )]
+#[non_exhaustive]
 pub struct AckTimeout {
     /// Peers that have the write.
     pub by: Vec<String>,

@@ -14,6 +14,7 @@ pub struct Admin<'n> {
 /// Error of [`Admin::cut`]: no other member has this name. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("no member is called {name:?}; there are {known:?}")]
+#[non_exhaustive]
 pub struct DrillError {
     /// Name that was asked for.
     pub name: String,

@@ -40,6 +40,7 @@ pub enum PingError {
 /// stopped. The writes stay applied here.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{missing:?} did not answer, or have not taken in all that this node wrote")]
+#[non_exhaustive]
 pub struct PingAllError {
     /// Names of the nodes that did not answer, or that lack writes of this node. May be
     /// empty if this node stopped.
@@ -49,6 +50,7 @@ pub struct PingAllError {
 /// Error of the methods that wait: the condition did not hold in time, or the node stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not ready: {}", .missing.join("; "))]
+#[non_exhaustive]
 pub struct NotReady {
     /// Reasons why the condition does not hold, in words.
     pub missing: Vec<String>,

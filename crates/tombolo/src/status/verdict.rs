@@ -140,6 +140,7 @@ fn seconds(member: &MemberStatus, now: u64) -> u64 {
     now.saturating_sub(member.since) / 1_000
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn reason(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::None => "it was never linked with this node",
@@ -147,6 +148,7 @@ fn reason(evidence: Evidence) -> &'static str {
         Evidence::Closed => "its connections were closed",
         Evidence::Refused => "it listens at its address no more",
         Evidence::Answered => "a process answers there, but does not link",
+        _ => unreachable!("clippy refuses evidence without an arm"),
     }
 }
 

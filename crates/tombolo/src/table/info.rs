@@ -6,6 +6,7 @@ use tombolo_core::{Declaration, Incarnation, Kind, Policy};
 
 /// Declaration and size of a table, and the nodes that have it.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct TableInfo {
     /// Name of the table.
     pub name: String,

@@ -314,6 +314,7 @@ where
 
 /// Result of [`Table::put`].
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Replaced<V> {
     /// Previous value of the key; `None` if it held nothing. An error means that the value was not
     /// a `V`. The put was made all the same.
