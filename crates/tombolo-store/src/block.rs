@@ -11,7 +11,7 @@
 #![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
 
 use crate::fetch::{LINE, fetch};
-use crate::heap;
+use crate::heap::{self, Compaction};
 use std::alloc::Layout;
 use std::cell::RefCell;
 use std::ptr::NonNull;
@@ -84,6 +84,17 @@ pub(crate) fn take(length: usize) -> NonNull<u8> {
     }
     let layout = layout(bytes(size));
     if layout.size() < LARGE { heap::take(layout) } else { heap::take_large(layout) }
+}
+
+/// Allocates a block as [`take`] does, if `compaction` has a better place than that of `old`.
+pub(crate) fn take_better(
+    old: NonNull<u8>,
+    length: usize,
+    compaction: &mut Compaction,
+) -> Option<NonNull<u8>> {
+    let layout = layout(bytes(size(length)));
+    // Large records share no pages with others.
+    if layout.size() < LARGE { compaction.take(old, layout) } else { None }
 }
 
 /// Frees a block.

@@ -27,7 +27,9 @@ mod view;
 mod walk;
 
 pub use collections::{Collection, Collections, Member, Members};
-pub use heap::{CountedSystem, allocated_elsewhere, allocated_records, give_back};
+pub use heap::{
+    Compaction, CountedSystem, allocated_elsewhere, allocated_records, give_back, note_growth,
+};
 pub use kept::Kept;
 pub use reader::{Ordered, Reader, Spot};
 pub use records::Records;

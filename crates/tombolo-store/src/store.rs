@@ -1,8 +1,9 @@
 //! The writing end of a table.
 
 use crate::collections::Collections;
+use crate::heap::Compaction;
 use crate::index::Index;
-use crate::map::{Map, Writer};
+use crate::map::{Map, Step, Writer};
 use crate::page::{self, Page, Unfit};
 use crate::reader::Reader;
 use crate::record::{Rare, Record};
@@ -93,6 +94,30 @@ impl ConcurrentStore {
     /// Number of bytes of all values, as [`Reader::bytes`] returns it.
     pub fn bytes(&self) -> usize {
         self.records.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Does the step of a compaction that begins at `from`, at first 0: replaces records by equal
+    /// ones in better places. Returns where the next step begins, or none at the end.
+    pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
+        let (is_page, position) = walk::split(from);
+        let map = if is_page { &mut self.pages } else { &mut self.writer };
+        if !compaction.begin_step() {
+            map.free_removed();
+            return None;
+        }
+        let Step { items, next } = map.step(position);
+        let copies: Vec<Record> = items.filter_map(|(_, old)| old.moved(compaction)).collect();
+        for copy in copies {
+            map.place(copy.key()).put(copy.clone());
+            // The index of a large collection refers to the records of its members.
+            if let Some(part) = PartKey::parse(copy.key()).filter(|_| !is_page) {
+                self.records.collections.change().set(part, true, Some(&copy));
+            }
+        }
+        if next.is_none() {
+            map.free_removed();
+        }
+        if compaction.is_tired() { Some(from) } else { walk::after(is_page, next) }
     }
 
     /// Replaces the content of a key by what `change` makes of it. Returns true if the key held

@@ -86,6 +86,11 @@ impl<S: Store> Replica<S> {
         &self.store
     }
 
+    /// The records, for care of their memory. Their content must stay as it is.
+    pub fn store_mut(&mut self) -> &mut S {
+        &mut self.store
+    }
+
     /// The causal context: `seen`, live dots and dots removed ahead, by origin.
     pub fn origins(&self) -> &Origins {
         &self.origins

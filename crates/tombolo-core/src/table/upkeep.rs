@@ -125,6 +125,11 @@ impl<S: Store> Table<S> {
         next
     }
 
+    /// The records, for care of their memory. Their content must stay as it is.
+    pub fn store_mut(&mut self) -> &mut S {
+        self.content.replica_mut().store_mut()
+    }
+
     /// Does one step of telling watchers about records whose owners came or went. Returns false if
     /// there was nothing to do.
     pub fn tell_turned(&mut self) -> bool {

@@ -3,11 +3,12 @@
 //! A page that was never touched takes no memory, so the unused rest of a mapping costs nothing.
 //! The pages of a freed record go back to the system at once. Their addresses stay in the heap.
 
-use super::pages::{Source, discard};
+use super::pages::{Source, discard, unmap};
 use dlmalloc::Dlmalloc;
 use parking_lot::Mutex;
 use std::alloc::Layout;
 use std::ptr::null_mut;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// Size of the mappings from which records are cut. The system limits the number of mappings.
 const MAPPING: usize = 64 * 1024 * 1024;
@@ -15,20 +16,29 @@ const MAPPING: usize = 64 * 1024 * 1024;
 /// The part of the heap for large records, shared by all tables.
 static HEAP: Mutex<Dlmalloc<Source>> = Mutex::new(
     const {
-        let mut heap = Dlmalloc::new_with_allocator(Source(map));
+        let mut heap = Dlmalloc::new_with_allocator(Source { take: map, release: unmap });
         assert!(heap.set_granularity(MAPPING));
         heap
     },
 );
 
+static USED: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns the bytes of the blocks that are in use.
+pub(super) fn used() -> usize {
+    USED.load(Relaxed)
+}
+
 /// Allocates like `std::alloc::alloc`.
 pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
+    USED.fetch_add(layout.size(), Relaxed);
     // SAFETY: The caller keeps the contract of `std::alloc::alloc`.
     unsafe { HEAP.lock().malloc(layout.size(), layout.align()) }
 }
 
 /// Frees like `std::alloc::dealloc`.
 pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
+    USED.fetch_sub(layout.size(), Relaxed);
     // Before the lock is taken, because it can take a while.
     discard(block, layout.size());
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.

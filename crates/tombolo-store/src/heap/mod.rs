@@ -14,6 +14,8 @@
 #![allow(unsafe_code, reason = "memory of any length is had from an allocator alone")]
 
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
+mod compaction;
+#[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod large;
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod pages;
@@ -23,8 +25,11 @@ mod plain;
 use plain as pages;
 #[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
 use plain as large;
+#[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
+use plain as compaction;
 mod usage;
 
+pub use compaction::Compaction;
 pub use usage::{CountedSystem, allocated_elsewhere, allocated_records};
 
 use std::alloc::{Layout, handle_alloc_error};
@@ -74,8 +79,20 @@ pub(crate) unsafe fn give_large(block: NonNull<u8>, layout: Layout) {
 
 /// Returns free memory between the records to the system. Call it after many were deleted. It takes
 /// about a millisecond for each 10 MB.
-pub fn give_back() {
-    pages::give_back();
+///
+/// If the gaps are many and too small for that, `compact` is called. It should walk all tables with
+/// `ConcurrentStore::compact`.
+pub fn give_back(compact: impl FnOnce(&mut Compaction)) {
+    // The blocks that the compaction holds are free again at the end of this statement.
+    let compacted = Compaction::begin(pages::give_back()).map(|mut it| compact(&mut it));
+    if compacted.is_some() {
+        pages::give_back();
+    }
+}
+
+/// Lets the heap have huge pages again if it has filled since [`give_back`]. Call it now and then.
+pub fn note_growth() {
+    pages::note_growth();
 }
 
 /// A boxed slice in this heap.

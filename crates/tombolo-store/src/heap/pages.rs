@@ -5,7 +5,7 @@
 //! when none is in use, and needs 8 bytes per block.
 //!
 //! Few records that stay can keep the memory of many that were deleted. [`give_back`] returns the
-//! free pages between them.
+//! free pages between them, and `compaction.rs` makes more of them free.
 //!
 //! The system clears a page when it is first touched. For a huge page in a virtual machine this can
 //! take milliseconds, in the middle of a client's write. So a thread of this module touches the
@@ -14,6 +14,7 @@
 use dlmalloc::{Allocator, Dlmalloc};
 use parking_lot::Mutex;
 use std::alloc::Layout;
+use std::collections::BTreeSet;
 use std::ptr::null_mut;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
@@ -23,16 +24,16 @@ use std::thread::{self, Thread};
 pub(super) const PAGE: usize = 4096;
 
 /// Alignment of every block of this heap.
-const ALIGN: usize = 16;
+pub(super) const ALIGN: usize = 16;
 
 /// Size of a huge page. On the few platforms with larger ones, the heap gets ordinary pages.
-const HUGE: usize = 2 * 1024 * 1024;
+pub(super) const HUGE: usize = 2 * 1024 * 1024;
 
 /// The heap, shared by all tables. Most allocations never reach it, because each thread keeps
 /// blocks of its own (`block.rs`).
 static HEAP: Mutex<Dlmalloc<Source>> = Mutex::new(
     const {
-        let mut heap = Dlmalloc::new_with_allocator(Source(take));
+        let mut heap = Dlmalloc::new_with_allocator(Source { take, release });
         assert!(heap.set_granularity(HUGE));
         heap
     },
@@ -50,25 +51,71 @@ pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     unsafe { HEAP.lock().free(block, layout.size(), layout.align()) }
 }
 
-/// True while [`give_back`] takes free blocks, which must not make the heap larger.
+/// Addresses of the huge pages of the heap.
+static PAGES: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
+
+/// Returns the bytes that the heap has, free or not.
+pub(super) fn mapped() -> usize {
+    PAGES.lock().len() * HUGE
+}
+
+/// Returns the bytes of the blocks that are in use.
+pub(super) fn used() -> usize {
+    super::allocated_records().saturating_sub(super::large::used())
+}
+
+/// True during [`alloc_free`], which must not make the heap larger.
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Allocates a block from the free memory that the heap has. Returns null if there is none.
+pub(super) fn alloc_free(size: usize) -> *mut u8 {
+    let mut heap = HEAP.lock();
+    IS_CLOSED.store(true, Ordering::Relaxed);
+    // SAFETY: The alignment is a power of two, and the heap takes any size.
+    let block = unsafe { heap.malloc(size, ALIGN) };
+    IS_CLOSED.store(false, Ordering::Relaxed);
+    block
+}
+
+/// Frees a block of [`alloc_free`].
+pub(super) unsafe fn dealloc_free(block: *mut u8, size: usize) {
+    // SAFETY: The caller guarantees that it was allocated with this size, and is not used any more.
+    unsafe { HEAP.lock().free(block, size, ALIGN) }
+}
+
+/// True while the system is told to make no huge pages in the heap.
+static IS_SPARSE: AtomicBool = AtomicBool::new(false);
+
+/// Tells the system if it should make huge pages. It makes one wherever a small page is in use, in
+/// the background. That would take back all that [`give_back`] has returned, some 100 MB a minute.
+fn set_sparse(is_sparse: bool) {
+    let advice = if is_sparse { libc::MADV_NOHUGEPAGE } else { libc::MADV_HUGEPAGE };
+    let pages = PAGES.lock();
+    IS_SPARSE.store(is_sparse, Ordering::Relaxed);
+    for page in pages.iter() {
+        // SAFETY: The advice changes no content. Huge pages that exist stay as they are.
+        unsafe { libc::madvise(std::ptr::without_provenance_mut(*page), HUGE, advice) };
+    }
+}
+
+/// Asks for huge pages again if the heap has filled since [`give_back`].
+pub(super) fn note_growth() {
+    if IS_SPARSE.load(Ordering::Relaxed) && used() >= mapped() / 4 * 3 {
+        set_sparse(false);
+    }
+}
 
 /// Sizes of the free blocks that [`give_back`] looks for. The first is nearly a whole huge page.
 const FREE: [usize; 4] = [HUGE - (4 << 10), 512 << 10, 128 << 10, 32 << 10];
 
-/// Returns the free memory between records to the system. Its addresses stay in the heap.
-pub(super) fn give_back() {
+/// Returns the free memory between records to the system, and tells how many bytes that were. Their
+/// addresses stay in the heap.
+pub(super) fn give_back() -> usize {
+    set_sparse(true);
     let mut free = Vec::new();
     for size in FREE {
         loop {
-            let block = {
-                let mut heap = HEAP.lock();
-                IS_CLOSED.store(true, Ordering::Relaxed);
-                // SAFETY: Neither size nor alignment is 0.
-                let block = unsafe { heap.malloc(size, ALIGN) };
-                IS_CLOSED.store(false, Ordering::Relaxed);
-                block
-            };
+            let block = alloc_free(size);
             if block.is_null() {
                 break;
             }
@@ -77,9 +124,9 @@ pub(super) fn give_back() {
             free.push((block, size));
         }
     }
-    for (block, size) in free {
-        // SAFETY: It was allocated above with this size and alignment.
-        unsafe { HEAP.lock().free(block, size, ALIGN) };
+    for (block, size) in &free {
+        // SAFETY: It was allocated above with this size.
+        unsafe { dealloc_free(*block, *size) };
     }
     // Tombstones and the indexes of collections are with the system's allocator. That of glibc
     // keeps free pages unless it is asked.
@@ -88,6 +135,7 @@ pub(super) fn give_back() {
     unsafe {
         libc::malloc_trim(0);
     }
+    free.iter().map(|(_, size)| size).sum()
 }
 
 /// Returns the pages within a block to the system. Nobody may need the content of the block.
@@ -99,14 +147,19 @@ pub(super) fn discard(block: *mut u8, size: usize) {
     unsafe { libc::madvise(block.wrapping_add(before).cast(), pages, libc::MADV_DONTNEED) };
 }
 
-/// The source of a heap's memory: mappings that the function returns, or null if there are none.
-pub(super) struct Source(pub(super) fn(usize) -> *mut u8);
+/// The source of a heap's memory.
+pub(super) struct Source {
+    /// Returns a mapping, or null if there is none.
+    pub(super) take: fn(usize) -> *mut u8,
+    /// Returns the end of a mapping, or all of it, as [`unmap`] does.
+    pub(super) release: fn(*mut u8, usize) -> bool,
+}
 
-// SAFETY: The function returns zeroed memory of the stated length that nothing else uses. It is a
+// SAFETY: `take` returns zeroed memory of the stated length that nothing else uses. It is a
 // mapping, so that any part of it that consists of whole pages can be returned.
 unsafe impl Allocator for Source {
     fn alloc(&self, size: usize) -> (*mut u8, usize, u32) {
-        ((self.0)(size), size, 0)
+        ((self.take)(size), size, 0)
     }
 
     fn remap(&self, _: *mut u8, _: usize, _: usize, _: bool) -> *mut u8 {
@@ -114,11 +167,11 @@ unsafe impl Allocator for Source {
     }
 
     fn free_part(&self, start: *mut u8, size: usize, kept: usize) -> bool {
-        unmap(start.wrapping_add(kept), size - kept)
+        (self.release)(start.wrapping_add(kept), size - kept)
     }
 
     fn free(&self, start: *mut u8, size: usize) -> bool {
-        unmap(start, size)
+        (self.release)(start, size)
     }
 
     fn can_release_part(&self, _: u32) -> bool {
@@ -142,7 +195,21 @@ fn take(size: usize) -> *mut u8 {
     let ready = if size == HUGE { take_ready() } else { null_mut() };
     // Requests for several pages, and requests that come before the next page is prepared, touch
     // their pages on the caller's thread.
-    if ready.is_null() { map(size) } else { ready }
+    let start = if ready.is_null() { map(size) } else { ready };
+    if !start.is_null() {
+        PAGES.lock().extend((start.addr()..start.addr() + size).step_by(HUGE));
+    }
+    start
+}
+
+fn release(start: *mut u8, size: usize) -> bool {
+    let mut pages = PAGES.lock();
+    let is_released = unmap(start, size);
+    if is_released {
+        let first = start.addr().next_multiple_of(HUGE);
+        (first..start.addr() + size).step_by(HUGE).for_each(|page| _ = pages.remove(&page));
+    }
+    is_released
 }
 
 /// The next huge page, touched in advance. Null if there is none.
@@ -251,6 +318,8 @@ pub(super) mod tests {
 
     #[test]
     fn blocks_lie_in_memory_that_may_use_huge_pages() {
+        let _alone = MEASURING.lock();
+        super::set_sparse(false);
         let block = take(BLOCK);
         let flags = flags(block.as_ptr().addr());
         assert!(flags.contains(" hg"), "{flags}");
@@ -313,6 +382,14 @@ pub(super) mod tests {
         give_back();
         let after = resident();
         assert!(after < before + 16 * MIB, "{before} {after}");
+        let allows_huge_pages = || flags(stay[9].as_ptr().addr()).contains(" hg");
+        super::note_growth();
+        assert!(!allows_huge_pages(), "the system would fill the gaps again");
+        let again: Vec<_> = (0..64 * MIB / BLOCK.size()).map(|_| take(BLOCK)).collect();
+        super::note_growth();
+        assert!(allows_huge_pages());
+        // SAFETY: As above.
+        again.into_iter().for_each(|block| unsafe { give(block, BLOCK) });
         for block in stay {
             // SAFETY: As above.
             unsafe {

@@ -12,6 +12,7 @@
 
 use super::Rare;
 use crate::block;
+use crate::heap::Compaction;
 use crate::map::Keyed;
 use std::cell::Cell;
 use std::ptr::NonNull;
@@ -152,6 +153,26 @@ impl Record {
             value_at.copy_from_nonoverlapping(NonNull::from(value).cast(), value.len());
         }
         Record(record.cast())
+    }
+
+    /// Returns an equal record, if `compaction` has a better place for it.
+    pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
+        // Two records cannot own one box.
+        if self.as_rare().is_some() {
+            return None;
+        }
+        let length = self.length();
+        let copy = block::take_better(self.0.cast(), length, compaction)?;
+        let header = self.header();
+        let count = AtomicU32::new(header.count.load(Ordering::Relaxed) & !REFERENCES | 1);
+        // SAFETY: The block is new and has the same length. All that follows the header is plain
+        // data, and never changes.
+        unsafe {
+            copy.cast::<Header>().write(Header { count, ..*header });
+            let rest = self.0.cast::<u8>().add(HEADER);
+            copy.add(HEADER).copy_from_nonoverlapping(rest, length - HEADER);
+        }
+        Some(Record(copy.cast()))
     }
 
     #[inline]

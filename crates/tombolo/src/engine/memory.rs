@@ -8,6 +8,7 @@ use crate::model::memory::MemoryStatus;
 use crate::model::table::ProgressStatus;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 use tombolo_core::JoinState;
 
 /// Interval at which the memory is looked at.
@@ -35,13 +36,18 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let rest = engine.detector.rest();
     let mut alarm = Alarm::default();
     let mut slack = Slack::default();
+    let mut returning = None;
     loop {
         // Memory grows with the tables.
         rounds::next(LOOK, rest, engine.lists.unkept.filled()).await;
         let memory = engine.memory_status();
-        if slack.is_due(memory.used) {
+        if returning.as_ref().is_none_or(JoinHandle::is_finished) {
+            tombolo_store::note_growth();
             // Returning memory can take long, and would hold up the other tasks of this thread.
-            engine.runtime.spawn_blocking(tombolo_store::give_back);
+            returning = slack.is_due(memory.used).then(|| {
+                let owner = Arc::clone(&engine);
+                engine.runtime.spawn_blocking(move || owner.give_back())
+            });
         }
         let Some(percent) = memory.percent() else { continue };
         if let Some(warning) = memory.warning().filter(|_| alarm.rings(percent)) {
@@ -107,6 +113,20 @@ impl Engine {
             limit: self.memory.limit(),
             evicted: self.memory.evicted(),
         }
+    }
+
+    /// Returns free memory to the system. If records lie scattered, they are moved together first.
+    fn give_back(&self) {
+        tombolo_store::give_back(|compaction| {
+            for table in self.registry.all() {
+                let mut next = Some(0);
+                while let Some(from) = next.filter(|_| !self.running.is_cancelled()) {
+                    next = table.peek(|machine| machine.store_mut().compact(from, compaction));
+                    // A writer that waits for the table gets its turn.
+                    std::thread::yield_now();
+                }
+            }
+        });
     }
 
     /// Evicts a little from every table that may. Their own writes make the room that they need,

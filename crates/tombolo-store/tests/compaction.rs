@@ -1,0 +1,80 @@
+//! Records that stay after mass deletes are moved together. The heap belongs to the process, so
+//! this file has one test.
+
+#![cfg(all(feature = "huge-pages", target_os = "linux"))]
+
+#[allow(dead_code, reason = "other tests use the rest")]
+mod common;
+
+use common::{NOW, Writer};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tombolo_core::{CollectionType, PartKey};
+use tombolo_store::{Order, Reader, allocated_records, give_back};
+
+const RECORDS: usize = 150_000;
+
+fn resident() -> usize {
+    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
+    pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
+}
+
+/// The key of a plain record, a member of a large collection, or the member of a small one.
+fn key(number: usize) -> Vec<u8> {
+    let name = number.to_be_bytes();
+    match number % 3 {
+        0 => name.to_vec(),
+        1 => PartKey::member(CollectionType::Hash, b"large", &name).to_bytes(),
+        _ => PartKey::member(CollectionType::Hash, &name, &name).to_bytes(),
+    }
+}
+
+fn value(number: usize) -> Vec<u8> {
+    vec![number as u8; 500 + number % 400]
+}
+
+fn expect_every_tenth(reader: &Reader) {
+    let mut count = 0;
+    reader.for_each(NOW, |key, entry| {
+        let number = usize::from_be_bytes(*key.last_chunk().unwrap());
+        assert_eq!(entry.value, Some(&value(number)[..]));
+        count += 1;
+    });
+    assert_eq!(count, RECORDS / 10);
+    let large = reader.collections().get(b"large", || NOW).unwrap();
+    assert_eq!(large.members().unwrap().len(), RECORDS / 30);
+}
+
+#[test]
+fn memory_goes_back_although_every_tenth_record_stays() {
+    let before = resident();
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    (0..RECORDS).for_each(|number| writer.put(&key(number), &value(number)));
+    (0..RECORDS).filter(|number| number % 10 > 0).for_each(|number| writer.remove(&key(number)));
+    give_back(|_| {});
+    let scattered = resident() - before;
+    let used = allocated_records();
+    assert!(scattered > 6 * used, "{scattered} for {used}");
+    let bytes = reader.bytes();
+
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Relaxed) {
+                expect_every_tenth(&reader);
+            }
+        });
+        give_back(|compaction| {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                next = writer.store.compact(from, compaction);
+            }
+            is_over.store(true, Relaxed);
+        });
+        is_over.store(true, Relaxed);
+    });
+    give_back(|_| {});
+    let compact = resident() - before;
+    assert!(compact < scattered / 2, "{scattered} became {compact}, for {used}");
+    assert_eq!(reader.bytes(), bytes);
+    expect_every_tenth(&reader);
+}
