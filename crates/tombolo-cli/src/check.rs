@@ -29,7 +29,12 @@ pub fn run(args: &ServeArgs) -> ExitCode {
     let mut weak = weaknesses(&config);
     let has_credentials = !config.secrets.is_empty() || config.password.is_some();
     let settings = args.config.as_deref().filter(|_| has_credentials);
-    let private = [settings, config.tls_key.as_deref(), config.link_key.as_deref()];
+    let private = [
+        settings,
+        config.tls_key.as_deref(),
+        config.link_key.as_deref(),
+        config.acl_file.as_deref(),
+    ];
     weak.extend(private.into_iter().flatten().filter_map(readable));
     weak.extend(certificates(&config));
     match users(&config) {

@@ -2,9 +2,14 @@
 
 mod support;
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    net::{SocketAddr, UdpSocket},
+    path::PathBuf,
+};
 
 use serde_json::{Value, json};
+use socket2::{Domain, Socket, Type};
 use support::{
     Client, Server, cut, heal, pair, until,
     web::{self, request},
@@ -326,6 +331,32 @@ fn a_client_gets_in_once_no_password_is_needed() {
     client.ask("get a", "-NOAUTH Authentication required.|");
     admin.ask("acl setuser default nopass", "+OK|");
     client.ask("get a", "$-1|");
+}
+
+/// Connects from this machine's address in its network, so that it counts as another machine.
+fn connect_from_outside(server: &Server) -> Client {
+    // Nothing is sent. The system only chooses the address that it would send from.
+    let probe = UdpSocket::bind("0.0.0.0:0").unwrap();
+    probe.connect("198.51.100.1:9").expect("this test needs a network interface with a route");
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::new(probe.local_addr().unwrap().ip(), 0).into()).unwrap();
+    socket.connect(&server.address.into()).unwrap();
+    Client { stream: socket.into() }
+}
+
+#[test]
+fn users_without_a_password_serve_only_this_machine() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser guest on nopass ~* +@all", "+OK|");
+    admin.ask("acl setuser shop on >word ~* +@all", "+OK|");
+    connect_as(&server, "guest", "any");
+    let mut outside = connect_from_outside(&server);
+    outside.refused("get a", &["NOAUTH"]);
+    outside.refused("auth default any", &["WRONGPASS"]);
+    outside.refused("auth guest any", &["WRONGPASS"]);
+    outside.ask("auth shop word", "+OK|");
+    let open = Server::start(Settings { open: true, ..Settings::default() });
+    connect_from_outside(&open).ask("get a", "$-1|");
 }
 
 #[test]

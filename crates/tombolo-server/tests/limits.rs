@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use support::{Client, Server, until};
-use tombolo_server::resp::Settings;
+use support::{Client, Server, until, web};
+use tombolo_server::{http, resp::Settings};
 
 const MOMENT: Duration = Duration::from_millis(300);
 
@@ -110,6 +110,18 @@ fn the_replies_of_a_transaction_have_a_limit_together() {
 }
 
 #[test]
+fn a_transaction_cannot_multiply_a_value() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.command(&[b"SET", b"large", &vec![b'v'; 1 << 20]]);
+    client.expect("+OK\r\n");
+    client.ask("multi", "+OK|");
+    client.send("get large\r\n".repeat(1_000));
+    client.expect("+QUEUED\r\n".repeat(1_000));
+    client.refused("exec", &["ERR the "]);
+}
+
+#[test]
 fn sort_cannot_multiply_its_elements() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
@@ -175,6 +187,57 @@ fn health_is_served_beside_idle_connections() {
     probe.send(format!("GET /health HTTP/1.1\r\nHost: {}\r\n\r\n", server.http));
     assert_eq!(probe.line(), "HTTP/1.1 200 OK");
     drop(idle);
+}
+
+#[test]
+fn strangers_that_keep_asking_make_room_for_probes() {
+    let server = Server::start(Settings::default());
+    server.connect().ask("acl setuser default >word", "+OK|");
+    // Each wrong password keeps its connection busy for a while, so that these last for minutes.
+    let guesses = "GET / HTTP/1.1\r\nAuthorization: Bearer x\r\n\r\n".repeat(1_200);
+    let connect = || Client { stream: TcpStream::connect(server.http).unwrap() };
+    let places = http::Settings::default().max_connections;
+    let mut strangers: Vec<_> = (0..places).map(|_| connect()).collect();
+    strangers.iter_mut().for_each(|stranger| stranger.send(&guesses));
+    for stranger in &mut strangers {
+        assert_eq!(stranger.line(), "HTTP/1.1 401 Unauthorized");
+        stranger.stream.set_nonblocking(true).unwrap();
+    }
+    assert_eq!(web::request(server.http, "GET", "/health", "", "").0, 200);
+    let is_closed = |stranger: &mut Client| {
+        let read = stranger.stream.read_to_end(&mut Vec::new());
+        !read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    until("one of them has made room", || strangers.iter_mut().any(is_closed));
+}
+
+#[test]
+fn watched_keys_have_a_limit_in_bytes() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    let mut watch = |byte| {
+        client.command(&[b"WATCH", &vec![byte; 1 << 20]]);
+        client.line()
+    };
+    (0..4).for_each(|byte| assert_eq!(watch(byte), "+OK"));
+    assert!(watch(4).ends_with("of 4194304 bytes together"));
+    client.ask("unwatch", "+OK|");
+    client.ask("watch a", "+OK|");
+}
+
+#[test]
+fn no_table_is_created_while_the_memory_is_full() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.ask("tombolo create old", "+OK|");
+    client.ask("set a b", "+OK|");
+    client.ask("config set maxmemory 1", "+OK|");
+    client.refused("tombolo create new", &["OOM"]);
+    let body = serde_json::json!({ "name": "new" });
+    assert_eq!(web::post(server.http, "/api/v1/tables/create", body).0, 507);
+    assert!(server.node.raw_table("new").is_none());
+    // Programs declare their tables at each start.
+    client.ask("tombolo create old", "+OK|");
 }
 
 #[test]
