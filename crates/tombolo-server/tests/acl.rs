@@ -368,6 +368,11 @@ fn secrets_do_not_appear_in_logs() {
     app.refused("auth app secret2", &["WRONGPASS"]);
     app.ask("auth app secret", "+OK|");
     app.refused("hello 3 auth app secret3", &["WRONGPASS"]);
+    admin.ask("acl dryrun app auth secret", "+OK|");
+    for rules in ["<secret4", "(>secret5)", "(+get >secret6)", "(>secret7"] {
+        let error = admin.call(&format!("acl setuser app {rules}"))["error"].to_string();
+        assert!(error.contains("(redacted)") && !error.contains("secret"), "{error}");
+    }
     for command in ["slowlog get 100", "acl log", "client list", "info all", "acl list"] {
         let shown = admin.call(command).to_string();
         assert!(!shown.contains("secret"), "{command}: {shown}");

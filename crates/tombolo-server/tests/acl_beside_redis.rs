@@ -197,7 +197,8 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
                 shown.push(words.map(|word| word.trim_end_matches(')')).collect::<String>());
             }
             _ if part.starts_with("-ERR This Redis instance is not configured") => {}
-            _ => shown.push(part),
+            // Redis repeats the password in its error.
+            _ => shown.push(part.replace("modifier '<p1'", "modifier '<(redacted)'")),
         }
     }
     shown

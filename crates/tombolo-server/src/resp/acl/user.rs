@@ -67,6 +67,15 @@ impl RulesError {
     }
 }
 
+/// A rule for an error, which ends where a password begins. Clients write their errors to logs.
+fn shown(rule: &[u8]) -> String {
+    let begins_word = |at: usize| at == 0 || matches!(rule[at - 1], b' ' | b'(');
+    match (0..rule.len()).find(|at| matches!(rule[*at], b'>' | b'<') && begins_word(*at)) {
+        Some(at) => format!("{}(redacted)", String::from_utf8_lossy(&rule[..=at])),
+        None => String::from_utf8_lossy(rule).into_owned(),
+    }
+}
+
 impl User {
     /// The user that may do everything without a password.
     pub(crate) fn unrestricted() -> User {
@@ -81,10 +90,7 @@ impl User {
     /// Applies rules in their order. After an error the user has some of them.
     pub(crate) fn apply_all(&mut self, rules: &[&[u8]]) -> Result<(), RulesError> {
         for rule in joined(rules)? {
-            self.apply(&rule).map_err(|error| RulesError::Rule {
-                rule: String::from_utf8_lossy(&rule).into_owned(),
-                error,
-            })?;
+            self.apply(&rule).map_err(|error| RulesError::Rule { rule: shown(&rule), error })?;
         }
         Ok(())
     }
@@ -289,7 +295,7 @@ fn joined(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, RulesError> {
         None => Ok(rules),
         Some(begun) => {
             let first = begun.split(|byte| *byte == b' ').next().unwrap_or_default();
-            Err(RulesError::Parenthesis(String::from_utf8_lossy(first).into_owned()))
+            Err(RulesError::Parenthesis(shown(first)))
         }
     }
 }

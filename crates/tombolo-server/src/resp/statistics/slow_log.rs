@@ -76,6 +76,13 @@ fn secrets_in(args: Args<'_>) -> usize {
         1
     } else if is(0, "hello") || is(0, "acl") && is(1, "setuser") {
         2
+    } else if is(0, "acl") && is(1, "dryrun") {
+        // The words of another command follow the user.
+        if ["auth", "hello", "acl", "config"].iter().any(|name| is(3, name)) {
+            4
+        } else {
+            usize::MAX
+        }
     } else if is(0, "config") {
         // Each name is followed by its value.
         let mut names = 2..args.len();
