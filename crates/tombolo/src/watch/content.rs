@@ -10,6 +10,27 @@ use tombolo_store::Kept;
 /// Number of records that a step reads.
 const STEP: usize = 256;
 
+/// Bytes of keys and values at which a step ends early. The watch keeps copies of them until they
+/// are taken, which a client that does not read never does.
+const STEP_BYTES: usize = 256 << 10;
+
+/// The amount that a step has read.
+#[derive(Default)]
+struct Read {
+    records: usize,
+    bytes: usize,
+}
+
+impl Read {
+    /// Counts a record. Breaks if the step has read enough.
+    fn count(&mut self, key: &[u8], entry: EntryRef<'_>) -> ControlFlow<()> {
+        self.records += 1;
+        self.bytes += key.len() + entry.value.map_or(0, <[u8]>::len);
+        let has_room = self.records < STEP && self.bytes < STEP_BYTES;
+        if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    }
+}
+
 /// Position up to which the content has been read.
 #[derive(Default)]
 pub(super) struct Content {
@@ -67,12 +88,11 @@ impl Content {
             _ => Bound::Included(&span.from[..]),
         };
         let to = span.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut shown = 0;
+        let mut read = Read::default();
         let mut last = None;
         table.records.ordered()?.range(from, to, now(), |key, entry| {
             see(key, entry);
-            shown += 1;
-            if shown < STEP {
+            if read.count(key, entry).is_continue() {
                 return ControlFlow::Continue(());
             }
             // The next step continues behind this key, even if it is deleted by then.
@@ -90,10 +110,12 @@ impl Content {
     ) -> Option<At> {
         let from = if let At::Cursor(cursor) = self.at { cursor } else { 0 };
         // Neighbours in a scan have unrelated keys, so the whole table is read for any span.
-        let next = table.records.scan(from, STEP, now(), |key, entry| {
+        let mut read = Read::default();
+        let next = table.records.scan_while(from, now(), |key, entry| {
             if let Some((key, number)) = table.shown_as(key).filter(|_| span.has(key)) {
                 see(key, number.as_ref().map_or(entry, Kept::entry));
             }
+            read.count(key, entry)
         });
         (next != 0).then_some(At::Cursor(next))
     }

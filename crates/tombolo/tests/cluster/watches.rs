@@ -507,3 +507,19 @@ async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     table.put(b"eve", b"typing", None).unwrap();
     assert!(matches!(follower.next().await, WatchEvent::Insert { .. }));
 }
+
+#[tokio::test]
+async fn a_watch_copies_few_large_values_ahead() {
+    let node = start("n1", &[]).await;
+    for (name, kind) in [("hashed", Kind::Set), ("ordered", Kind::OrderedSet)] {
+        let declaration = Declaration { kind, ..Declaration::default() };
+        let table = node.create_table(name, declaration).await.unwrap();
+        (0..50).for_each(|key| _ = table.put(&[key], &[0; 100_000], None).unwrap());
+        let mut follower = Follower::new(table.watch(Filter::All));
+        follower.next().await;
+        (0..50).for_each(|key| _ = table.delete(&[key]).unwrap());
+        // All the content that it still tells was copied before.
+        while follower.next().await != WatchEvent::Current {}
+        assert_eq!(follower.copy.len(), 3, "{name}");
+    }
+}
