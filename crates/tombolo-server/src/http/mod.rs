@@ -21,6 +21,7 @@ mod params;
 mod records;
 mod response;
 mod rights;
+mod scrapes;
 mod stream;
 mod tables;
 pub mod view;
@@ -114,6 +115,7 @@ struct ApiState {
     /// Held by the clients that follow the status.
     viewers: Arc<Semaphore>,
     history: live::History,
+    scrapes: scrapes::Scrapes,
     /// Held by the clients that watch a table.
     watches: Arc<Semaphore>,
 }
@@ -128,6 +130,7 @@ impl ApiState {
             restores: Arc::new(Semaphore::new(backup::RESTORES)),
             viewers: Arc::new(Semaphore::new(live::VIEWERS)),
             history: live::History::default(),
+            scrapes: scrapes::Scrapes::default(),
             watches: Arc::new(Semaphore::new(watch::WATCHES)),
         }
     }
@@ -201,7 +204,7 @@ async fn metrics(State(state): State<ApiState>) -> Response {
         acknowledged: &state.settings.ack_latencies,
         applied: state.node.admin().apply_latencies(),
     };
-    let text = metrics::render(&state.status(), times);
+    let text = state.scrapes.text(|| metrics::render(&state.status(), times)).await;
     // Prometheus takes the version of the text format from this header.
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }

@@ -1,0 +1,62 @@
+//! The text of the metrics, which everybody may ask for. So its cost must not grow with the number
+//! of those who ask.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+/// The latest text.
+#[derive(Clone, Default)]
+pub(super) struct Scrapes(Arc<Mutex<Option<Made>>>);
+
+struct Made {
+    text: Bytes,
+    began: Instant,
+    ended: Instant,
+}
+
+impl Scrapes {
+    /// Returns a text that is newer than this call. Calls that wait together share one.
+    pub(super) async fn text(&self, make: impl FnOnce() -> String) -> Bytes {
+        let asked = Instant::now();
+        let mut latest = self.0.lock().await;
+        if let Some(made) = &*latest {
+            if made.began > asked {
+                return made.text.clone();
+            }
+            // The node's other work gets three quarters of the time.
+            let rested = made.ended + (made.ended - made.began) * 3;
+            if rested > asked {
+                sleep_until(rested).await;
+            }
+        }
+        let began = Instant::now();
+        let text = Bytes::from(make());
+        *latest = Some(Made { text: text.clone(), began, ended: Instant::now() });
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::Scrapes;
+
+    #[tokio::test]
+    async fn calls_that_wait_together_share_a_text_and_later_ones_get_a_new_one() {
+        let scrapes = Scrapes::default();
+        // Holding the lock stands for a text that is being made.
+        let making = scrapes.0.lock().await;
+        let over = async {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            drop(making);
+        };
+        let text = |text: &'static str| scrapes.text(|| text.to_owned());
+        let (one, other, ()) = tokio::join!(text("one"), text("other"), over);
+        assert_eq!(one, other);
+        assert_eq!(text("later").await, "later");
+    }
+}
