@@ -2,9 +2,14 @@
 
 mod support;
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    net::{SocketAddr, UdpSocket},
+    path::PathBuf,
+};
 
 use serde_json::{Value, json};
+use socket2::{Domain, Socket, Type};
 use support::{
     Client, Server, cut, heal, pair, until,
     web::{self, request},
@@ -328,6 +333,32 @@ fn a_client_gets_in_once_no_password_is_needed() {
     client.ask("get a", "$-1|");
 }
 
+/// Connects from this machine's address in its network, so that it counts as another machine.
+fn connect_from_outside(server: &Server) -> Client {
+    // Nothing is sent. The system only chooses the address that it would send from.
+    let probe = UdpSocket::bind("0.0.0.0:0").unwrap();
+    probe.connect("198.51.100.1:9").expect("this test needs a network interface with a route");
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::new(probe.local_addr().unwrap().ip(), 0).into()).unwrap();
+    socket.connect(&server.address.into()).unwrap();
+    Client { stream: socket.into() }
+}
+
+#[test]
+fn users_without_a_password_serve_only_this_machine() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser guest on nopass ~* +@all", "+OK|");
+    admin.ask("acl setuser shop on >word ~* +@all", "+OK|");
+    connect_as(&server, "guest", "any");
+    let mut outside = connect_from_outside(&server);
+    outside.refused("get a", &["NOAUTH"]);
+    outside.refused("auth default any", &["WRONGPASS"]);
+    outside.refused("auth guest any", &["WRONGPASS"]);
+    outside.ask("auth shop word", "+OK|");
+    let open = Server::start(Settings { open: true, ..Settings::default() });
+    connect_from_outside(&open).ask("get a", "$-1|");
+}
+
 #[test]
 fn secrets_do_not_appear_in_logs() {
     let (server, mut admin) = server();
@@ -337,6 +368,11 @@ fn secrets_do_not_appear_in_logs() {
     app.refused("auth app secret2", &["WRONGPASS"]);
     app.ask("auth app secret", "+OK|");
     app.refused("hello 3 auth app secret3", &["WRONGPASS"]);
+    admin.ask("acl dryrun app auth secret", "+OK|");
+    for rules in ["<secret4", "(>secret5)", "(+get >secret6)", "(>secret7"] {
+        let error = admin.call(&format!("acl setuser app {rules}"))["error"].to_string();
+        assert!(error.contains("(redacted)") && !error.contains("secret"), "{error}");
+    }
     for command in ["slowlog get 100", "acl log", "client list", "info all", "acl list"] {
         let shown = admin.call(command).to_string();
         assert!(!shown.contains("secret"), "{command}: {shown}");
@@ -373,6 +409,28 @@ fn http_has_the_same_users() {
     assert_eq!(request(server.http, "GET", "/api/v1/status", wrong, "").0, 401);
     assert_eq!(request(server.http, "GET", "/login", "", "").0, 401);
     assert_eq!(request(server.http, "GET", "/login", reader, "").0, 303);
+}
+
+#[test]
+fn refusals_over_http_are_in_the_log() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser reader on >secret ~app:* +@read db=0", "+OK|");
+    admin.ask("tombolo create orders", "+OK|");
+    admin.call("hello 3");
+    let cases = [
+        ("reader:wrong", "status", 401, ["auth", "AUTH", "reader"]),
+        ("reader:secret", "record?table=default&key=other", 403, ["key", "other", "reader"]),
+        ("reader:secret", "record?table=orders&key=app:a", 403, ["database", "get", "reader"]),
+        ("reader:secret", "backup", 403, ["command", "every command", "reader"]),
+    ];
+    for (token, path, code, expected) in cases {
+        let header = format!("Authorization: Bearer {token}\r\n");
+        assert_eq!(request(server.http, "GET", &format!("/api/v1/{path}"), &header, "").0, code);
+        let entry = &admin.call("acl log 1")[0];
+        assert_eq!(["reason", "object", "username"].map(|field| &entry[field]), expected);
+        assert_eq!(entry["context"], "http");
+        assert!(entry["client-info"].as_str().unwrap().contains("addr=127.0.0.1:"), "{entry}");
+    }
 }
 
 const TWO_USERS: &str = "user bob on >old ~* +@all\nuser eve on >pw ~* +@all\n";
