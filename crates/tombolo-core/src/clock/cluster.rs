@@ -216,8 +216,8 @@ impl ClusterClock {
         clocks.sort_unstable();
         // The clocks are sorted, so those that agree with a clock follow it directly.
         let agreeing = |from: usize| {
-            let within = |clock: &&i64| clock.abs_diff(clocks[from]) <= self.max_drift;
-            clocks[from..].iter().take_while(within).count()
+            let within = |clock: &i64| clock.abs_diff(clocks[from]) <= self.max_drift;
+            clocks[from..].partition_point(within)
         };
         let (count, from) = (0..clocks.len()).map(|from| (agreeing(from), from)).max()?;
         (2 * count > clocks.len()).then(|| clocks[from + count / 2])
