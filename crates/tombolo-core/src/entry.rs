@@ -23,7 +23,7 @@ pub struct Mark {
     pub original: Option<Original>,
 }
 
-/// The write that made a value. Two processes may give out the same stamp, so both fields are needed.
+/// The write that made a value. Another process may have given out the same stamp.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Original {
     /// Its stamp.

@@ -95,33 +95,30 @@ impl Lease {
         Ok(())
     }
 
-    /// Checks that a request is to be executed now.
-    ///
-    /// # Errors
-    ///
-    /// The result of the request, if it was executed before, or must not be executed.
-    pub fn admit<S: Store>(
+    /// Returns the result of a request that was executed before, or must not be executed. `None` if
+    /// it is to be executed now.
+    pub fn early_result<S: Store>(
         &self,
         id: RequestId,
         content: &Content<S>,
         peers: &Peers,
-    ) -> Result<(), Served<'static>> {
+    ) -> Option<Served<'static>> {
         let asker = id.origin;
         let executed = content.executed();
         // No write of a replaced process is let in where records go with their owner.
         if id.number < executed.floor(asker) || content.replica().refuses_owner(asker) {
-            return Err(Served::Stale);
+            return Some(Served::Stale);
         }
         if let Some(Execution { dot, told, lost, .. }) = executed.find(id) {
             // Every event of the island came here with the leases. If the write did not, another
             // island may have it, or nobody.
             if !peers.has_taken_in(*dot, content.replica()) {
-                return Err(Served::Reply(Reply::Uncertain));
+                return Some(Served::Reply(Reply::Uncertain));
             }
-            return Err(Served::Known { dot: *dot, told: told.clone(), lost: *lost });
+            return Some(Served::Known { dot: *dot, told: told.clone(), lost: *lost });
         }
         let quorum = self.check_quorum(peers);
-        quorum.map_err(|refused| Served::Reply(Reply::Refused(refused)))
+        quorum.err().map(|refused| Served::Reply(Reply::Refused(refused)))
     }
 }
 

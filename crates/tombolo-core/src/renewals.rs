@@ -1,9 +1,9 @@
 //! Renewals that meet the delete of their value (rule 9).
 //!
 //! A renewal is a new event, which a concurrent delete has not seen. In a table without tombstones
-//! it would bring the deleted value back. So each replica remembers which values were deleted, until
-//! every member has the deletes. A renewal of such a value is *overtaken*, and the replica deletes
-//! it by a write of its own. To forget a delete early loses nothing: the renewal stays.
+//! it would bring the deleted value back. So each replica remembers which values were deleted,
+//! until every member has the deletes. A renewal of such a value is *overtaken*, and the replica
+//! deletes it by a write of its own. To forget a delete early loses nothing: the renewal stays.
 
 use crate::clock::{Dot, VersionVector};
 use crate::entry::{EntryRef, Original};

@@ -42,10 +42,10 @@ impl<S: Store + Default> World<S> {
         argument: &[u8],
     ) -> Called {
         loop {
-            let admitted = self.procs[process].look(table, |t| t.admit(request.id));
-            match admitted {
-                Some(Ok(())) => {}
-                Some(Err(served)) => return Called::Served(served),
+            let early = self.procs[process].look(table, |t| t.early_result(request.id));
+            match early {
+                Some(None) => {}
+                Some(Some(served)) => return Called::Served(served),
                 None => return Called::Served(Served::Reply(Reply::Again)),
             }
             let reads = self.shown(process, table, argument);

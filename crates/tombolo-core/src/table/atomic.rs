@@ -35,17 +35,14 @@ impl<S: Store> Table<S> {
         self.content.executed().len()
     }
 
-    /// Checks that a request is to be executed here and now.
-    ///
-    /// # Errors
-    ///
-    /// If it has an answer already, or must not be executed here.
-    pub fn admit(&self, id: RequestId) -> Result<(), Served<'static>> {
+    /// Returns the result of a request that has an answer already, or must not be executed here.
+    /// `None` if it is to be executed here and now.
+    pub fn early_result(&self, id: RequestId) -> Option<Served<'static>> {
         // The earlier writes of the asker must be here first.
         if !self.leads() || id.origin != self.me() && !self.is_current(id.origin) {
-            return Err(Served::Reply(Reply::Again));
+            return Some(Served::Reply(Reply::Again));
         }
-        self.lease.admit(id, &self.content, &self.peers)
+        self.lease.early_result(id, &self.content, &self.peers)
     }
 
     /// Executes a request for the change of one key, if this node leads. `shown` is the entry that
@@ -61,7 +58,7 @@ impl<S: Store> Table<S> {
         room: Room,
         default_expires: Option<Millis>,
     ) -> Served<'_> {
-        if let Err(served) = self.admit(request.id) {
+        if let Some(served) = self.early_result(request.id) {
             return served;
         }
         let KeyOperation { key, expect, edit, tell_previous } = operation;
@@ -100,7 +97,7 @@ impl<S: Store> Table<S> {
         answer: Option<&Arc<[u8]>>,
         mut wrote: impl FnMut(usize, &Written<'_>),
     ) -> Committed {
-        if let Err(served) = self.admit(request.id) {
+        if let Some(served) = self.early_result(request.id) {
             return Committed::Served(served);
         }
         if reads.any(|(before, now)| before != now) {

@@ -1,5 +1,5 @@
-//! Tests of single rules, on tables and nodes of the core. They are one program, which builds faster
-//! than many. The random tests are in `laws.rs`.
+//! Tests of single rules, on tables and nodes of the core. They are one program, which builds
+//! faster than many. The random tests are in `laws.rs`.
 
 mod alterations;
 mod batches;

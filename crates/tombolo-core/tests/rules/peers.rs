@@ -255,7 +255,7 @@ fn a_node_gives_its_lease_to_one_leader_at_a_time() {
     assert!(is_granted(&mut node, &next));
 }
 
-/// The peer may have writes of an earlier leader, which only a sync after the lease is sure to bring.
+/// The peer may have writes of an earlier leader, which an earlier sync has not brought.
 #[test]
 fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
     let mut node = begun();

@@ -1,4 +1,4 @@
-//! Rule 9: a node deletes a renewal by itself only if a client has deleted the value that it renews.
+//! Rule 9: a node deletes a renewal by itself only if a client has deleted its value.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Log, Op};
@@ -22,8 +22,8 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked 
     }
 }
 
-/// Returns the stamp and the dot of the write that made the value of an event. A renewal is followed
-/// back to the newest value that it replaced.
+/// Returns the stamp and the dot of the write that made the value of an event. A renewal is
+/// followed back to the newest value that it replaced.
 fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
     match op.mark.original {

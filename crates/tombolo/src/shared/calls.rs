@@ -88,7 +88,7 @@ impl SharedTable {
         run: impl Fn(&mut Transaction) -> Result<Arc<[u8]>, Refused>,
     ) -> Served {
         // A repeated request gets its first result, and does not run the procedure again.
-        if let Err(served) = self.peek(|table| table.admit(request.id)) {
+        if let Some(served) = self.peek(|table| table.early_result(request.id)) {
             return served.into();
         }
         let commit =
@@ -199,7 +199,7 @@ impl SharedTable {
         let KeyOperation { key, expect, edit, tell_previous } = operation.clone();
         let op = AtomicOp { key: key.into(), expect, edit, tell_previous };
         let mut machine = self.machine.lock();
-        if let Err(served) = machine.table.admit(request.id) {
+        if let Some(served) = machine.table.early_result(request.id) {
             return served.into();
         }
         let until = Instant::now() + LONGEST_HOLD;

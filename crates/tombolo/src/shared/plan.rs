@@ -23,8 +23,8 @@ const LONGEST: Duration = Duration::from_secs(300);
 /// [`RawTable::plan`](crate::raw::RawTable::plan).
 ///
 /// Readers see each step. A key that gets new content loses its old one first. Keys that are only
-/// deleted go last, so a plan that moves a key loses nothing of it if it is cut off. A delete spares what
-/// others have written since the plan began.
+/// deleted go last, so a plan that moves a key loses nothing of it if it is cut off. A delete
+/// spares what others have written since the plan began.
 pub struct Plan {
     table: Arc<SharedTable>,
     /// The writes that the table had when the plan began.

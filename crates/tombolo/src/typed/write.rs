@@ -253,8 +253,8 @@ where
     }
 
     /// Sets the time that the value of a key has left to `ttl`. If the key holds nothing, nothing
-    /// is sent, and [`Acked::receipt`] is `None`. With the policies `last_writer_wins` and `newest`,
-    /// a concurrent write or delete on another node wins.
+    /// is sent, and [`Acked::receipt`] is `None`. With the policies `last_writer_wins` and
+    /// `newest`, a concurrent write or delete on another node wins.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! Commands that write more than one batch holds, such as RENAME of a hash with a million fields.
 //!
-//! In one step they would stop the node for seconds, and its peers would declare it down. So another
-//! thread plans the writes, and they are made in short steps. Meanwhile the commands of this node's
-//! clients on the same keys wait, and all others go on.
+//! In one step they would stop the node for seconds, and its peers would declare it down. So
+//! another thread plans the writes, and they are made in short steps. Meanwhile the commands of
+//! this node's clients on the same keys wait, and all others go on.
 
 use std::collections::BTreeSet;
 use std::sync::{
