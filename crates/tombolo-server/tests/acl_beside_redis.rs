@@ -197,11 +197,21 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
                 shown.push(words.map(|word| word.trim_end_matches(')')).collect::<String>());
             }
             _ if part.starts_with("-ERR This Redis instance is not configured") => {}
-            // Redis repeats the password in its error.
-            _ => shown.push(part.replace("modifier '<p1'", "modifier '<(redacted)'")),
+            _ if part.starts_with("-ERR") => shown.push(without_password(part)),
+            _ => shown.push(part),
         }
     }
     shown
+}
+
+/// Cuts the rule that an error quotes where its password begins. Redis repeats the password.
+fn without_password(mut error: String) -> String {
+    if let (Some(start), Some(end)) = (error.find(['<', '>']), error.rfind('\''))
+        && start < end
+    {
+        error.replace_range(start + 1..end, "");
+    }
+    error
 }
 
 #[test]

@@ -99,3 +99,20 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
     let values: Vec<_> = table.visible(b"key", NOW).into_iter().map(|it| it.value).collect();
     assert_eq!(values, [Some(b"after".as_slice().into())]);
 }
+
+/// The value that the delete removed would have won over the older one, and is gone now.
+#[test]
+fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_that_time() {
+    let mut table = table(ME);
+    table.adopt(&Declaration::default(), Epochs::default());
+    let older = put(&mut self::table(PEER), b"older");
+    table.write(NOW.plus(1), b"key", Change::Put { value: b"newer", expires: None, owner: None });
+    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    table.adopt(&newest, Epochs::default().after(&Declaration::default()).expect("the first"));
+    table.write(NOW.plus(2), b"key", Change::Delete);
+    table.attach(PEER);
+    table.on_attach(PEER, 0);
+    let entry = older.as_ref();
+    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], request: None });
+    assert_eq!(table.visible(b"key", NOW), []);
+}

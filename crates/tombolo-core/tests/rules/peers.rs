@@ -85,6 +85,24 @@ fn of_a_forgotten_process_that_comes_back_a_peer_is_told_all_again() {
     }
 }
 
+/// The peer may have written something older than a delete before it saw that delete (rule 6).
+#[test]
+fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
+    let mut node = begun();
+    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
+    let own = me().incarnation();
+    let other = peer().incarnation();
+    node.tables().with(table, |table| {
+        table.set_members([other].into());
+        table.write(NOW, b"k", Change::Put { value: b"v", expires: None, owner: None });
+        table.on_report(other, &[(own, 1)].into_iter().collect(), 0, NOW);
+        assert_eq!(table.stable(own), 1);
+        table.write(NOW, b"k", Change::Delete);
+        table.on_report(other, &[(own, 2), (other, 1)].into_iter().collect(), 0, NOW);
+        assert_eq!(table.stable(own), 1);
+    });
+}
+
 #[test]
 fn a_first_filling_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);

@@ -158,7 +158,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "6: a report counts at once",
-        seeds: 3000,
+        seeds: 0,
         file: "stability.rs",
         right: "known.counted.reach(origin)",
         wrong: "known.latest().reach(origin)",
@@ -351,7 +351,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "7: a delete after an alteration is forgotten",
-        seeds: 1000,
+        seeds: 0,
         file: "replica/precedence.rs",
         right: "let keeps = event.value.is_some() || self.removes_older(event.mark.epoch);",
         wrong: "let keeps = event.value.is_some()\n\
