@@ -114,20 +114,27 @@ impl Batches {
         }
     }
 
-    /// Forgets the batches that every member has. `stable` returns the sequence number up to which
-    /// the dots of an origin are stable.
-    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64) {
+    /// Forgets batches that every member has, until they have `most` keys together. Returns true if
+    /// there may be more. `stable` returns the sequence number up to which the dots of an origin
+    /// are stable.
+    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64, most: usize) -> bool {
         // Stability takes a look at every member, so it is computed once for each origin.
         let mut reach: BTreeMap<Incarnation, u64> = BTreeMap::new();
         let mut found: Vec<u64> = Vec::new();
+        let mut keys = 0;
         for (age, batch) in &self.by_age {
+            if keys >= most {
+                break;
+            }
             // The dots of a batch have no gap, so the last one is stable after all others.
             let Dot { origin, seq } = batch.last();
             if *reach.entry(origin).or_insert_with(|| stable(origin)) >= seq {
                 found.push(*age);
+                keys += batch.keys.len();
             }
         }
         found.into_iter().for_each(|age| self.forget(age));
+        keys >= most
     }
 
     fn forget(&mut self, age: u64) {
@@ -171,6 +178,16 @@ mod tests {
         let ages: Vec<u64> = batches.by_age.keys().copied().collect();
         ages.into_iter().for_each(|age| batches.forget(age));
         assert_eq!((batches.bytes, batches.by_key.len(), batches.by_first.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn stable_batches_are_forgotten_in_steps() {
+        let mut batches = Batches::default();
+        (0..5).for_each(|number| remember(&mut batches, 2 * number + 1, &[b"a", b"b"]));
+        assert!(batches.forget_stable(|_| 6, 4));
+        assert_eq!(batches.iter().count(), 3);
+        assert!(!batches.forget_stable(|_| 6, 4));
+        assert_eq!(batches.iter().count(), 2);
     }
 
     #[test]

@@ -77,11 +77,16 @@ impl<S: Store> Content<S> {
         &mut self.batches
     }
 
-    /// Forgets the batches and deletes that every member has. `stable` returns the sequence number
-    /// up to which the dots of an origin are stable.
-    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
-        self.batches.forget_stable(|origin| stable(origin, &self.replica));
+    /// Forgets the deletes that every member has, and such batches with some `most` keys. Returns
+    /// true if there may be more. `stable` returns the sequence number up to which the dots of an
+    /// origin are stable.
+    pub fn forget_stable(
+        &mut self,
+        stable: impl Fn(Incarnation, &Replica<S>) -> u64,
+        most: usize,
+    ) -> bool {
         self.renewals.forget_stable(|origin| stable(origin, &self.replica));
+        self.batches.forget_stable(|origin| stable(origin, &self.replica), most)
     }
 
     /// The deletes that renewals are compared with.

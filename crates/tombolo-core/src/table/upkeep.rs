@@ -29,6 +29,8 @@ pub enum Sweep {
 pub(super) struct Upkeep {
     /// True if a round has begun and is not over.
     in_round: bool,
+    /// True while the round has stable batches left to forget.
+    forgets: bool,
     /// The start of the next step of the sweep.
     next: u64,
     /// Number of records that the current round has yet to look at.
@@ -55,7 +57,8 @@ impl<S: Store> Table<S> {
         }
         // Watchers come before the sweep: they should not hear late about records that readers do
         // not see any more.
-        self.upkeep.in_round = self.drop_stable(now) == self.limits.step
+        self.upkeep.in_round = self.forget_stable()
+            || self.drop_stable(now) == self.limits.step
             || self.tell_turned()
             || self.sweep(time, may_sweep) && self.upkeep.left > 0;
         self.upkeep.in_round
@@ -73,13 +76,22 @@ impl<S: Store> Table<S> {
 
     /// Does the cheap work of a round.
     fn begin_round(&mut self, now: Millis) {
-        let Table { content, stability, .. } = self;
         // These three forget what no member can need any more.
-        content.executed_mut().tick(now);
-        content.forget_stable(|origin, replica| stability.stable(origin, replica));
+        self.content.executed_mut().tick(now);
+        self.upkeep.forgets = true;
         self.settle_origins();
         let records = self.len() + self.tombstones();
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);
+    }
+
+    /// Does one step of forgetting the batches and deletes that every member has. Returns true if
+    /// there may be more.
+    fn forget_stable(&mut self) -> bool {
+        let Table { content, stability, upkeep, limits, .. } = self;
+        let stable = |origin, replica: &_| stability.stable(origin, replica);
+        // Not at the later steps of a round: each search looks at all batches that are not stable.
+        upkeep.forgets = upkeep.forgets && content.forget_stable(stable, 4 * limits.step);
+        upkeep.forgets
     }
 
     /// Stores the origins that are gone compactly, if there are many.
