@@ -1,3 +1,4 @@
+use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::model::receipt::AckTimeout;
 use crate::shared::transaction::TransactionError;
@@ -7,6 +8,9 @@ use tombolo_core::Refused;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatabaseError {
+    /// The leader has not confirmed a transaction. The error says whether its writes were made.
+    #[error(transparent)]
+    Leader(#[from] AtomicError),
     /// The key holds another type, such as a set in the place of a map. Nothing was changed. Use
     /// another key, or delete this one.
     #[error("the key holds another type; use another key, or delete this one")]

@@ -67,7 +67,7 @@ impl Database {
         Database { ack, timeout, ..self.clone() }
     }
 
-    /// Returns the underlying table of bytes. Its transactions change several keys in one step.
+    /// Returns the underlying table of bytes.
     pub fn raw(&self) -> &RawTable {
         &self.raw
     }
@@ -102,6 +102,39 @@ impl Database {
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
         let key = key.as_ref();
         self.write(key, |at| Ok(at.delete(key)?)).await
+    }
+
+    /// Reads and changes several keys as if nobody else wrote meanwhile. The leader of the island
+    /// makes all writes or none. `run` is called again if a key that it read has changed; see
+    /// [`RawTable::transaction`]. In a split each island has a leader of its own.
+    ///
+    /// # Errors
+    ///
+    /// The error of `run`, after which nothing is written, or [`DatabaseError::Leader`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+    /// let shop = node.database("shop").await?;
+    /// let booked = shop.transaction(|t| {
+    ///     let is_free = t.read(b"seat:7", |found| found.is_none())?;
+    ///     if is_free {
+    ///         t.put(b"seat:7", b"ada", None)?;
+    ///         t.put(b"ticket:ada", b"7", None)?;
+    ///     }
+    ///     Ok(is_free)
+    /// });
+    /// assert!(booked.await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn transaction<R>(
+        &self,
+        run: impl FnMut(&mut Transaction) -> Result<R, DatabaseError>,
+    ) -> Result<R, DatabaseError> {
+        let (_, result) = self.raw.transaction(b"", self.ack, self.timeout, run).await?;
+        Ok(result)
     }
 
     fn place(&self, key: impl Into<Vec<u8>>, of: CollectionType) -> Place {

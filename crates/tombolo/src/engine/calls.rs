@@ -1,7 +1,9 @@
-//! Execution of calls of the program's procedure, for this node and others (rule 12).
+//! Execution of calls for this node and others: those of the program's procedure, and proposals of
+//! transactions (rule 12).
 
 use crate::engine::Engine;
 use crate::shared::SharedTable;
+use crate::shared::proposal::{self, PROCEDURE, PROPOSAL};
 use crate::shared::transaction::Transaction;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +31,7 @@ impl Engine {
         let Ok(turn) = timeout_at(until, Arc::clone(&table.calls).lock_owned()).await else {
             return;
         };
-        if !self.has_procedure(until).await {
+        if argument.first() == Some(&PROCEDURE) && !self.has_procedure(until).await {
             let refused = Reply::Refused(Refused::NoProcedure);
             return self.reply(table.id, asker, (request.id, request.attempt), refused);
         }
@@ -60,8 +62,13 @@ impl Engine {
         &self,
         table: &SharedTable,
         transaction: &mut Transaction,
-        argument: &[u8],
+        call: &[u8],
     ) -> Result<Arc<[u8]>, Refused> {
+        let argument = match call {
+            [PROCEDURE, argument @ ..] => argument,
+            [PROPOSAL, proposal @ ..] => return Ok(proposal::decide(transaction, proposal).into()),
+            _ => return Err(Refused::NoProcedure),
+        };
         let procedure = self.procedure.get().ok_or(Refused::NoProcedure)?;
         let call = || procedure(transaction, argument);
         let answer = self.tasks.call("procedure", Some(&table.name), call);

@@ -18,7 +18,7 @@ type Number = (Vec<u8>, Option<Millis>);
 #[derive(Default)]
 pub(super) struct SeenCollections {
     /// The collections as the table had them when they were read first.
-    read: BTreeMap<Vec<u8>, Option<Arc<Collection>>>,
+    pub(super) read: BTreeMap<Vec<u8>, Option<Arc<Collection>>>,
     /// Collections with the transaction's own writes.
     changed: BTreeMap<Vec<u8>, Arc<Collection>>,
 }
@@ -293,7 +293,7 @@ impl Transaction {
         by: Total,
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let (name, sum) = Sum::add(number.name, seen, self.table.me, unique(), by);
+        let (name, sum) = Sum::add(number.name, seen, self.adder, unique(), by);
         self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires.map(|at| at.0))
     }
 

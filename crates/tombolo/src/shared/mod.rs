@@ -12,6 +12,7 @@ pub(crate) mod memory;
 pub(crate) mod numbers;
 pub(crate) mod plan;
 pub(crate) mod pops;
+pub(crate) mod proposal;
 pub(crate) mod span;
 pub(crate) mod transaction;
 pub(crate) mod turnstile;

@@ -62,9 +62,12 @@ pub enum TransactionError {
 /// Reads see the writes that the same transaction made before. Nobody else sees them before its
 /// end.
 /// [`RawTable::transact`](crate::raw::RawTable::transact) runs a transaction on this node,
-/// [`RawTable::call`](crate::raw::RawTable::call) on the leader of the island.
+/// [`RawTable::transaction`](crate::raw::RawTable::transaction) and
+/// [`RawTable::call`](crate::raw::RawTable::call) by the leader of the island.
 pub struct Transaction {
     pub(super) table: Arc<SharedTable>,
+    /// The writer whose sums the increments of the transaction are added to.
+    pub(super) adder: Incarnation,
     fragments: u16,
     /// Time to live of values that are written without an expiry, in milliseconds.
     ttl: Option<u64>,
@@ -74,7 +77,7 @@ pub struct Transaction {
     /// True if the writes may be more than one batch holds.
     has_batches: bool,
     /// The entry that each key showed when it was read first. Empty if no other thread can write.
-    reads: BTreeMap<Vec<u8>, Option<Kept>>,
+    pub(super) reads: BTreeMap<Vec<u8>, Option<Kept>>,
     pub(super) collections: SeenCollections,
     pub(super) writes: BTreeMap<Vec<u8>, NewValue>,
     /// Size of the written keys and values, in bytes.
@@ -112,9 +115,9 @@ pub struct Savepoint {
 #[derive(Clone)]
 pub(super) struct NewValue {
     pub(super) value: Option<Arc<[u8]>>,
-    expires: Option<Millis>,
+    pub(super) expires: Option<Millis>,
     /// The process that the record stays with, if only its expiry changes.
-    owner: Option<Incarnation>,
+    pub(super) owner: Option<Incarnation>,
     /// Number of savepoints before it was written.
     savepoints: usize,
 }
@@ -161,6 +164,7 @@ impl Transaction {
         let declaration = table.declaration();
         Transaction {
             table: Arc::clone(table),
+            adder: table.me,
             fragments: declaration.fragments,
             ttl: declaration.ttl_millis(),
             now,

@@ -6,6 +6,7 @@ use crate::model::atomic::{AtomicError, AtomicResult};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked, Receipt};
 use crate::shared::plan::Plan;
+use crate::shared::proposal::{ACCEPTED, PROCEDURE};
 use crate::shared::transaction::Transaction;
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,9 +105,59 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
         let deadline = Instant::now() + timeout.min(LONGEST);
-        self.check(argument.len())?;
+        self.ask_to_call(key, [&[PROCEDURE], argument].concat(), ack, deadline).await
+    }
+
+    /// Runs a transaction that the leader of the island puts in order with all others, and with the
+    /// atomic operations. Returns the result of `run` once the nodes that `ack` asks for have its
+    /// writes. `timeout` limits the whole call, and is at most 5 minutes.
+    ///
+    /// `run` reads this node's copy, without a lock. The leader makes its writes as one batch if
+    /// every key that it read is unchanged there. Otherwise `run` is called again, so it must have
+    /// no other effects. Only its last run is sure to have read keys that fit together. Each run
+    /// costs a round trip to the leader, and a look at all members of the collections it read.
+    ///
+    /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
+    /// will do. [`Database::transaction`](crate::Database::transaction) has an example.
+    ///
+    /// # Errors
+    ///
+    /// The error of `run`, after which nothing is written. Or [`AtomicError`]; each variant says
+    /// whether the writes were made. [`Refused::Contended`] if the keys changed at every run.
+    pub async fn transaction<R, E: From<AtomicError>>(
+        &self,
+        key: &[u8],
+        ack: Ack,
+        timeout: Duration,
+        mut run: impl FnMut(&mut Transaction) -> Result<R, E>,
+    ) -> Result<(Acked, R), E> {
+        let deadline = Instant::now() + timeout.min(LONGEST);
+        self.check(0).map_err(AtomicError::from)?;
+        loop {
+            let (call, result) = self.part(key).propose(deadline.into_std(), &mut run)?;
+            let (acked, answer) = self.ask_to_call(key, call, ack, deadline).await?;
+            if *answer == *ACCEPTED {
+                return Ok((acked, result));
+            }
+            // The write that came between is on its way to this node.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            if Instant::now() >= deadline {
+                return Err(AtomicError::from(Refused::Contended).into());
+            }
+        }
+    }
+
+    /// Sends a call to the leader, and returns its answer.
+    async fn ask_to_call(
+        &self,
+        key: &[u8],
+        call: Vec<u8>,
+        ack: Ack,
+        deadline: Instant,
+    ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
+        self.check(call.len())?;
         self.must_not_be_bag()?;
-        let operation = Operation::Call(argument.into());
+        let operation = Operation::Call(call.into());
         match self.ask_leader(self.part(key), operation, ack, deadline).await? {
             (acked, AtomicResult::Done(answer)) => Ok((acked, answer.unwrap_or_default())),
             // A call has no condition that could be unmet.

@@ -1,6 +1,9 @@
-use crate::common::{PATIENCE, cut_apart, heal_all, start, until, whole};
+use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, whole};
 use std::time::Duration;
-use tombolo::raw::{Filter, Millis, PartKey, Transaction, TransactionError, unix_millis};
+use tombolo::raw::{
+    AtomicOp, CollectionType, Edit, Expect, Filter, Millis, PartKey, Transaction, TransactionError,
+    unix_millis,
+};
 use tombolo::{Ack, Database, DatabaseError, Node, WatchEvent};
 
 async fn pair() -> ([Node; 2], [Database; 2]) {
@@ -178,4 +181,53 @@ async fn a_watch_of_one_key_begins_with_the_members_under_it() {
     let Some(WatchEvent::Insert { value, .. }) = visits.next().await else { panic!("it is 2") };
     assert_eq!(*value, *b"2");
     assert_eq!(visits.next().await, Some(WatchEvent::Current));
+}
+
+/// Gives out the next number to a key of its own, and counts that in a sum and in a set.
+fn draw(at: &mut Transaction) -> Result<u8, DatabaseError> {
+    let number = at.read(b"last", |found| found.map_or(0, |it| it.value[0]))? + 1;
+    at.put(b"last", &[number], None)?;
+    at.put_part(PartKey::member(CollectionType::Set, b"drawn", &[number]), b"", None)?;
+    let key = b"count".to_vec();
+    let edit = Edit::Add(1);
+    at.execute(&AtomicOp { key, expect: Expect::Anything, edit, tell_previous: false })?;
+    Ok(number)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
+    let (nodes, _) = cluster(3).await;
+    let mut tasks = Vec::new();
+    for node in &nodes {
+        let database = node.database("shop").await.unwrap();
+        let database = database.with_ack(Ack::All, Duration::from_secs(60));
+        tasks.push(tokio::spawn(async move {
+            let mut numbers = Vec::new();
+            for _ in 0..20 {
+                let count = database.counter("count");
+                let (number, added) = tokio::join!(database.transaction(draw), count.add(100));
+                added.unwrap();
+                numbers.push(number.unwrap());
+            }
+            numbers
+        }));
+    }
+    let mut numbers = Vec::new();
+    for task in tasks {
+        numbers.extend(task.await.unwrap());
+    }
+    numbers.sort_unstable();
+    assert_eq!(numbers, (1..=60).collect::<Vec<u8>>());
+    let database = nodes[2].database("shop").await.unwrap();
+    until("all increments are there", || database.counter("count").get().ok() == Some(6_060)).await;
+    until("all members are there", || database.set("drawn").count().ok() == Some(60)).await;
+}
+
+#[tokio::test]
+async fn a_transaction_that_fails_writes_nothing() {
+    let (nodes, _) = cluster(1).await;
+    let database = nodes[0].database("shop").await.unwrap();
+    let fails = |at: &mut Transaction| draw(at).and(Err::<(), _>(DatabaseError::OtherType));
+    assert!(matches!(database.transaction(fails).await, Err(DatabaseError::OtherType)));
+    assert_eq!(database.transaction(draw).await.unwrap(), 1);
 }

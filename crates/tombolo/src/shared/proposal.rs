@@ -1,0 +1,115 @@
+//! Optimistic transactions (Kung and Robinson, 1981): a closure runs on the caller's node, and the
+//! leader makes its writes if all that it read is unchanged there.
+
+use super::SharedTable;
+use super::calls::latest;
+use super::transaction::{Access, Transaction, TransactionError};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Instant;
+use tombolo_core::{Dot, Incarnation, Millis};
+use tombolo_store::Collection;
+
+/// First byte of a call of the program's procedure.
+pub(crate) const PROCEDURE: u8 = 0;
+/// First byte of a call with a [`Proposal`].
+pub(crate) const PROPOSAL: u8 = 1;
+/// The leader's answer to a proposal whose writes it has made.
+pub(crate) const ACCEPTED: &[u8] = b"1";
+
+/// The origin and the sequence number of a dot.
+type DotName = (u64, u64);
+
+/// The reads and writes of a transaction, on their way to the leader.
+#[derive(Serialize, Deserialize)]
+struct Proposal {
+    /// The records that were read, each with the dot of its entry.
+    records: Vec<(Vec<u8>, Option<DotName>)>,
+    /// The collections that were read, each with its fingerprint.
+    collections: Vec<(Vec<u8>, u64)>,
+    writes: Vec<Write>,
+}
+
+/// A write of one record.
+#[derive(Serialize, Deserialize)]
+struct Write {
+    key: Vec<u8>,
+    /// The value; none for a delete.
+    value: Option<Vec<u8>>,
+    expires: Option<u64>,
+    /// True if only the expiry changes.
+    renews: bool,
+}
+
+impl SharedTable {
+    /// Calls `run` without the lock. Returns the call that proposes its writes to the leader.
+    pub(crate) fn propose<R, E>(
+        self: &Arc<Self>,
+        until: Instant,
+        run: impl FnOnce(&mut Transaction) -> Result<R, E>,
+    ) -> Result<(Vec<u8>, R), E> {
+        let time = self.peek(|table| latest(table));
+        let mut transaction = Transaction::new(self, time, until, Access::Shared);
+        // The leader writes these increments. In the sums that this process extends by itself, one
+        // of two concurrent increments would be lost.
+        transaction.adder = Incarnation(!self.me.0);
+        let result = run(&mut transaction)?;
+        let reads = transaction.reads.iter();
+        let records = reads.map(|(key, seen)| (key, seen.as_ref().map(|it| name(it.entry().dot))));
+        let collections = transaction.collections.read.iter();
+        let writes = transaction.writes.iter().map(|(key, new)| Write {
+            key: key.clone(),
+            value: new.value.as_deref().map(<[u8]>::to_vec),
+            expires: new.expires.map(|at| at.0),
+            renews: new.owner.is_some(),
+        });
+        let proposal = Proposal {
+            records: records.map(|(key, seen)| (key.clone(), seen)).collect(),
+            collections: collections.map(|(key, seen)| (key.clone(), fingerprint(seen))).collect(),
+            writes: writes.collect(),
+        };
+        let call = postcard::to_extend(&proposal, vec![PROPOSAL]).expect("a vector takes any size");
+        Ok((call, result))
+    }
+}
+
+/// Decides about a proposal on the leader. Returns [`ACCEPTED`], or nothing if it made no write.
+pub(crate) fn decide(transaction: &mut Transaction, proposal: &[u8]) -> &'static [u8] {
+    let Ok(proposal) = postcard::from_bytes(proposal) else { return &[] };
+    if accept(transaction, proposal) == Ok(true) {
+        return ACCEPTED;
+    }
+    transaction.roll_back();
+    &[]
+}
+
+/// Makes the writes of a proposal. Returns false if something that it read is different here.
+fn accept(transaction: &mut Transaction, proposal: Proposal) -> Result<bool, TransactionError> {
+    for (key, seen) in proposal.records {
+        if transaction.last_write(&key)?.map(|receipt| name(receipt.dot())) != seen {
+            return Ok(false);
+        }
+    }
+    for (key, seen) in proposal.collections {
+        if fingerprint(&transaction.collection(&key)?) != seen {
+            return Ok(false);
+        }
+    }
+    for Write { key, value, expires, renews } in proposal.writes {
+        let expires = expires.map(Millis);
+        if renews {
+            transaction.renew(&key, expires)?;
+        } else {
+            transaction.write(&key, value.map(Arc::from), expires)?;
+        }
+    }
+    Ok(true)
+}
+
+fn name(dot: Dot) -> DotName {
+    (dot.origin.0, dot.seq)
+}
+
+fn fingerprint(collection: &Option<Arc<Collection>>) -> u64 {
+    collection.as_deref().map_or(0, Collection::fingerprint)
+}
