@@ -461,9 +461,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "batches: they are forgotten before all have them",
         seeds: 1000,
         file: "content.rs",
-        right: "self.batches.forget_stable(|origin| stable(origin, &self.replica));",
-        wrong: "let _ = stable;\n\
-                self.batches.forget_stable(|origin| self.replica.origins().seen(origin));",
+        right: "self.batches.forget_stable(|origin| stable(origin, &self.replica), most)",
+        wrong: "self.batches.forget_stable(|origin| self.replica.origins().seen(origin), most)",
     },
     Mutant {
         name: "batches: what they replaced stays through a sync",
