@@ -65,7 +65,6 @@ impl<T: Tables> Node<T> {
 
     /// Returns the tables that are awake and have their turn, for a tick.
     pub(super) fn attend(&mut self) -> Vec<TableId> {
-        self.wake_stirred();
         let Attention { awake, concerned, turn } = &mut self.attention;
         let first = TableId(if awake.len() > ATTENDED { *turn } else { 0 });
         let in_turn = awake.range(first..).chain(awake.range(..first));

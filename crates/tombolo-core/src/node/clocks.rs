@@ -1,8 +1,12 @@
 //! Measuring the clocks of the peers, and naming those that are wrong.
 //!
-//! Each linked peer is asked again and again. It answers as an NTP server would: half of the round
-//! trip is taken for the way of the answer. These messages are also the signs of life on a link at
-//! rest.
+//! The node asks each linked peer for its wall clock at intervals. As in NTP, the answer is assumed
+//! to take half of the round trip. These messages are also the heartbeats of a link.
+//!
+//! Heartbeats between all pairs of nodes would make an idle node cost more the larger its cluster
+//! is. So a node with many peers probes them in turn while nothing happens, at a constant rate. It
+//! returns to probing all of them as soon as a table is written, an answer is late, or a clock is
+//! wrong. A writer therefore never waits longer for a dead peer than in a small cluster.
 
 use super::{Effect, Node, Notice, Tables};
 use crate::clock::ClusterClock;
@@ -13,18 +17,43 @@ use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// The time of the node, and what was said of wrong clocks.
+/// Number of peers that an idle node probes in one interval, if it probes them in turn. It is
+/// probed as often by others, and each probe serves both directions.
+const PROBES: u64 = 4;
+
+/// Largest number of peers that an idle node probes in every interval.
+const FEW_PEERS: usize = 2 * PROBES as usize;
+
+/// The last question for the clock of one peer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Probe {
+    sent: Millis,
+    /// Time of the oldest question that the peer has not answered.
+    unanswered: Option<Millis>,
+}
+
+impl Probe {
+    /// Creates the state of a link that came up at `now`.
+    pub(super) fn new(now: Millis) -> Probe {
+        Probe { sent: now, unanswered: None }
+    }
+}
+
+/// The cluster time, and the clocks that were reported as wrong.
 #[derive(Debug)]
 pub(super) struct Clocks {
     pub(super) time: ClusterClock,
     last_judged: Millis,
+    /// The last of the [`PROBES`] parts of an interval in which a peer had its turn.
+    last_turn: u64,
     /// The nodes that were named because their clocks are wrong.
     wrong: BTreeSet<NodeId>,
 }
 
 impl Clocks {
     pub(super) fn new(max_drift: u64, now: Millis) -> Clocks {
-        Clocks { time: ClusterClock::new(max_drift), last_judged: now, wrong: BTreeSet::new() }
+        let time = ClusterClock::new(max_drift);
+        Clocks { time, last_judged: now, last_turn: 0, wrong: BTreeSet::new() }
     }
 }
 
@@ -43,18 +72,45 @@ impl<T: Tables> Node<T> {
         core::iter::once(own).chain(peers).collect()
     }
 
-    /// Takes the wall clock's word, and measures and names the clocks when it is time to.
+    /// Takes in a reading of the wall clock, probes the peers that are due, and reports wrong
+    /// clocks.
     pub(super) fn tend_clocks(&mut self, now: Millis, wall: Millis) {
         self.clocks.time.tick(now, wall);
-        let interval = self.settings.clock_interval;
-        let due = self.links.iter().filter(|(_, link)| now.since(link.clock_asked) >= interval);
-        for peer in due.map(|(peer, _)| *peer).collect::<Vec<_>>() {
+        for peer in self.take_due_probes(now) {
             self.ask_clock(now, peer);
         }
-        if now.since(self.clocks.last_judged) >= interval {
+        if now.since(self.clocks.last_judged) >= self.settings.clock_interval {
             self.clocks.last_judged = now;
             self.name_wrong_clocks();
         }
+    }
+
+    /// Returns the peers to probe now.
+    fn take_due_probes(&mut self, now: Millis) -> Vec<Incarnation> {
+        let interval = self.settings.clock_interval;
+        let due = self.links.iter().filter(|(_, link)| now.since(link.probe.sent) >= interval);
+        if !self.probes_in_turn(now) {
+            return due.map(|(peer, _)| *peer).collect();
+        }
+        let turn = now.0 / (interval / PROBES).max(1);
+        if core::mem::replace(&mut self.clocks.last_turn, turn) == turn {
+            return Vec::new();
+        }
+        // After a round of probes to all, the times are equal. Each node then begins behind its own
+        // id, or all nodes would probe the same peer.
+        let me = self.settings.id.incarnation();
+        let next = due.min_by_key(|(peer, link)| (link.probe.sent, peer.0.wrapping_sub(me.0)));
+        next.map(|(peer, _)| *peer).into_iter().collect()
+    }
+
+    /// Returns true if the node has many peers, and no reason to doubt any of them.
+    fn probes_in_turn(&self, now: Millis) -> bool {
+        let is_late = |sent: Millis| 2 * now.since(sent) >= self.settings.clock_interval;
+        self.links.len() > FEW_PEERS
+            && self.is_at_rest()
+            && self.clocks.wrong.is_empty()
+            // One silent peer may be the first sign of a split.
+            && !self.links.values().any(|link| link.probe.unanswered.is_some_and(is_late))
     }
 
     /// The expired values that may be removed. A process that knows other nodes and the clock of
@@ -74,7 +130,8 @@ impl<T: Tables> Node<T> {
 
     pub(super) fn ask_clock(&mut self, now: Millis, to: Incarnation) {
         let Some(link) = self.links.get_mut(&to) else { return };
-        link.clock_asked = now;
+        link.probe.sent = now;
+        link.probe.unanswered.get_or_insert(now);
         self.effects.push(Effect::Send { to, message: Message::AskClock { asked: now } });
     }
 
@@ -83,13 +140,16 @@ impl<T: Tables> Node<T> {
         let message = Message::Clock { asked, wall: self.clock().wall(now) };
         self.effects.push(Effect::Send { to: from, message });
         // The own question goes with the answer, so that three packets do for both directions.
-        let asked = self.links.get(&from).map(|link| link.clock_asked);
+        let asked = self.links.get(&from).map(|link| link.probe.sent);
         if asked.is_some_and(|asked| 2 * now.since(asked) >= self.settings.clock_interval) {
             self.ask_clock(now, from);
         }
     }
 
     pub(super) fn on_clock(&mut self, now: Millis, from: Incarnation, asked: Millis, wall: Millis) {
+        if let Some(link) = self.links.get_mut(&from) {
+            link.probe.unanswered = None;
+        }
         self.clocks.time.measured(from, asked, now, wall);
     }
 

@@ -40,7 +40,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use attention::Attention;
-use clocks::Clocks;
+use clocks::{Clocks, Probe};
 use dial::Dials;
 use gone::{itself, unheard};
 use leader::Pending;
@@ -114,8 +114,7 @@ struct Link {
     /// This node's way into its cluster, as the peer was told last.
     told_join: Option<JoinState>,
     told: gossip::Told,
-    /// The time at which the peer's clock was last asked for.
-    clock_asked: Millis,
+    probe: Probe,
 }
 
 /// One node of the cluster.
@@ -266,7 +265,7 @@ impl<T: Tables> Node<T> {
             join: None,
             told_join: None,
             told: gossip::Told::default(),
-            clock_asked: now,
+            probe: Probe::new(now),
         };
         self.links.insert(incarnation, link);
         if !self.dropped.is_empty() {
@@ -367,6 +366,8 @@ impl<T: Tables> Node<T> {
     fn on_tick(&mut self, now: Millis, wall: Millis) {
         self.judge_members(now);
         self.trust_paths(now);
+        // Before the probes: a write is a reason to probe every peer.
+        self.wake_stirred();
         self.tend_clocks(now, wall);
         // Before the reports, which may be about members that a peer has not heard of.
         self.tell_members();

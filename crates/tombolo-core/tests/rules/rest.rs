@@ -2,7 +2,8 @@
 //! tables, and it sends its peers few messages.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use tombolo_core::{
     BTreeStore, BeginRule, Change, Declaration, DeclareError, Effect, Event, Incarnation, Limits,
     Message, Millis, NewTable, Node, NodeId, Settings, Table, TableId, Tables,
@@ -123,23 +124,80 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
     assert!(!node.is_at_rest(), "the peer may come back, or be down");
 }
 
-#[test]
-fn a_node_with_many_peers_asks_each_of_them_once_a_second() {
+/// Returns a node with links to `count` peers, which have answered their first probes.
+fn linked_to(count: usize) -> Node<Counted> {
     let mut node = begun();
-    let peers: Vec<NodeId> = (0..80).map(|number| id(&format!("n{number}"))).collect();
-    for peer in &peers {
-        node.handle(Millis(0), Event::Linked { peer: peer.clone(), members: Vec::new() });
+    for number in 0..count {
+        let peer = id(&format!("n{number}"));
+        let from = peer.incarnation();
+        node.handle(Millis(0), Event::Linked { peer, members: Vec::new() });
+        let message = Message::Clock { asked: Millis(0), wall: Millis(0) };
+        node.handle(Millis(0), Event::Received { from, message });
     }
-    let mut asked: BTreeMap<Incarnation, usize> = BTreeMap::new();
-    for now in (50..=10_000).step_by(50).map(Millis) {
-        for (to, message) in sent(node.handle(now, Event::Tick { wall: now })) {
-            if matches!(message, Message::AskClock { .. }) {
-                *asked.entry(to).or_default() += 1;
+    node
+}
+
+/// Ticks through `span` and returns the peers that are probed, in order. `clock` gives a peer's
+/// answer for the true time, or `None` if the peer is silent.
+fn probed(
+    node: &mut Node<Counted>,
+    span: Range<u64>,
+    clock: impl Fn(Incarnation, Millis) -> Option<Millis>,
+) -> Vec<Incarnation> {
+    let mut probed = Vec::new();
+    for now in span.step_by(50).map(Millis) {
+        for (from, message) in sent(node.handle(now, Event::Tick { wall: now })) {
+            let Message::AskClock { asked } = message else { continue };
+            probed.push(from);
+            if let Some(wall) = clock(from, now) {
+                node.handle(now, Event::Received { from, message: Message::Clock { asked, wall } });
             }
         }
     }
-    assert_eq!(asked.len(), 80);
-    assert!(asked.values().all(|count| *count == 10), "{asked:?}");
+    probed
+}
+
+fn distinct(peers: Vec<Incarnation>) -> usize {
+    BTreeSet::from_iter(peers).len()
+}
+
+#[test]
+fn an_idle_node_with_few_peers_probes_each_of_them_once_a_second() {
+    let mut node = linked_to(8);
+    assert_eq!(probed(&mut node, 1_000..11_000, |_, now| Some(now)).len(), 8 * 10);
+}
+
+#[test]
+fn an_idle_node_probes_as_often_with_80_peers_as_with_12_and_all_get_their_turn() {
+    for count in [12, 80] {
+        let probed = probed(&mut linked_to(count), 1_000..21_000, |_, now| Some(now));
+        assert_eq!(probed.len(), 4 * 20);
+        assert_eq!(distinct(probed), count);
+    }
+}
+
+#[test]
+fn a_node_probes_all_of_its_many_peers_as_soon_as_a_table_is_awake() {
+    let mut node = linked_to(80);
+    node.create(Millis(1_000), "t", Declaration::default()).expect("there is room");
+    assert_eq!(distinct(probed(&mut node, 1_000..1_050, |_, now| Some(now))), 80);
+}
+
+#[test]
+fn one_late_answer_makes_a_node_probe_all_of_its_many_peers_until_it_comes() {
+    let mut node = linked_to(80);
+    let silent = probed(&mut node, 1_000..1_050, |_, _| None)[0];
+    let others = probed(&mut node, 1_050..2_050, |peer, now| (peer != silent).then_some(now));
+    assert_eq!(distinct(others), 80);
+    probed(&mut node, 2_050..4_000, |_, now| Some(now));
+    assert_eq!(probed(&mut node, 4_000..5_000, |_, now| Some(now)).len(), 4);
+}
+
+#[test]
+fn one_wrong_clock_makes_a_node_measure_all_of_its_many_peers() {
+    let mut node = linked_to(80);
+    let all_set = probed(&mut node, 1_000..3_000, |_, now| Some(now.plus(60_000)));
+    assert_eq!(distinct(all_set), 80);
 }
 
 #[test]

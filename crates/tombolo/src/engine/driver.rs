@@ -66,19 +66,22 @@ async fn busy(engine: &Engine) {
 /// since the last call. If it is long, this process was suspended and read nothing, so it is not
 /// counted as the peers' silence.
 fn watch_links(engine: &Arc<Engine>, paused: Duration) {
+    let detector = &engine.detector;
     for link in engine.mesh.links().iter() {
-        if paused > engine.detector.ping_interval {
-            // `heard` must not pass the present, or it would hide a silence that begins now.
-            let paused = (paused.as_millis() as u64).min(link.silent_millis());
-            link.counters.heard.fetch_add(paused, Relaxed);
-            link.counters.heard_data.store(steady().0, Relaxed);
+        if paused > detector.ping_interval {
+            link.excuse(paused.as_millis() as u64);
         }
+        // In a large cluster at rest, a healthy peer is silent until its turn comes.
         let silent = link.silent_millis();
-        if Duration::from_millis(silent) >= engine.detector.silence_timeout {
+        if Duration::from_millis(silent) >= detector.silence_timeout
+            && Duration::from_millis(link.overdue_millis()) >= detector.answer_timeout()
+        {
             engine.link_down(link, &format!("nothing was heard for {silent} ms"));
         }
         let quiet = steady().0.saturating_sub(link.counters.heard_data.load(Relaxed));
-        if Duration::from_millis(quiet) >= STALL + engine.detector.silence_timeout {
+        if Duration::from_millis(quiet) >= STALL + detector.silence_timeout
+            && Duration::from_millis(link.unanswered_millis()) >= STALL
+        {
             engine.link_down(link, "the data lane brings nothing that can be read");
         }
         if link.data.stalled() >= STALL {

@@ -478,7 +478,7 @@ impl Engine {
     }
 
     fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
-        let why = link.explain(why);
+        let why = link.explain(why, self.detector.silence_timeout);
         tracing::info!(peer = link.peer.name, why, "the link is down");
         self.down_history.link_ended(&link.peer.name, &why, link.counters.fresh.load(Relaxed));
         self.refused_tables.lock().remove(&link.peer.name);

@@ -9,6 +9,7 @@ use super::slowest::Slowest;
 use crate::clock::{steady, steady_micros};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -82,7 +83,10 @@ pub(crate) type ReadingEnd = (OwnedReadHalf, Option<Opener>);
 pub(crate) struct Counters {
     /// The time at which bytes last arrived, by the steady clock.
     pub(crate) heard: AtomicU64,
-    /// The time at which the data lane last made progress. A peer pings there every second.
+    /// The time of the first probe that was sent after `heard`. An earlier time means that no probe
+    /// is outstanding.
+    probed: AtomicU64,
+    /// The time at which the data lane last made progress. Each probe includes a ping there.
     pub(crate) heard_data: AtomicU64,
     /// Time at which the last answered ping was sent on the data lane. The answer follows the
     /// peer's ops. So this node has all that the peer had written until then, unless ops are
@@ -141,8 +145,29 @@ impl Link {
         steady().0.saturating_sub(self.counters.heard.load(Relaxed))
     }
 
+    /// Returns the number of milliseconds for which the peer has been silent although it was probed.
+    pub(crate) fn overdue_millis(&self) -> u64 {
+        self.outstanding_probe().map_or(0, |probed| steady().0.saturating_sub(probed))
+    }
+
+    fn outstanding_probe(&self) -> Option<u64> {
+        let probed = self.counters.probed.load(Relaxed);
+        (probed > self.counters.heard.load(Relaxed)).then_some(probed)
+    }
+
+    /// Discounts `paused` milliseconds in which this process was suspended and read nothing.
+    pub(crate) fn excuse(&self, paused: u64) {
+        // `heard` must not pass the present, or it would hide a silence that begins now.
+        self.counters.heard.fetch_add(paused.min(self.silent_millis()), Relaxed);
+        self.counters.probed.store(0, Relaxed);
+        self.counters.heard_data.store(steady().0, Relaxed);
+    }
+
     /// Queues a message on its lane. Returns the length of its frame.
     pub(crate) fn send(&self, message: &Message) -> usize {
+        if matches!(message, Message::AskClock { .. }) && self.outstanding_probe().is_none() {
+            self.counters.probed.store(steady().0, Relaxed);
+        }
         let table = message.table().map(|id| id.0);
         tracing::trace!(peer = self.peer.name, table, "send: {message}");
         let encode = |out: &mut Vec<u8>| tombolo_wire::encode_message(out, message);
@@ -260,10 +285,11 @@ impl Link {
     }
 
     /// Explains why the link ended, with a remedy if there is one.
-    pub(crate) fn explain(&self, why: &str) -> String {
-        // The system's timeout is longer than that of a silent link. So if the system gave up the
-        // data lane, small packets still arrived, and only large ones were lost.
-        if !self.data.has_timed_out() {
+    pub(crate) fn explain(&self, why: &str, silence_timeout: Duration) -> String {
+        // If the system gave up the data lane while the peer was still heard, small packets arrived,
+        // and only large ones were lost.
+        let is_heard = Duration::from_millis(self.silent_millis()) < silence_timeout;
+        if !self.data.has_timed_out() || !is_heard {
             return why.to_owned();
         }
         let peer = &self.peer.name;

@@ -26,12 +26,15 @@ use tombolo_core::Incarnation;
 /// Longest time for which a writer with `Ack::Local` is held up.
 const PACE: Duration = Duration::from_millis(5);
 
-/// Sets the socket options of a link. Small packets are sent at once. A connection that the network
-/// has dropped is detected even when idle: after `silence` it is broken if data is in flight, and
-/// probed otherwise. An option that the system refuses only costs speed.
+/// Sets the socket options of a link. Small packets are sent at once. The system gives up a
+/// connection after `silence` without an acknowledgement, also an idle one. An option that the
+/// system refuses only costs speed.
 pub(crate) fn tune(stream: &TcpStream, silence: Duration) {
     let socket = socket2::SockRef::from(stream);
-    let keepalive = TcpKeepalive::new().with_time(silence).with_interval(silence / 5);
+    // The probes begin before `silence` is over. Otherwise one lost probe would end the connection.
+    let interval = (silence / 5).max(Duration::from_secs(1));
+    let idle = silence.saturating_sub(2 * interval).max(interval);
+    let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keepalive);
     let _ = socket.set_tcp_user_timeout(Some(silence));

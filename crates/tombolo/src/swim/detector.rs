@@ -57,6 +57,12 @@ impl Detector {
         self.clock_interval() / 4
     }
 
+    /// Returns the time in which a probe must be answered. For a peer that is probed in every
+    /// interval, it ends before the silence timeout does.
+    pub(crate) fn answer_timeout(&self) -> Duration {
+        self.silence_timeout - self.clock_interval() - self.rest()
+    }
+
     /// Returns the time after which the system gives up a connection on which nothing is
     /// acknowledged.
     pub(crate) fn tcp_timeout(&self) -> Duration {
