@@ -89,7 +89,7 @@ impl Reader {
         let pin = self.records.map.pin();
         let record = pin.get(key);
         self.note_use(record.as_deref());
-        self.records.lens.look(now).show(key, record.as_deref(), look)
+        self.records.lens.show(key, record.as_deref(), now, look)
     }
 
     /// The visible entry of `key`, as a record that outlives the read.

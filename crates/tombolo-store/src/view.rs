@@ -71,6 +71,39 @@ impl Lens {
         self.owners.store(owners.map(Arc::new));
     }
 
+    /// Does the same as [`Look::show`], for a single lookup.
+    ///
+    /// A lookup in a large table mostly waits for memory. The processor begins the next lookup
+    /// meanwhile only if few instructions depend on the record. So the usual case is short, and all
+    /// others are out of line.
+    #[inline]
+    pub(crate) fn show<R>(
+        &self,
+        key: &[u8],
+        record: Option<&Record>,
+        now: impl Fn() -> Millis,
+        see: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
+        match record {
+            Some(record) if record.is_simple_value() && !self.lists_owners.load(Relaxed) => {
+                let entry = record.entry();
+                see(entry.expires.is_none_or(|at| now() < at).then_some(entry))
+            }
+            _ => self.show_any(key, record, now, see),
+        }
+    }
+
+    #[inline(never)]
+    fn show_any<R>(
+        &self,
+        key: &[u8],
+        record: Option<&Record>,
+        now: impl Fn() -> Millis,
+        see: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
+        self.look(now).show(key, record, see)
+    }
+
     /// The present settings, for one read. `now` is called only if it matters.
     #[inline]
     pub(crate) fn look<N: Fn() -> Millis>(&self, now: N) -> Look<'_, N> {

@@ -235,6 +235,12 @@ impl Record {
         self.key() == key
     }
 
+    /// Returns true if the record is a single value, with no optional data except an expiry.
+    #[inline]
+    pub(crate) fn is_simple_value(&self) -> bool {
+        self.header().flags & !(OUTCOME | EXPIRES) == 0
+    }
+
     /// The key.
     #[inline]
     pub(crate) fn key(&self) -> &[u8] {

@@ -13,6 +13,7 @@ pub struct RawRecord<'a> {
 }
 
 /// Returns the record that an entry holds; `None` for a tombstone.
+#[inline]
 pub(crate) fn record<'a>(entry: &EntryRef<'a>) -> Option<RawRecord<'a>> {
     let expires = entry.expires.map(|at| at.0);
     entry.value.map(|value| RawRecord { value, expires })

@@ -26,8 +26,19 @@ impl RawTable {
 
     /// Returns the fragment of a record, by the key that it has in the store. In a bag that is a
     /// composite key, and all objects of a user's key lie in one fragment.
+    #[inline]
     pub(crate) fn part(&self, key: &[u8]) -> &Arc<SharedTable> {
-        let Some(fragments) = &self.fragments else { return &self.shared };
+        match &self.fragments {
+            None => &self.shared,
+            Some(fragments) => self.part_among(fragments, key),
+        }
+    }
+
+    fn part_among<'a>(
+        &self,
+        fragments: &'a [Arc<SharedTable>],
+        key: &[u8],
+    ) -> &'a Arc<SharedTable> {
         let of = fragments.len() as u16;
         let fragment = match composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
             Some((key, _)) => fragment_of(&key, of),
