@@ -125,11 +125,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A value that its key does not accept.
-    #[error("{origin}: `{value}` is not accepted. Accepted is {accepted}")]
+    #[error("{origin}: {value} is not accepted. Accepted is {accepted}")]
     Wrong {
         /// Place where the value was given.
         origin: Origin,
-        /// The value.
+        /// The value in quotes, or a placeholder if it may be secret.
         value: String,
         /// Description of the accepted values.
         accepted: &'static str,

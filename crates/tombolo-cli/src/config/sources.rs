@@ -147,7 +147,10 @@ fn parse<T>(texts: &[String], origin: Origin, value: &Value<T>) -> Result<T, Con
         Parse::Each(parse) => parse(texts),
     };
     parsed.ok_or_else(|| {
-        let shown = if value.is_confidential { "what is given".to_owned() } else { joined };
+        // A URL that was given to the wrong setting may contain a password.
+        let may_be_secret = value.is_confidential || joined.contains('@');
+        let shown =
+            if may_be_secret { "the given value".to_owned() } else { format!("`{joined}`") };
         ConfigError::Wrong { origin, value: shown, accepted: value.accepted }
     })
 }

@@ -195,7 +195,10 @@ fn discovery_takes_several_sources() {
 #[test]
 fn a_secret_does_not_appear_in_errors() {
     let error = config(Flags::from([("secret", "")]), &[], None).unwrap_err();
-    assert!(error.starts_with("--secret: `what is given` is not accepted"), "{error}");
+    assert!(error.starts_with("--secret: the given value is not accepted"), "{error}");
+    let misplaced = Flags::from([("join", "postgres://user:hunter2@host/db")]);
+    let error = config(misplaced, &[], None).unwrap_err();
+    assert!(!error.contains("hunter2"), "{error}");
 }
 
 #[test]
