@@ -64,7 +64,7 @@ impl NodeBuilder {
         let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
         let host = Host {
             me: id.incarnation(),
-            // Strangers do not know the secret, so they cannot make keys that collide.
+            // The scan seed derives from the secret, so outsiders cannot craft keys that collide.
             scan_seed: secrets.first().map_or(0, |secret| secret.derive("tombolo scan order 1")),
             limits,
             registry: Arc::clone(&registry),
@@ -87,7 +87,7 @@ impl NodeBuilder {
             Parts { local, common, registry, node, swim, throttle, detector, tasks, cleaning };
         let (timers, due) = tokio::sync::mpsc::unbounded_channel();
         let engine = Arc::new(Engine::new(parts, runtime.clone(), timers));
-        // Before the tasks run, because nothing else may write a table while it is loaded.
+        // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
             load_snapshots(&engine, keeper, found).await?;
         }
@@ -98,7 +98,7 @@ impl NodeBuilder {
         Ok(Node { handle: Handle::new(engine, thread), ack, snapshots })
     }
 
-    /// Prepares all that the node needs for handshakes.
+    /// Prepares the identity and credentials that the node needs for handshakes.
     async fn local(
         &mut self,
         runtime: &tokio::runtime::Handle,
@@ -110,7 +110,7 @@ impl NodeBuilder {
         #[cfg(feature = "tls")]
         let certificate = self.certificate.take().map(super::CertificateFiles::open).transpose()?;
         let encrypts = !self.plain_links && secrets.iter().any(Secret::is_some);
-        // With a certificate and no word of secrets, nothing else is accepted.
+        // With a certificate and no secret, only peers with a certificate are accepted.
         #[cfg(feature = "tls")]
         let secrets = if certificate.is_some() && !secrets.iter().any(Secret::is_some) {
             Vec::new()
@@ -134,7 +134,7 @@ impl NodeBuilder {
     fn bind(&self, runtime: &tokio::runtime::Handle) -> Result<(TcpListener, String), StartError> {
         let failed = |error| StartError::Listen { address: self.listen, error };
         let listener = std::net::TcpListener::bind(self.listen).map_err(failed)?;
-        // Tokio demands it of a listener that it did not open itself.
+        // Tokio requires a listener from `std` to be non-blocking.
         listener.set_nonblocking(true).map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
         let address = match &self.advertise {
@@ -182,7 +182,7 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, due: Timers) {
         let running = engine.running.clone();
         spawn(engine, async move { certificate.follow(running).await });
     }
-    // Not started with `spawn`, which would drop this task at the very moment that it waits for.
+    // Not started with `spawn`, which would drop this task on the cancellation that it waits for.
     let closing = Arc::clone(engine);
     engine.runtime.spawn(async move {
         closing.running.cancelled().await;
@@ -215,7 +215,7 @@ async fn load_snapshots(
     Ok(())
 }
 
-/// Stretches the secrets, which takes too long for a thread that runs other tasks.
+/// Runs key stretching on the secrets. A blocking thread does it, because it is slow.
 async fn stretched(
     runtime: &tokio::runtime::Handle,
     secrets: Vec<Secret>,
@@ -241,13 +241,13 @@ async fn open_snapshots(
     opened.map_err(|error| StartError::Snapshots { dir, error })
 }
 
-/// Starts a thread with its own runtime. It ends when the sender is used or dropped.
+/// Starts a thread with its own runtime. The thread ends when the sender is used or dropped.
 pub(super) fn own_thread() -> io::Result<(tokio::runtime::Handle, oneshot::Sender<()>)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
     let (stop, stopped) = oneshot::channel();
     std::thread::Builder::new().name("tombolo-tide".to_owned()).spawn(move || {
-        // A dropped sender ends the runtime like a message does.
+        // Dropping the sender stops the runtime, just as sending does.
         let _ = runtime.block_on(stopped);
         // Without a limit, a hook that blocks would keep the thread alive.
         runtime.shutdown_timeout(Duration::from_millis(100));

@@ -120,7 +120,7 @@ impl NodeBuilder {
     /// Sets the name of the cluster. Nodes of other clusters refuse to link. Default: `tombolo`.
     #[must_use]
     pub fn cluster_name(mut self, name: &str) -> Self {
-        // The preferred name stands first, and the default is there until it is set.
+        // Index 0 holds the preferred name, initially the default.
         name.clone_into(&mut self.clusters[0]);
         self
     }
@@ -167,11 +167,11 @@ impl NodeBuilder {
     /// process may have been met at any known address. With `None` the node never begins one for
     /// that reason. Default: 30 s.
     ///
-    /// Until then the node is not ready, and its tables are closed. It begins at once if no other
-    /// address is known, or if every address leads to a new node, too. If the machines answer that
-    /// nothing listens at the port, 3 s are enough. Two things hold up the beginning for as long as
-    /// they last: an address where a process answers but refuses the link or says nothing, and a
-    /// back-end that has never answered.
+    /// Until then the node is not ready, and its tables are closed. The node begins a cluster at
+    /// once if it knows no other address, or if every address leads to another new node. If the
+    /// machines refuse the connections, it waits only 3 s. Two conditions delay the start for as
+    /// long as they last: a process that accepts the connection but refuses the link or stays
+    /// silent, and a discovery back-end that has never answered.
     #[must_use]
     pub fn begin_after(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
@@ -181,7 +181,7 @@ impl NodeBuilder {
     /// Sets the number of new nodes, this one included, that must be linked before they begin a
     /// cluster. The node waits for them without a limit, and [`NodeBuilder::begin_after`] has no
     /// effect. Set the size of the cluster on all nodes, so that the halves of a split network
-    /// never begin two clusters. A node that finds a living cluster joins it at once. Default: no
+    /// never begin two clusters. A node that finds a running cluster joins it at once. Default: no
     /// number.
     #[must_use]
     pub fn expect(mut self, nodes: usize) -> Self {
@@ -190,7 +190,7 @@ impl NodeBuilder {
     }
 
     /// Begins a cluster as soon as every known address was tried once, unless one of them leads to
-    /// a living cluster. Use it for a single start, if you know that no cluster is running: a node
+    /// a running cluster. Use it for a single start, if you know that no cluster is running: a node
     /// that is only cut off from its cluster would begin an empty one beside it.
     #[must_use]
     pub fn begin(mut self) -> Self {
@@ -206,9 +206,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Accepts links with nodes of the secret `secret`, too. Use it to change the secret of a
-    /// running cluster node by node. The empty string stands for nodes without a secret. May be
-    /// called several times; a node accepts at most 8 secrets.
+    /// Accepts links with nodes that use `secret`, too. Use it to change the secret of a running
+    /// cluster node by node. The empty string stands for nodes without a secret. May be called
+    /// several times; a node accepts at most 8 secrets.
     #[must_use]
     pub fn accept_secret(mut self, secret: &str) -> Self {
         self.secrets.push(Secret::from(secret));
@@ -220,8 +220,8 @@ impl NodeBuilder {
     /// PEM format. They are read again every 5 s. Default: none.
     ///
     /// Every holder of such a certificate can join, so use an authority that issues no others. A
-    /// node that also has a [`secret`](NodeBuilder::secret) accepts links by either, while a
-    /// running cluster changes from one to the other.
+    /// node that also has a [`secret`](NodeBuilder::secret) accepts either credential, so that a
+    /// running cluster can switch from one to the other.
     ///
     /// Needs the feature `tls`.
     #[cfg(feature = "tls")]
@@ -240,8 +240,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Leaves links unencrypted although there is a secret. A link is only unencrypted if both of
-    /// its nodes are set so. Whoever can change the traffic between them can then write any record.
+    /// Leaves links unencrypted even if there is a secret. A link is unencrypted only if both of
+    /// its nodes set this option. An attacker who can alter their traffic can then write any
+    /// record.
     #[must_use]
     pub fn plain_links(mut self) -> Self {
         self.plain_links = true;
@@ -256,17 +257,17 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the time limit for those acknowledgements. Default: 5 s.
+    /// Sets the time that a write to a typed table waits for acknowledgements. Default: 5 s.
     #[must_use]
     pub fn ack_timeout(mut self, timeout: Duration) -> Self {
         self.ack_timeout = timeout;
         self
     }
 
-    /// Sets the largest difference between right clocks. A starting node whose clock is further off
-    /// is refused until the clock is set. A running node whose clock jumps follows the clocks of
-    /// the others. An expired record is hidden at once, and removed after this additional time.
-    /// Default: 1 s.
+    /// Sets the largest tolerated difference between the clocks of two nodes. A starting node whose
+    /// clock is further off is refused until the clock is set. A running node whose clock jumps
+    /// follows the clocks of the others. An expired record is hidden at once, and removed after
+    /// this additional time. Default: 1 s.
     #[must_use]
     pub fn max_drift(mut self, drift: Duration) -> Self {
         self.max_drift = drift;
@@ -293,17 +294,18 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how often each peer is asked for a sign of life, from 50 ms to 1 h. It is asked once a
-    /// second at least. The membership protocol probes a member a little more often. Default: 1 s.
+    /// Sets the interval between pings to each peer, from 50 ms to 1 h. Peers are pinged at least
+    /// once a second regardless. The membership protocol probes a member a little more often.
+    /// Default: 1 s.
     #[must_use]
     pub fn ping_interval(mut self, interval: Duration) -> Self {
         self.detector.ping_interval = interval;
         self
     }
 
-    /// Sets the time without a sign of life from a peer after which its link is closed. Writers
-    /// wait that long for a peer that hangs. A short time also breaks links to nodes that only
-    /// lacked CPU for a moment. At least twice the [`NodeBuilder::ping_interval`]. Default: 3 s.
+    /// Sets how long a peer may be silent before its link is closed. Writers wait that long for a
+    /// peer that hangs. A short timeout also breaks links to nodes that were only briefly starved
+    /// of CPU. Must be at least twice the [`NodeBuilder::ping_interval`]. Default: 3 s.
     #[must_use]
     pub fn silence_timeout(mut self, timeout: Duration) -> Self {
         self.detector.silence_timeout = timeout;
@@ -334,7 +336,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the number of allocated bytes from which on writes that grow are refused, with
+    /// Sets the memory limit in bytes. At the limit, writes that need more memory fail with
     /// [`WriteError::MemoryFull`](crate::WriteError::MemoryFull). Deletes and reads go on. Default:
     /// no limit.
     ///
@@ -371,7 +373,8 @@ impl NodeBuilder {
         V: Serialize + DeserializeOwned,
     {
         let resolve = Arc::new(resolve);
-        // The codec depends on the table, which is not known yet.
+        // The codec depends on the table, which is not known yet, so each table builds its own
+        // resolver.
         let of_table = move |codec: &Codec| -> Arc<dyn Resolver> {
             let resolve = Arc::clone(&resolve);
             let codec = codec.clone();
@@ -414,12 +417,12 @@ impl NodeBuilder {
     /// a second, [`Status::long_tasks`](crate::Status) lists it.
     ///
     /// Two things wait for the hook: its next calls, and the return of the node that went down.
-    /// This node does not link with that node again before the hook has returned, or
-    /// [`NodeBuilder::hold_back`] has passed. So the hook may delete the records of the node, and
-    /// cannot meet records that the node writes after its return. The hook may also write to
-    /// tables: no write waits for the node that is held back.
+    /// This node does not link with the other node again until the hook has returned, or
+    /// [`NodeBuilder::hold_back`] has passed. So the hook may delete the other node's records
+    /// without hitting any that were written after its return. The hook may also write to tables:
+    /// no write waits for the node that is held back.
     ///
-    /// Each node holds back for its own hooks only. If hooks on several nodes delete the same
+    /// Each node delays the link for its own hooks only. If hooks on several nodes delete the same
     /// records, the node can return as soon as the fastest hook is done. So let one node delete
     /// them, for example [the leader](crate::Node::leader).
     #[must_use]
@@ -441,7 +444,7 @@ impl NodeBuilder {
     }
 
     /// Calls `hook` with every event of the node, in the same way as [`NodeBuilder::on_node_down`].
-    /// Only its own next calls wait for it.
+    /// A slow hook delays only its own later calls.
     #[must_use]
     pub fn on_event(self, hook: impl Fn(&NodeEvent) + Send + 'static) -> Self {
         self.hook("on_event", hook, false)
@@ -461,7 +464,7 @@ impl NodeBuilder {
     /// Keeps snapshots of all tables in the directory `dir`.
     ///
     /// The directory belongs to this node alone, and is created if it does not exist. Each changed
-    /// table is written at the interval `every`, and once more by [`Node::leave`]. Writers are not
+    /// table is saved at the interval `every`, and once more by [`Node::leave`]. Writers are not
     /// stopped. If the disk fails, the node goes on, and [`Status::snapshots`](crate::Status) has
     /// the error. Default: no snapshots.
     ///
@@ -516,11 +519,11 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`StartError`]. No node runs then.
+    /// [`StartError`] if the node cannot start. Nothing is left running.
     ///
     /// # Panics
     ///
-    /// Outside of a Tokio runtime.
+    /// Panics if called outside a Tokio runtime.
     pub async fn start(self) -> Result<Node, StartError> {
         let (runtime, thread) = if self.on_current_runtime {
             (tokio::runtime::Handle::current(), None)

@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use tombolo_discovery::AddressError;
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME};
 
-/// Reason why a node could not start. Nothing runs then.
+/// Reason why a node could not start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The address to listen on is taken, or does not belong to this machine.
     #[error("cannot listen on {address} for other nodes: {error}")]
     Listen {
-        /// The address.
+        /// The address to listen on.
         address: SocketAddr,
         /// The error of the operating system.
         error: io::Error,
@@ -31,7 +31,7 @@ pub enum StartError {
     /// The builder accepts more secrets or cluster names than a handshake can carry.
     #[error("{count} {what} are given, and at most {MAX_ACCEPTED} are allowed")]
     TooMany {
-        /// `secrets` or `cluster names`.
+        /// The setting with too many values: `secrets` or `cluster names`.
         what: &'static str,
         /// Number of different secrets or names.
         count: usize,
@@ -48,12 +48,12 @@ pub enum StartError {
     /// The directory for snapshots cannot be used. Repair it, or choose another.
     #[error("cannot keep snapshots in {}: {error}", dir.display())]
     Snapshots {
-        /// The folder.
+        /// The snapshot directory.
         dir: PathBuf,
         /// The error of the operating system.
         error: io::Error,
     },
-    /// The times of the failure detector are out of range, or do not fit together.
+    /// The timeouts of the failure detector are out of range, or inconsistent with each other.
     #[error(
         "ping_interval, silence_timeout and suspicion_timeout must lie between 50 ms and 1 h, and \
          silence_timeout must be at least twice ping_interval, or one late answer breaks a link"
