@@ -1,6 +1,6 @@
 //! Nodes that may not link again yet, because the program still cleans up after them.
 //!
-//! A hook that deletes the records of a node that went down must not meet those that the node
+//! A hook that deletes the records of a node that went down must not hit records that the node
 //! writes after its return. So no new link is made with a node while its `on_node_down` hooks run.
 //! Nothing waits for such a node meanwhile, also no write that a hook makes. The time is bounded:
 //! hooks of two nodes may wait for each other, or never return.
@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 pub(crate) struct Cleaning {
     /// The number of hooks that are called for each node that goes down.
     hooks: usize,
-    /// The longest that a node is held back.
+    /// Longest time for which a node is held back.
     limit: Duration,
     open: Mutex<BTreeMap<String, Open>>,
 }
 
-/// The hooks that are called for one node.
+/// Pending `on_node_down` hook calls for one node.
 struct Open {
     /// The moment at which the node went down.
     since: Instant,
@@ -32,7 +32,7 @@ impl Cleaning {
         Cleaning { hooks, limit, open: Mutex::default() }
     }
 
-    /// True if nodes are held back at all.
+    /// True if holding back is enabled: there are such hooks, and the time limit is not zero.
     pub(crate) fn is_wanted(&self) -> bool {
         self.hooks > 0
     }
@@ -41,7 +41,8 @@ impl Cleaning {
     pub(crate) fn begin(&self, node: &str) {
         if self.is_wanted() {
             let mut open = self.open.lock();
-            // Hooks for an earlier end of the node may still run. The node waits for these as well.
+            // Hooks from an earlier time that the node went down may still run. Count those calls,
+            // too.
             let calls = open.get(node).map_or(0, |open| open.calls) + self.hooks;
             open.insert(node.to_owned(), Open { since: Instant::now(), calls });
         }
@@ -59,7 +60,7 @@ impl Cleaning {
         }
     }
 
-    /// True if a node may not link yet. One that was held back for the longest time is let in.
+    /// True if a node may not link yet. Once the time limit has passed, the node is let in.
     pub(crate) fn holds_back(&self, node: &str) -> bool {
         let mut all = self.open.lock();
         let Some(open) = all.get(node) else { return false };
@@ -70,7 +71,7 @@ impl Cleaning {
                 limit = ?self.limit,
                 "the node is linked although an on_node_down hook has not returned"
             );
-            // Removed, so that the warning comes only once.
+            // Remove the entry, so that the warning is logged only once.
             all.remove(node);
         }
         !over

@@ -14,7 +14,7 @@ use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
 /// Number of events that a listener may be behind before it misses the oldest.
 const KEPT: usize = 1_024;
 
-/// Something that happened on this node, or of which it has heard.
+/// An event that happened on this node, or that this node learned of.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum NodeEvent {
@@ -33,9 +33,9 @@ pub enum NodeEvent {
     /// A key has concurrent values between which the table's policy does not decide. All of them
     /// stay until the key is written or resolved.
     Conflict {
-        /// The table.
+        /// Name of the table.
         table: String,
-        /// The key.
+        /// Key that has the concurrent values.
         key: Vec<u8>,
         /// Reason why the policy does not decide.
         cause: String,
@@ -43,9 +43,9 @@ pub enum NodeEvent {
     /// A sync of a table with a peer is complete. A table with several fragments has one such event
     /// for each of them.
     Synced {
-        /// The table.
+        /// Name of the table.
         table: String,
-        /// The peer.
+        /// Name of the peer.
         peer: String,
         /// Number of records that came from the peer.
         brought: u64,
@@ -57,33 +57,33 @@ pub enum NodeEvent {
     },
     /// A table was synced with every linked node.
     Complete {
-        /// The table.
+        /// Name of the table.
         table: String,
     },
-    /// A table is held apart from that of a peer, because both were written without the other.
+    /// A table is held apart from a peer's copy, because each side has writes that the other lacks.
     Apart {
-        /// The table.
+        /// Name of the table.
         table: String,
-        /// The peer.
+        /// Name of the peer.
         peer: String,
     },
-    /// A table that was held apart joins that of the peer.
+    /// A table that was held apart is merged with the peer's copy.
     Rejoined {
-        /// The table.
+        /// Name of the table.
         table: String,
-        /// The peer.
+        /// Name of the peer.
         peer: String,
     },
     /// A table was altered.
     Altered {
-        /// The table.
+        /// Name of the table.
         table: String,
         /// New declaration of the table, as text.
         declaration: String,
     },
     /// A table was dropped, on this node or another.
     Dropped {
-        /// The table.
+        /// Name of the table.
         table: String,
     },
     /// A function of the program (hook, resolver or discovery back-end) panicked or does not
@@ -104,7 +104,7 @@ pub enum NodeEvent {
         node: String,
         /// Lead of the clock in milliseconds; negative if it is behind.
         ahead: i64,
-        /// True if the difference is too large, false once it no longer is.
+        /// True if the clock is off by too much, false once it is back within the limit.
         wrong: bool,
     },
 }
@@ -135,7 +135,8 @@ impl Events {
 
 /// Stream of a node's events, from its creation on.
 ///
-/// It ends with the node. A listener that is more than 1,024 events behind misses the oldest.
+/// The stream ends when the node stops. A listener that is more than 1,024 events behind misses the
+/// oldest.
 pub struct EventStream {
     next: ReusableBoxFuture<'static, (Option<NodeEvent>, Listener)>,
 }
@@ -175,8 +176,8 @@ impl Listener {
     async fn next(mut self) -> (Option<NodeEvent>, Listener) {
         loop {
             let event = tokio::select! {
-                // Events come first, so that a listener still gets those from before the end of the
-                // node.
+                // Poll events first, so that a listener still gets those that were sent before the
+                // node stopped.
                 biased;
                 event = self.receiver.recv() => event,
                 () = self.running.cancelled() => return (None, self),
@@ -218,7 +219,7 @@ pub(crate) async fn run_hook(
         let call = tokio::task::spawn_blocking(move || {
             // `Tasks::call` has already reported a panic.
             let _ = tasks.call(&called.name, None, || (called.call)(&event));
-            // Also after a panic: a hook that fails must not keep the node out.
+            // End the hold-back even after a panic: a failing hook must not keep the node out.
             if let NodeEvent::NodeDown { node, .. } = &event
                 && called.cleans_up
             {

@@ -1,5 +1,5 @@
-//! A table's policy at work: the value that readers see while a key has siblings, and the value
-//! that replaces them.
+//! Application of a table's policy: the value that readers see while a key has siblings, and the
+//! value that replaces them.
 
 use crate::callback::prepared;
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version, Versioner};
@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tombolo_core::{Declaration, EntryRef, Merged, Millis, PartKey, Policy};
 use tombolo_store::{Shown, View};
 
-/// Time for which readers do without a resolver that panicked, in milliseconds.
+/// Time for which readers skip a resolver after it panicked, in milliseconds.
 const PAUSE: u64 = 1_000;
 
-/// Age in milliseconds from which on a call of the program's function counts as stuck. Readers see
-/// the newest sibling until the call returns.
+/// Age in milliseconds at which a call of a user callback counts as stuck. Readers see the newest
+/// sibling until the call returns.
 const STUCK: u64 = 100;
 
 /// Policy of a table, with the functions that it needs to judge siblings.
@@ -26,7 +26,7 @@ pub(crate) struct Judge {
     functions: Arc<Functions>,
     /// Method of finding the version of a value, if the policy compares versions.
     versions: Option<Versions>,
-    /// Steady time until which readers see the newest sibling, because the resolver panicked.
+    /// Monotonic time until which readers see the newest sibling, because the resolver panicked.
     paused_until: AtomicU64,
 }
 
@@ -40,11 +40,12 @@ enum Versions {
 pub(crate) enum Verdict {
     /// The sibling with this index stays.
     Keep(usize),
-    /// This value replaces the siblings.
+    /// The contained value replaces the siblings.
     Value(Vec<u8>),
     /// The key is deleted.
     Delete,
-    /// The policy does not decide, for this reason. All siblings stay until the key is resolved.
+    /// The policy does not decide, for the contained reason. All siblings stay until the key is
+    /// resolved.
     Undecided(String),
 }
 
@@ -75,10 +76,10 @@ impl Judge {
         }
     }
 
-    /// Decides about at least two visible siblings that differ, the newest last.
+    /// Applies the policy to two or more visible siblings that differ. The newest comes last.
     pub(crate) fn judge(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
         if let Some(part) = PartKey::parse(key) {
-            // All collections have the same rules.
+            // Records of collections merge by fixed rules, regardless of the policy.
             let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
             return match part.role.merge(values) {
                 Merged::Keep(at) => Verdict::Keep(at),
@@ -87,8 +88,8 @@ impl Judge {
         }
         #[deny(clippy::wildcard_enum_match_arm)]
         match &self.policy {
-            // The policy `newest` chooses the newest sibling. With the others siblings only stem
-            // from before an alteration of the table, or from concurrent writers of one island.
+            // `newest` chooses the newest sibling. Under the other policies, siblings come only
+            // from before an alteration of the table, or from concurrent writers in one island.
             Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::YieldIsland => {
                 Verdict::Keep(siblings.len() - 1)
             }
@@ -114,18 +115,19 @@ impl Judge {
                 None => return Verdict::Undecided(format!("no function {name:?} is registered")),
             },
         };
-        // Siblings that are shown have a value: deletes are not among them.
+        // Visible siblings always have a value: tombstones are not among them.
         let version = |entry: &EntryRef<'_>| find(entry.value.unwrap_or_default());
         let find_all = || siblings.iter().map(version).collect::<Vec<Option<Version>>>();
         let found = match versions {
-            // Reading a field runs no code of the program, so it needs neither a guard nor a watch.
+            // Reading a field runs no user code, so it needs neither a panic guard nor call
+            // tracking.
             Versions::Path(_) => Ok(find_all()),
             Versions::Named(name) => self.call(&version_name(name), find_all),
         };
         match found {
             Ok(found) => {
-                // The siblings are in the order of rule 7, the newest last. So all nodes choose the
-                // same of several values with one version.
+                // The siblings are in the order of rule 7, the newest last. So all nodes break a
+                // tie between equal versions in the same way.
                 let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
                 Verdict::Keep(best.unwrap_or_default())
             }
@@ -173,7 +175,7 @@ impl Judge {
         let ask = || self.call(&resolver_name(name), || resolver.resolve(key, &shown));
         match (ask(), ask()) {
             (Err(panic), _) | (_, Err(panic)) => {
-                // Every read of the key would run into the panic again.
+                // Suspend the resolver for a while, or every read of the key would panic again.
                 self.paused_until.store(steady().0 + PAUSE, Relaxed);
                 Verdict::Undecided(format!("the resolver {name:?} panicked: {panic}"))
             }
@@ -192,16 +194,16 @@ impl Judge {
 impl View for Judge {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
         let newest = Shown::Sibling(siblings.len() - 1);
-        // Outcomes are not resolved again: two resolvers that disagree would never end.
-        // The records of collections have no such resolvers, and sums always count together.
+        // Outcomes are not resolved again: two resolvers that disagree would loop for ever. Records
+        // of collections are exempt: they have fixed rules, and sums must always be combined.
         let settled =
             siblings.iter().all(|entry| entry.mark.outcome) && PartKey::parse(key).is_none();
         if settled || steady().0 < self.paused_until.load(Relaxed) || self.is_stuck() {
             return newest;
         }
         let ask = || self.judge(key, siblings);
-        // Under the lock of a table there may be no answer. The caller then reads again, so the
-        // newest sibling is only a stopgap.
+        // Under a table's lock a prepared verdict may be missing. The caller then reads again, so
+        // the newest sibling is only a placeholder.
         let verdict = if self.asks_the_program() {
             prepared::verdict(siblings, ask).unwrap_or(Verdict::Keep(siblings.len() - 1))
         } else {

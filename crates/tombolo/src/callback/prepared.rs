@@ -1,15 +1,15 @@
 //! Verdicts of a resolver that are prepared before the table is locked.
 //!
 //! A resolver may take long, or never return. Under a table's lock it would block all writers and
-//! links. So a caller that reads keys under the lock first asks the resolver without it. Under the
-//! lock the caller uses those verdicts, if the keys still hold the same siblings.
+//! links. So a caller that reads keys under the lock first calls the resolver without the lock.
+//! Under the lock the caller uses those verdicts, if the keys still hold the same siblings.
 
 use crate::callback::policy::Verdict;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, EntryRef};
 
-/// Number of attempts, if other writes change the siblings between the question and the lock.
+/// Maximum number of attempts, if the siblings change between the resolver call and locking.
 pub(crate) const TRIES: usize = 3;
 
 /// Verdicts of a resolver, by the siblings that they are about. Equal dots mean equal values, and a
@@ -17,22 +17,21 @@ pub(crate) const TRIES: usize = 3;
 type Answers = BTreeMap<Vec<Dot>, Verdict>;
 
 enum Mode {
-    /// Resolvers are asked.
+    /// Default mode: each read of siblings calls the resolver.
     Ask,
-    /// Resolvers are asked once about the same siblings, and the answers are kept.
+    /// The resolver is called once for each set of siblings, and its verdicts are cached.
     Keep(Answers),
-    /// No resolver is asked. The answers were prepared before; `missed` is set if another was
-    /// needed.
+    /// No resolver is called; only cached verdicts are used. `missed` is set if one was lacking.
     Locked { answers: Answers, missed: bool },
 }
 
-// The store calls the policy in the middle of a read, and has no argument to pass an answer along.
-// Both run on the thread of the caller.
+// The mode is thread-local because the store calls the policy in the middle of a read, with no
+// argument for passing verdicts. The read and the policy run on the caller's thread.
 thread_local! {
     static MODE: RefCell<Mode> = const { RefCell::new(Mode::Ask) };
 }
 
-/// Answers from before the lock.
+/// Resolver verdicts that were computed before the table was locked.
 #[derive(Default)]
 pub(crate) struct Prepared(Answers);
 
@@ -45,7 +44,7 @@ impl Drop for Reset {
     }
 }
 
-/// Runs `look`, which reads keys, and keeps the answers of the resolver that it asks.
+/// Runs `look`, which reads keys, and caches the verdicts of the resolver calls that it causes.
 pub(crate) fn prepare<R>(look: impl FnOnce() -> R) -> (Prepared, R) {
     MODE.replace(Mode::Keep(Answers::new()));
     let _reset = Reset;

@@ -46,7 +46,7 @@ impl Functions {
 
 /// Runs a function of the program. Catches a panic, and returns it as text.
 pub(crate) fn guarded<R>(run: impl FnOnce() -> R) -> Result<R, String> {
-    // Only state of the program itself can be left half changed by the panic.
+    // Unwind safety: the panic can leave only the user program's own state inconsistent.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         // `panic!` with a literal carries a `&str`, and with arguments a `String`.
         let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Age in milliseconds from which on a running call is named in the status.
+/// Age in milliseconds at which a running call appears in the status.
 const LONG: u64 = 1_000;
 
 /// Number of different faults that are kept; newer ones replace the oldest.
@@ -40,7 +40,7 @@ impl Task {
     }
 }
 
-/// A running call. Dropping this ends it.
+/// Guard for a running call. Dropping it removes the call from the list.
 struct Running<'t> {
     tasks: &'t Tasks,
     number: u64,
@@ -53,7 +53,7 @@ impl Drop for Running<'_> {
 }
 
 impl Tasks {
-    /// Calls a function of the program. The status names it while it takes long. A panic is caught,
+    /// Calls a user callback. The status lists the call if it takes long. A panic is caught,
     /// recorded as a fault, and returned as text.
     pub(crate) fn call<R>(
         &self,
@@ -126,7 +126,7 @@ impl Tasks {
         let now = steady().0;
         let running = self.running.lock();
         let age = |task: &Task| now.saturating_sub(task.since);
-        // The numbers ascend with the time, so the oldest call comes first.
+        // Call numbers increase over time, so the oldest call comes first.
         let long = running.1.values().filter(|task| age(task) > LONG);
         let named = long.map(|task| LongTask {
             what: task.what.clone(),
