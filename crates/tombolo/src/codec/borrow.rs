@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A type that is written as the same bytes as its borrowed form `B`: `String` as `str` is.
+/// A type that encodes to the same bytes as its borrowed form `B`, such as `String` and `str`.
 ///
 /// Typed tables take keys and values in any such form, as a `HashMap` does with
 /// [`Borrow`](std::borrow::Borrow). `Borrow` itself does not suffice: an array borrows as a slice,

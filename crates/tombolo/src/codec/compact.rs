@@ -14,7 +14,7 @@ use std::marker::PhantomData;
 /// - All programs must declare the type `V` alike. A field that is added, removed or moved makes
 ///   the values unreadable, or swaps them.
 /// - `V` must not use serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, nor contain
-///   types that read themselves from any format, like `serde_json::Value`.
+///   types that need a self-describing format, like `serde_json::Value`.
 /// - `last_version(FIELD)` does not find the fields.
 ///
 /// ```

@@ -4,9 +4,9 @@
 //! parts: the key that the caller knows, and an identity that tells the values under it apart.
 //!
 //! Composites compare like the pairs (key, identity). So the objects under one key are a range of
-//! the set table, and a range of keys is a range of composites. For that, a zero byte in the key is
-//! written as `00 FF`, and `00 00` ends the key: a key that ends is less than a longer one that
-//! begins with it, even if a zero byte comes next. The identity follows unchanged.
+//! the set table, and a range of keys is a range of composites. To preserve this order, a zero byte
+//! in the key is written as `00 FF`, and `00 00` ends the key: a key that ends is less than a
+//! longer one that begins with it, even if a zero byte comes next. The identity follows unchanged.
 
 use std::borrow::Cow;
 use std::ops::Bound;
@@ -46,7 +46,7 @@ pub(crate) fn begin(out: &mut Vec<u8>, key: &[u8]) {
 
 /// Returns the upper bound of the range of all byte strings that begin with `prefix`.
 pub(crate) fn upper(prefix: &[u8]) -> Bound<Vec<u8>> {
-    // The bound is the prefix with its last byte raised by one. FF cannot be raised, so trailing
+    // The bound is the prefix with its last byte incremented. FF cannot be incremented, so trailing
     // FFs are dropped first.
     match prefix.iter().rposition(|byte| *byte != u8::MAX) {
         None => Bound::Unbounded,
@@ -77,7 +77,7 @@ pub(crate) fn decode(composite: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
 /// Splits at the first [`ESCAPE`]: the bytes before it, the byte after it, and the rest.
 fn split(bytes: &[u8]) -> Option<(&[u8], u8, &[u8])> {
     let at = bytes.iter().position(|byte| *byte == ESCAPE)?;
-    // The slice cannot fail: it is empty if the escape is the last byte.
+    // Slicing cannot panic: the slice is empty if the escape is the last byte.
     let (after, rest) = bytes[at + 1..].split_first()?;
     Some((&bytes[..at], *after, rest))
 }

@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-/// A key or a value that cannot be stored, because its type does not write it, or could not read it
-/// again. Nothing was changed. Change the type.
+/// Error for a key or value that cannot be serialized, or could not be deserialized again. Nothing
+/// was changed. Change the type.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the {what} cannot be {done}: {cause}; change its type")]
 pub struct EncodeError {

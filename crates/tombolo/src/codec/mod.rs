@@ -37,13 +37,13 @@ pub(crate) const VALUE_ROOM: usize = 128;
 /// A record as bytes: key and value.
 pub(crate) type Record = (Vec<u8>, Vec<u8>);
 
-/// Returns true if `stored` is the value of type `V` whose bytes are `wanted`. Another version of
-/// the program may have written it with other fields, or in another order. So may a hash map.
+/// Returns true if `stored` and `wanted` encode the same value of type `V`. Another version of the
+/// program may have written other fields, or in another order. The order of a hash map varies, too.
 pub(crate) fn is_value<V>(stored: &[u8], wanted: &[u8]) -> bool
 where
     V: Serialize + DeserializeOwned,
 {
-    // Written again, the stored value has the fields and the order of this version of the program.
+    // Re-encoding gives the stored value the fields and the order of this version of the program.
     let again = || msgpack::encode(Vec::new(), &decode_value::<V>(stored).ok()?).ok();
     stored == wanted || again().is_some_and(|again| msgpack::same::is_same(&again.bytes, wanted))
 }
@@ -51,16 +51,16 @@ where
 /// Encoding of a table's keys and values as MessagePack, except for the keys of an ordered table:
 /// their bytes compare like the keys. A table's kind never changes.
 ///
-/// Serde can write types that it cannot read again, and then the record would be lost. So the first
-/// key and the first value of each codec are read back before they are stored; likewise all values
-/// that are doubtful. In debug builds every one is read back, so that tests find such types.
+/// Serde can write types that it cannot read again, and then the record would be lost. So each
+/// codec decodes its first key and first value before they are stored, and every value that the
+/// encoder flags as doubtful. Debug builds check every value, so that tests find such types.
 #[derive(Clone)]
 pub(crate) struct Codec {
     table: Arc<str>,
     ordered: bool,
-    /// Set once a key was read back.
+    /// Set once a key has passed the round-trip check.
     is_key_tried: OnceLock<()>,
-    /// Set once a value was read back.
+    /// Set once a value has passed the round-trip check.
     is_value_tried: OnceLock<()>,
 }
 
@@ -91,7 +91,7 @@ impl Codec {
     where
         P: Serialize + ?Sized,
     {
-        // A part need not be a whole key, so it is not read back.
+        // A prefix need not decode as a whole key, so it gets no round-trip check.
         Ok(self.encode_key(Vec::with_capacity(KEY_ROOM), part)?.bytes)
     }
 
@@ -147,12 +147,12 @@ impl Codec {
     fn try_key<K: Serialize + DeserializeOwned>(&self, bytes: &[u8]) -> Result<(), EncodeError> {
         let unreadable = |cause| EncodeError::unreadable("key", cause);
         let key: K = self.decode_key(bytes).map_err(|error| unreadable(error.cause))?;
-        // A program may look up a key that it has read from the table. It encodes that key again.
-        // If the bytes were different, it would not find the record.
+        // A program may look up a key that it has read from the table, which encodes the key again.
+        // With different bytes the lookup would miss the record.
         if self.encode_key(Vec::new(), &key)?.bytes != bytes {
             return Err(unreadable("it reads as another key".to_owned()));
         }
-        // An error only means that it is set already.
+        // An error only means that the flag is already set.
         let _ = self.is_key_tried.set(());
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::mem::take;
 const GUESSED: usize = 1024 * 1024;
 
 /// Encoded records, one after the other. They take two allocations in all: hundreds of small ones
-/// in each call would exceed what an allocator keeps at hand.
+/// per call would exhaust the allocator's caches.
 #[derive(Default)]
 pub(crate) struct Packed {
     bytes: Vec<u8>,
@@ -30,7 +30,7 @@ impl Packed {
         let Some(first) = items.next() else { return Ok(packed) };
         packed.bytes.reserve(KEY_ROOM + VALUE_ROOM);
         each(&mut packed, first)?;
-        // The hint may be wrong, so it reserves no more than `GUESSED`.
+        // The size hint may be wrong, so the reservation is capped at `GUESSED`.
         let more = items.size_hint().0;
         // The buffer has one record now, and the others are likely to be as long.
         packed.bytes.reserve(packed.bytes.len().saturating_mul(more).min(GUESSED));
@@ -57,7 +57,7 @@ impl Packed {
     {
         self.push_key::<K, Q>(codec, key)?;
         self.bytes = codec.add_value::<V, W>(take(&mut self.bytes), value)?;
-        // `push_key` has set the end to that of the key.
+        // `push_key` recorded an empty value, so move the value's end.
         if let Some((_, end)) = self.ends.last_mut() {
             *end = self.bytes.len();
         }

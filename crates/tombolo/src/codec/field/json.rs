@@ -13,7 +13,7 @@ use std::fmt;
 pub(super) fn find(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     // serde_json does not check the text that it skips for UTF-8.
     let text = std::str::from_utf8(value).ok()?;
-    // These are JSON's blanks. `trim_start` would also drop others, and accept invalid JSON.
+    // Trim only JSON whitespace. `trim_start` would drop more, and so accept invalid JSON.
     let mut text = text.trim_start_matches([' ', '\t', '\n', '\r']);
     for step in steps {
         text = child(text, step)?.get();
@@ -29,7 +29,7 @@ fn child<'a>(text: &'a str, step: &Step) -> Option<&'a RawValue> {
         b'[' => json.deserialize_seq(Element(step.index()?)),
         _ => return None,
     };
-    // With text after the value the whole is not valid JSON, and has no fields.
+    // Trailing text makes the value invalid JSON, which has no fields.
     json.end().ok()?;
     found.ok()?
 }
@@ -46,8 +46,8 @@ impl<'de> Visitor<'de> for Entry<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = None;
-        // The loop does not stop at the name: a later entry of the same name counts, and the rest
-        // must be valid JSON.
+        // Keep reading after a match: the last entry of that name wins, and the rest must be valid
+        // JSON.
         while let Some((key, value)) = map.next_entry::<&RawValue, &RawValue>()? {
             if is_named(key.get(), &self.0.name) {
                 found = Some(value);
@@ -80,7 +80,7 @@ impl<'de> Visitor<'de> for Element {
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
         let mut found = None;
         let mut index = 0;
-        // The elements behind the wanted one are read as well: they must be valid JSON.
+        // The elements after the wanted one are read as well: they must be valid JSON.
         while let Some(element) = elements.next_element::<&RawValue>()? {
             if index == self.0 {
                 found = Some(element);

@@ -28,7 +28,7 @@ pub(crate) struct Path {
 /// Formats that a path reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
-    /// JSON, or MessagePack if the value is a map or an array of it.
+    /// JSON, or MessagePack if the value starts with a MessagePack map or array.
     Json,
     MessagePack,
 }
@@ -44,7 +44,7 @@ struct Step {
 /// Error for a text that is not the path of a field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PathError {
-    /// The text has neither of the two forms.
+    /// The text starts with neither `/` nor `msgpack:/`.
     #[error(
         "{0:?} is not the path of a field: write /a/b for a field of JSON or MessagePack values, \
          msgpack:/a/b for one of MessagePack values only"
@@ -64,7 +64,7 @@ impl Path {
     ///
     /// # Errors
     ///
-    /// If `text` is of neither form, has a `~` that is not part of `~0` or `~1`, or has more than
+    /// Fails if `text` is not a path, has a `~` that is not part of `~0` or `~1`, or has more than
     /// 64 steps.
     pub(crate) fn parse(text: &str) -> Result<Path, PathError> {
         let (format, pointer) = match text.strip_prefix("msgpack:") {
@@ -91,7 +91,8 @@ impl Path {
     /// several entries of one name, the last one counts. Apart from the result, memory is needed
     /// only for one key and one byte for each level of nesting, whatever lengths the value claims.
     pub(crate) fn find(&self, value: &[u8]) -> Option<Scalar> {
-        // JSON begins with an ASCII character, a map or an array of MessagePack with a higher byte.
+        // JSON begins with an ASCII character; a MessagePack map or array begins with a higher
+        // byte.
         let is_ascii = value.first().is_none_or(u8::is_ascii);
         match self.format {
             Format::Json if is_ascii => json::find(value, &self.steps),

@@ -1,6 +1,6 @@
 //! Fields of MessagePack values.
 //!
-//! Nothing is built from the parts of a value that are skipped.
+//! Skipped parts of a value are not built in memory.
 
 use super::{Number, Scalar, Step, Timestamp};
 use crate::codec::msgpack::read::{Item, Reader};
@@ -27,8 +27,8 @@ fn child<'a>(value: &'a [u8], step: &Step) -> Option<&'a [u8]> {
     let mut found = None;
     match reader.item()? {
         Item::Map(entries) => {
-            // The loop does not stop at the name: a later entry of the same name counts, and the
-            // rest must be valid.
+            // Keep reading after a match: the last entry of that name wins, and the rest must be
+            // valid.
             for _ in 0..entries {
                 let is_named = is_key(&mut reader, step)?;
                 let value = reader.value()?;
@@ -57,7 +57,7 @@ fn is_key(reader: &mut Reader<'_>, step: &Step) -> Option<bool> {
     match reader.item()? {
         Item::Text(text) => return Some(text == step.name.as_bytes()),
         Item::Integer(integer) => return Some(step.integer == Some(integer)),
-        // No step names such a key. Its content still has to be skipped: `item` only read its
+        // No step can match an array or map key. Skip its content, since `item` read only the
         // length.
         Item::Array(elements) => reader.skip(elements)?,
         Item::Map(entries) => reader.skip(entries.checked_mul(2)?)?,

@@ -9,16 +9,16 @@ use std::cmp::Ordering;
 /// timestamp, and so on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scalar {
-    /// False before true.
+    /// A boolean; false sorts before true.
     Bool(bool),
-    /// A number, by its value.
+    /// A number, ordered by its value.
     Number(Number),
-    /// A timestamp of MessagePack, earlier before later.
+    /// A MessagePack timestamp, in chronological order.
     Timestamp(Timestamp),
-    /// A text, by its bytes in UTF-8. RFC 3339 times come in the order of time if all of them are
-    /// in UTC, written with `Z`, and have the same number of digits behind the point.
+    /// A string, ordered by its UTF-8 bytes. RFC 3339 times sort chronologically if all of them are
+    /// in UTC, written with `Z`, and have the same number of fractional digits.
     String(String),
-    /// Bytes of MessagePack.
+    /// A MessagePack byte string, ordered by its bytes.
     Bytes(Vec<u8>),
 }
 
@@ -70,7 +70,7 @@ impl Number {
         match self {
             Number::Integer(integer) => Some(integer),
             Number::Float(float) => {
-                // The cast saturates, and makes NaN a 0. The comparison finds out both.
+                // The cast saturates and turns NaN into 0. The comparison detects both cases.
                 let integer = float as i128;
                 (Number::Integer(integer) == self).then_some(integer)
             }
@@ -111,7 +111,7 @@ fn compare_mixed(integer: i128, float: f64) -> Ordering {
     if float >= LIMIT {
         return Ordering::Less;
     }
-    // Exact: an integral float within the limits is an integer of 128 bits.
+    // Exact: within the limits, the integral part of a float fits an `i128`.
     let whole = float.trunc();
     let fraction = float - whole;
     integer.cmp(&(whole as i128)).then_with(|| {

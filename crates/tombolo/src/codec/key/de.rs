@@ -36,8 +36,8 @@ impl<'b> Reader<'b> {
 
     fn bytes(&mut self) -> Result<Cow<'b, [u8]>, Error> {
         let unended = || Error::custom("a string or bytes without an end");
-        // A string ends like the key in a composite. The rest of the bytes stands where the
-        // identity would.
+        // A string is terminated like the key in a composite, so the "identity" is the remaining
+        // input.
         let (bytes, rest) = composite::decode(self.rest).ok_or_else(unended)?;
         self.rest = rest;
         Ok(bytes)
@@ -191,7 +191,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
     }
 
     fn is_human_readable(&self) -> bool {
-        // The writer says the same. Otherwise types with two forms would be read in the wrong one.
+        // Must match the serializer, or types with a text and a binary form would be misread.
         false
     }
 }
@@ -205,7 +205,7 @@ fn float_of_64(bits: u64) -> u64 {
     if bits >> 63 == 1 { bits ^ (1 << 63) } else { !bits }
 }
 
-/// The fields of a tuple, a struct or a variant, with the number that is left.
+/// Access to the fields of a tuple, struct or variant. Counts the fields that are left.
 struct Fields<'r, 'b> {
     reader: &'r mut Reader<'b>,
     left: usize,
@@ -254,7 +254,7 @@ impl<'de> de::MapAccess<'de> for Items<'_, '_> {
     }
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, Error> {
-        // The mark before the key also announces the value.
+        // A map value has no marker of its own: the one before its key covers the whole entry.
         seed.deserialize(&mut *self.0)
     }
 }

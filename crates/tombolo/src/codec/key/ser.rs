@@ -6,7 +6,7 @@ use serde::ser::{self, Error as _, Serialize, Serializer};
 
 /// Precedes each item of a sequence or map, and the value of a `Some`.
 pub(super) const MORE: u8 = 1;
-/// Stands after the last item, or for `None`.
+/// Marker that follows the last item, or encodes `None`.
 pub(super) const END: u8 = 0;
 /// Precedes the number of a variant that takes four bytes.
 pub(super) const WIDE: u8 = u8::MAX;
@@ -23,7 +23,7 @@ impl Writer {
         match u8::try_from(index) {
             Ok(index) if index < WIDE => self.out.push(index),
             _ => {
-                // No single byte is greater than this mark, so the later variants come last.
+                // `WIDE` is greater than every one-byte index, so the later variants sort last.
                 self.out.push(WIDE);
                 self.out.extend_from_slice(&index.to_be_bytes());
             }
@@ -58,8 +58,7 @@ impl Serializer for &mut Writer {
         serialize_u32: u32, |number| number;
         serialize_u64: u64, |number| number;
         serialize_u128: u128, |number| number;
-        // In raw bits negative numbers are greater than positive ones. Turning the sign over mends
-        // that.
+        // As raw bits, negative numbers sort after positive ones. Flipping the sign bit fixes that.
         serialize_i8: i8, |number| number ^ i8::MIN;
         serialize_i16: i16, |number| number ^ i16::MIN;
         serialize_i32: i32, |number| number ^ i32::MIN;
@@ -125,7 +124,7 @@ impl Serializer for &mut Writer {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
-        // A length in front would order lists by their lengths first.
+        // Write no length prefix, which would sort lists by length first.
         Ok(self)
     }
 
@@ -170,7 +169,7 @@ impl Serializer for &mut Writer {
     }
 
     fn is_human_readable(&self) -> bool {
-        // Binary forms compare like the values. As a text, the address 10.0.0.1 would come before
+        // Binary forms compare like the values. As text, the address 10.0.0.1 would come before
         // 9.0.0.1.
         false
     }

@@ -1,6 +1,6 @@
-//! Lists of bytes, which serde takes for lists of any numbers.
+//! Lists of bytes, which serde treats like any other list of numbers.
 //!
-//! `Vec<u8>` and `[u8; 16]` are stored as the bytes of MessagePack. These take half the space of an
+//! `Vec<u8>` and `[u8; 16]` are stored as MessagePack byte strings. These take half the space of an
 //! array of numbers, and half the time.
 
 use serde::de::{self, Deserializer, Visitor};

@@ -32,11 +32,12 @@ impl<'de> Decoder<'de> {
         decode: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.depth += 1;
-        // A variant is one level for the writer. It is two here if its type is not known yet.
+        // Allow twice the depth: a variant is one level for the encoder, but two here if its type
+        // is unknown.
         if self.depth > 2 * MAX_DEPTH {
             return Err(too_deep());
         }
-        // An error ends the decoding, so the depth need not be right after it.
+        // An error ends the decoding, so the depth need not be restored after one.
         let value = decode(self)?;
         self.depth -= 1;
         Ok(value)
@@ -53,7 +54,7 @@ impl<'de> Decoder<'de> {
             Item::Float(number) => visitor.visit_f64(number),
             Item::Text(text) => visitor.visit_borrowed_str(utf8(text)?),
             Item::Bytes(bytes) => {
-                // `Vec<u8>` and `[u8; N]` ask for a sequence. Types that ask for bytes come by
+                // `Vec<u8>` and `[u8; N]` ask for a sequence. Types that ask for bytes go through
                 // `deserialize_bytes`.
                 let mut bytes = Bytes { left: bytes.iter() };
                 let value = visitor.visit_seq(&mut bytes)?;
@@ -78,7 +79,7 @@ impl<'de> Decoder<'de> {
     }
 }
 
-/// Returns `value` if it took all items.
+/// Returns `value`, or an error if some items were not consumed.
 fn none_left<T>(value: T, left: usize) -> Result<T, Error> {
     // A tuple or an array stops at its own length. Further items show that another type was
     // written.
@@ -101,7 +102,8 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        // A field that this version of the program does not know costs no memory and no stack.
+        // Skip a field that this version of the program does not know, without allocation or
+        // recursion.
         self.reader.skip(1).ok_or_else(|| Error::custom("the bytes end too early"))?;
         visitor.visit_unit()
     }
@@ -180,7 +182,8 @@ struct Items<'d, 'de> {
 
 impl Items<'_, '_> {
     fn size_hint(&self) -> Option<usize> {
-        // An item has at least one byte. So a false count makes no reader reserve more than that.
+        // Each item takes at least one byte, so a forged count cannot reserve more than the input
+        // length.
         Some(self.left.min(self.decoder.left()))
     }
 }
@@ -262,7 +265,7 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
     }
 }
 
-/// Nil inside of as many `Some`.
+/// Deserializer for nil wrapped in `levels` layers of `Some`.
 struct Nil {
     levels: u8,
 }

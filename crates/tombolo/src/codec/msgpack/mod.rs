@@ -4,13 +4,13 @@
 //! added, removed and reordered. Some things differ from the crate `rmp-serde`, so that such types
 //! are read as they were written:
 //!
-//! - `Some(None)` and `Some(())` differ from `None`. Nil inside of `n` times `Some` is an extension
-//!   of type [`SOME`] with the byte `n`.
+//! - `Some(None)` and `Some(())` differ from `None`. Nil inside `n` layers of `Some` is an
+//!   extension of type [`SOME`] with the byte `n`.
 //! - Integers that need more than 64 bits are decimal text.
 //! - Types that have a text and a binary form use the text. Otherwise serde could not read them
 //!   inside of tagged, untagged and flattened types.
 //!
-//! And lists of `u8` are stored as bytes, which halves their size.
+//! In addition, lists of `u8` are stored as bytes, which halves their size.
 
 mod byte;
 mod de;
@@ -29,8 +29,8 @@ const SOME: i8 = b'S' as i8;
 /// First bytes of nil inside of `Some`. The number of levels follows as one byte.
 const SOME_NIL: [u8; 2] = [Marker::FixExt1.to_u8(), SOME as u8];
 
-/// Greatest number of containers, variants and options inside of each other. It keeps a value from
-/// another program from overflowing the stack.
+/// Maximum nesting depth of containers, variants and options. The limit keeps a value from another
+/// program from overflowing the stack.
 pub(super) const MAX_DEPTH: usize = 128;
 
 fn too_deep() -> Error {

@@ -35,7 +35,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn value(&mut self) -> Option<&'a [u8]> {
         let begin = self.rest;
         self.skip(1)?;
-        // `rest` is always the end of `begin`, so the difference is what was read.
+        // `rest` is always a suffix of `begin`, so the difference in length is what was read.
         Some(&begin[..begin.len() - self.rest.len()])
     }
 
@@ -48,7 +48,7 @@ impl<'a> Reader<'a> {
                 Item::Map(entries) => entries.checked_mul(2)?,
                 _ => 0,
             };
-            // Counts come from the bytes and may be false, so their sum may overflow.
+            // Counts come from untrusted input, so their sum may overflow.
             left = (left - 1).checked_add(inside)?;
         }
         Some(())
@@ -94,7 +94,7 @@ impl<'a> Reader<'a> {
             Marker::Ext8 => self.length_8().and_then(|n| self.extension(n))?,
             Marker::Ext16 => self.length_16().and_then(|n| self.extension(n))?,
             Marker::Ext32 => self.length_32().and_then(|n| self.extension(n))?,
-            // The only byte that the format gives no meaning.
+            // The only marker byte that MessagePack leaves undefined.
             Marker::Reserved => return None,
         })
     }

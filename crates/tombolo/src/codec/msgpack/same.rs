@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// Returns true if two encoded values differ at most in the order of the entries of their maps.
 pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
-    // Sorting allocates. Values of different lengths differ in more than an order.
+    // Compare the lengths first, because sorting allocates and does not change the length.
     one == other || one.len() == other.len() && sorted(one) == sorted(other)
 }
 

@@ -67,12 +67,12 @@ impl Writer {
     fn items(&mut self, shape: Shape, announced: Option<usize>) -> Result<Items<'_>, Error> {
         self.descend()?;
         let announced = announced.unwrap_or(0);
-        // An empty list could be one of bytes or of other items. Other programs expect an array.
+        // An empty list has no known item type. Write an array, which other programs expect.
         let shape = if shape == Shape::Bytes && announced == 0 { Shape::Array } else { shape };
         let start = self.out.len();
         self.header(shape, announced)?;
-        // The place of the header is kept, because the count or the type of the list may turn out
-        // to be another.
+        // Remember the header's position: it is rewritten if the count or item type turns out to
+        // differ.
         let header = start..self.out.len();
         Ok(Items { writer: self, shape, header, announced, count: 0, first_key: 0..0 })
     }
@@ -206,7 +206,8 @@ impl<'w> Serializer for &'w mut Writer {
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
         let start = self.out.len();
         self.nested(value)?;
-        // Only the written value shows that it is nil. As plain nil it would be read as `None`.
+        // Check afterwards if the value was written as nil, because plain nil would be read as
+        // `None`.
         let levels = match self.out[start..] {
             [marker] if marker == Marker::Null.to_u8() => 1,
             // This cannot overflow: `nested` refuses more than `MAX_DEPTH` levels.
@@ -277,7 +278,8 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Items<'w>, Error> {
-        // A type with a flattened part does not know its length. Its parts may share names.
+        // A type with a flattened part does not know its length. Its fields may have duplicate
+        // names.
         self.is_doubtful |= length.is_none();
         self.items(Shape::Map, length)
     }
@@ -321,7 +323,7 @@ pub(super) struct Items<'w> {
 }
 
 impl Items<'_> {
-    // Lists of bytes are often long, or the key of each lookup, so their loop is kept short.
+    // Byte lists are often long, or are keys encoded for every lookup, so this path is kept short.
     #[inline]
     fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
         // `ByteOnly` writes nothing, so a value that it refuses can still be written in full.
@@ -344,7 +346,7 @@ impl Items<'_> {
         value.serialize(&mut *self.writer)
     }
 
-    /// Writes the bytes so far again as an array of numbers, because another value follows.
+    /// Rewrites the bytes so far as an array of numbers, because the next item is not a byte.
     #[cold]
     fn become_array(&mut self) -> Written {
         let bytes = self.writer.out.split_off(self.header.end);
@@ -363,8 +365,8 @@ impl Items<'_> {
         if self.count == 1 {
             self.first_key = start..out.len();
         } else if out[start..] == out[self.first_key.clone()] {
-            // This may be the tag of an enum, which serde writes first. It cannot read an enum
-            // whose content has a field of the tag's name.
+            // The first key, which may be an enum's tag, is repeated. Serde cannot read an enum
+            // whose content has a field named like its tag.
             self.writer.is_doubtful = true;
         }
         Ok(())
