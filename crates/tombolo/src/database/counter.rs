@@ -16,7 +16,7 @@ impl Counter {
     ///
     /// [`DatabaseError::OtherType`], and [`DatabaseError::Refused`] if the text is not a number.
     pub fn get(&self) -> Result<i64, DatabaseError> {
-        // This read only checks the type. The number itself is what was set, plus all increments.
+        // This read only checks the type. The number is the last value set plus all increments.
         self.place.read(|_, _| ())?;
         match self.place.database.raw.get(&self.place.key) {
             None => Ok(0),
@@ -25,7 +25,7 @@ impl Counter {
     }
 
     /// Adds to the number, and returns the result as this node knows it. Increments of other nodes
-    /// may be on their way: numbers that no other node gets need
+    /// may still be in flight. For numbers that are unique across nodes, use
     /// [`RawTable::execute`](crate::raw::RawTable::execute).
     ///
     /// # Errors
@@ -40,7 +40,7 @@ impl Counter {
         };
         match self.place.write(|at, _| at.execute(&op)).await? {
             AtomicResult::Done(Some(sum)) => parse(&sum),
-            // The operation has no condition, and always tells the sum.
+            // Unreachable: the operation has no condition, and always returns the sum.
             _ => Err(Refused::NotANumber(INTEGER).into()),
         }
     }

@@ -11,8 +11,8 @@ pub enum DatabaseError {
     /// The leader has not confirmed a transaction. The error says whether its writes were made.
     #[error(transparent)]
     Leader(#[from] AtomicError),
-    /// The key holds another type, such as a set in the place of a map. Nothing was changed. Use
-    /// another key, or delete this one.
+    /// The key holds another type, such as a set instead of a map. Nothing was changed. Use another
+    /// key, or delete this one.
     #[error("the key holds another type; use another key, or delete this one")]
     OtherType,
     /// The write was not made, for example because the value is not a number that could be added

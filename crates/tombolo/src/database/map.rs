@@ -6,7 +6,7 @@ use tombolo_store::Member;
 
 /// A map from names to values. Redis clients see it as a hash.
 ///
-/// Of two concurrent values under one name the later stays. A name that is written again survives a
+/// If a name is written concurrently, the later value wins. A name that is written again survives a
 /// concurrent removal. Increments of a value add up.
 #[derive(Clone, Debug)]
 pub struct Map {
@@ -50,8 +50,8 @@ impl Map {
         self.place.add(|at, members| at.put_member(members, part, value.as_ref(), None)).await
     }
 
-    /// Adds to the whole number under `name`, which is 0 if there is none. Returns the sum as this
-    /// node knows it.
+    /// Adds to the integer under `name`, which is 0 if there is none. Returns the sum as this node
+    /// knows it.
     ///
     /// # Errors
     ///

@@ -23,9 +23,10 @@ use tombolo_store::{Collection, Members};
 
 /// A replicated table of counters, maps, sets and sorted sets, each under a key of its own.
 ///
-/// Every node writes to its own copy at once, also during a split. When the sides meet again, the
-/// increments of both add up, and the members of both are there. A removal removes only what its
-/// node had seen. A key that got two types keeps one of them: the other is in the conflict ledger.
+/// Every node writes to its own copy at once, also during a split. When the split heals, the
+/// increments of both sides add up, and the members of both are kept. A removal removes only what
+/// its node had seen. A key that got two types keeps one of them: the other is in the conflict
+/// ledger.
 ///
 /// Redis clients of the same cluster see the same data: the databases 0 and 7 are called `default`
 /// and `db7` here. Keys, names and values are bytes, so that every language can read them.
@@ -72,29 +73,28 @@ impl Database {
         &self.raw
     }
 
-    /// Returns the counter under `key`. It is 0 until somebody adds to it.
+    /// Returns the counter under `key`. A new counter is 0.
     pub fn counter(&self, key: impl Into<Vec<u8>>) -> Counter {
         Counter { place: self.place(key, CollectionType::Counter) }
     }
 
-    /// Returns the map under `key`, which Redis clients see as a hash. It is empty until somebody
-    /// inserts something.
+    /// Returns the map under `key`, which Redis clients see as a hash. A new map is empty.
     pub fn map(&self, key: impl Into<Vec<u8>>) -> Map {
         Map { place: self.place(key, CollectionType::Hash) }
     }
 
-    /// Returns the set under `key`. It is empty until somebody inserts something.
+    /// Returns the set under `key`. A new set is empty.
     pub fn set(&self, key: impl Into<Vec<u8>>) -> Set {
         Set { place: self.place(key, CollectionType::Set) }
     }
 
-    /// Returns the sorted set under `key`. It is empty until somebody inserts something.
+    /// Returns the sorted set under `key`. A new sorted set is empty.
     pub fn sorted_set(&self, key: impl Into<Vec<u8>>) -> SortedSet {
         SortedSet { place: self.place(key, CollectionType::SortedSet) }
     }
 
-    /// Deletes whatever `key` holds. Returns true if it held something. What other nodes add
-    /// concurrently stays.
+    /// Deletes whatever `key` holds. Returns true if it held something. Concurrent additions by
+    /// other nodes survive.
     ///
     /// # Errors
     ///
@@ -104,7 +104,7 @@ impl Database {
         self.write(key, |at| Ok(at.delete(key)?)).await
     }
 
-    /// Reads and changes several keys as if nobody else wrote meanwhile. The leader of the island
+    /// Reads and changes several keys in isolation from other writers. The leader of the island
     /// makes all writes or none. `run` is called again if a key that it read has changed; see
     /// [`RawTable::transaction`]. In a split each island has a leader of its own.
     ///
@@ -154,7 +154,7 @@ impl Database {
     }
 }
 
-/// A key of a database, with the type of what it should hold.
+/// A key of a database, with the collection type that it is expected to hold.
 #[derive(Clone, Debug)]
 struct Place {
     database: Database,
@@ -171,7 +171,7 @@ impl Place {
         })
     }
 
-    /// Lets `change` write members, and waits until other nodes have them.
+    /// Runs `change` in a transaction, and waits until its writes are acknowledged.
     async fn write<R>(
         &self,
         change: impl FnOnce(&mut Transaction, &Members) -> Result<R, TransactionError>,
@@ -198,13 +198,13 @@ impl Place {
         self.write(add).await
     }
 
-    /// Returns what the key holds, unless it is of another type.
+    /// Returns the collection under the key, or an error if the key holds another type.
     fn held(&self, at: &mut Transaction) -> Result<Option<Arc<Collection>>, DatabaseError> {
         let found = at.collection(&self.key)?.filter(|found| found.members().is_some());
         let holds = members(found.as_deref()).of();
         let is_text = at.is_set(&self.key)?;
         let fits = match self.of {
-            // A counter is a text with increments, and may lack either.
+            // A counter consists of a string and increments. Either may be missing.
             CollectionType::Counter => is_text || found.is_none() || holds == self.of,
             _ => !is_text && (found.is_none() || holds == self.of),
         };

@@ -1,8 +1,8 @@
 use super::{DatabaseError, Place};
 use tombolo_core::{CollectionType, PartKey};
 
-/// A set of names. After a split the members of both sides are there; one that was inserted again
-/// survives a concurrent removal.
+/// A set of names. After a split, the members of both sides are kept. A member that was inserted
+/// again survives a concurrent removal.
 #[derive(Clone, Debug)]
 pub struct Set {
     pub(super) place: Place,
@@ -18,7 +18,7 @@ impl Set {
         self.place.read(|_, members| members.get(name.as_ref()).is_some())
     }
 
-    /// Returns the number of members, without counting them.
+    /// Returns the number of members, without iterating over them.
     ///
     /// # Errors
     ///
@@ -36,7 +36,8 @@ impl Set {
         self.place.read(|_, members| members.iter().map(|it| it.name().to_vec()).collect())
     }
 
-    /// Adds a member. One that is there is written again, so that it survives a concurrent removal.
+    /// Adds a member. An existing member is written again, so that it survives a concurrent
+    /// removal.
     ///
     /// # Errors
     ///

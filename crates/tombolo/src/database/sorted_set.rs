@@ -5,7 +5,8 @@ use tombolo_store::Member;
 
 /// A set of names in the order of their scores, such as a leaderboard.
 ///
-/// Of two concurrent scores of one member the later stays, and all increments are added to it.
+/// If a member's score is set concurrently, the later score wins, and all increments are added to
+/// it.
 #[derive(Clone, Debug)]
 pub struct SortedSet {
     pub(super) place: Place,
@@ -30,7 +31,7 @@ impl SortedSet {
         self.place.read(|_, members| members.rank(name.as_ref()))
     }
 
-    /// Returns the number of members, without counting them.
+    /// Returns the number of members, without iterating over them.
     ///
     /// # Errors
     ///
@@ -59,7 +60,7 @@ impl SortedSet {
     ///
     /// [`DatabaseError`].
     pub async fn insert(&self, name: impl AsRef<[u8]>, score: f64) -> Result<(), DatabaseError> {
-        // NaN has no place in an order.
+        // NaN cannot be ordered.
         if score.is_nan() {
             return Err(Refused::NotANumber("a score").into());
         }
