@@ -1,4 +1,4 @@
-//! Acceptance of links that other nodes dial.
+//! Accepting links that other nodes dial.
 
 use super::strangers::Strangers;
 use crate::engine::Engine;
@@ -23,10 +23,10 @@ const FIRST_BYTES: Duration = Duration::from_millis(500);
 /// Largest number of handshakes under way: in total, and from one address.
 const HANDSHAKES: (usize, usize) = (128, 64);
 
-/// Time limit for the last lane of a link, after the first.
+/// Time after a link's first lane within which its last lane must connect.
 const LAST_LANE: Duration = Duration::from_secs(5);
 
-/// Lanes that wait for the others of their link, by peer and number of the link.
+/// Lanes that wait for the other lanes of their link, by peer and link number.
 type Parts = Mutex<BTreeMap<(Incarnation, u64), BTreeMap<Lane, (Connection, Peer)>>>;
 
 /// Accepts links until the node ends.
@@ -42,7 +42,7 @@ pub(crate) async fn run(engine: Arc<Engine>, listener: TcpListener) {
                     "cannot accept a connection: {error}. If that lasts, raise the limit of open \
                      files (ulimit -Hn)"
                 );
-                // Logs only the first of many.
+                // `refused` logs only the first of a series of equal errors.
                 engine.refused("any node", &reason);
                 // The usual cause is a lack of file descriptors. Other connections will close and
                 // free some. Until then, the next attempt would fail at once.
@@ -55,8 +55,8 @@ pub(crate) async fn run(engine: Arc<Engine>, listener: TcpListener) {
         let speaking = Arc::clone(&speaking);
         let runtime = engine.runtime.clone();
         let waits = runtime.clone().spawn(async move {
-            // A node speaks at once. A port check never does, and must not take the place of a
-            // handshake.
+            // A node sends its hello at once. A port scan sends nothing, and must not use up a
+            // handshake slot.
             let spoke = tokio::time::timeout(FIRST_BYTES, stream.readable()).await;
             if !matches!(spoke, Ok(Ok(()))) {
                 tracing::debug!(%address, "closed a connection that sent nothing in time");
@@ -112,15 +112,15 @@ async fn lane(
         let parts = Arc::clone(parts);
         engine.runtime.spawn(async move {
             tokio::time::sleep(LAST_LANE).await;
-            // A complete link is no longer in this list. No other link has its random number, so
-            // this removes nothing else.
+            // A completed link has already left the map. Link numbers are random, so this removes
+            // no other link.
             parts.lock().remove(&key);
         });
     }
     Ok(())
 }
 
-/// Makes a link of its lanes.
+/// Assembles a link from its lanes.
 fn link(
     engine: &Arc<Engine>,
     dialled_by: Incarnation,
@@ -155,15 +155,15 @@ fn admit(engine: &Arc<Engine>, hello: &Hello) -> Result<Vec<Member>, Refusal> {
     if engine.barred.has(&id.name) {
         return Err(Refusal::Barred);
     }
-    // Asked before the node is locked, because the answer needs that lock, too.
+    // Ask before locking the node, because `holds_back` takes that lock, too.
     let held_back = engine.holds_back(id);
     let node = engine.node.lock();
     if let Some(newer) = node.members().successor(id) {
         return Err(Refusal::Superseded { name: id.name.clone(), by: newer.started });
     }
     if let Some(known) = node.members().named(&id.name) {
-        // Only a link that is up is evidence: a process that was killed is still counted as up
-        // by the membership protocol when its successor comes.
+        // Only a live link proves that the name is taken. The membership protocol still counts a
+        // killed process as up when its successor arrives.
         if let Some(link) = engine.mesh.named(&id.name).filter(|link| link.peer != *id) {
             let silent = link.silent_millis();
             return Err(taken(link.peer.started, &known.member.address, silent));

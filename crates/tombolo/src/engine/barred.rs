@@ -1,22 +1,22 @@
-//! Peers that are kept out for a while, because they sent what no node sends.
+//! Peers that are banned for a while because they violated the protocol.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Time for which such a peer is kept out. Without it, the peer would be linked again at once, and
-/// each of its attempts would make lines in the log.
+/// Duration of a ban. Without a ban, the peer would link again at once, and each attempt would add
+/// lines to the log.
 const KEPT_OUT: Duration = Duration::from_secs(60);
 
-/// Largest number of names that are remembered.
+/// Maximum number of banned names that are remembered.
 const NAMES: usize = 1_000;
 
-/// The names of these peers, each with the time at which it was cut off.
+/// Names of the banned peers, each with the time at which its ban began.
 #[derive(Default)]
 pub(crate) struct Barred(Mutex<BTreeMap<String, Instant>>);
 
 impl Barred {
-    /// Keeps out the peer called `name` from now on.
+    /// Bans the peer called `name`, starting now.
     pub(super) fn add(&self, name: &str) {
         let mut names = self.0.lock();
         names.retain(|_, since| since.elapsed() < KEPT_OUT);
@@ -25,7 +25,7 @@ impl Barred {
         }
     }
 
-    /// Returns true while the peer called `name` is kept out.
+    /// Returns true while the peer called `name` is banned.
     pub(super) fn has(&self, name: &str) -> bool {
         self.0.lock().get(name).is_some_and(|since| since.elapsed() < KEPT_OUT)
     }

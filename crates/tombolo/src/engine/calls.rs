@@ -27,7 +27,7 @@ impl Engine {
         argument: Box<[u8]>,
     ) {
         let until = Instant::now() + Duration::from_millis(request.patience.into());
-        // A request whose time is over has no caller any more, and must not be executed late.
+        // A request past its deadline has no caller any more, and must not be executed late.
         let Ok(turn) = timeout_at(until, Arc::clone(&table.calls).lock_owned()).await else {
             return;
         };
@@ -40,7 +40,7 @@ impl Engine {
         self.runtime.spawn_blocking(move || {
             let run = |transaction: &mut Transaction| engine.run(&table, transaction, &argument);
             let served = table.call(&request, until.into_std(), run);
-            // The next call need not wait for the peers to acknowledge this one.
+            // Release the turn now: the next call need not wait for this call's acknowledgements.
             drop(turn);
             engine.answer_served(&table, asker, &request, served);
         });

@@ -18,7 +18,8 @@ use tombolo_wire::hello::{Lane, Refusal};
 /// The time limit for the lookup of a name, and for a connection to each of its addresses.
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// Pause between two attempts while the other side refuses this node's name, or cleans up after it.
+/// Pause between two attempts while the other side refuses this node's name, or is still running
+/// hooks for it.
 const NAME_PAUSE: Duration = Duration::from_millis(250);
 
 /// Result of an attempt: the node that answered, which may be this node itself, or the error.
@@ -39,9 +40,8 @@ pub(crate) fn spawn(engine: &Arc<Engine>, address: String) {
     });
 }
 
-/// Dials all addresses of a name at the same time. Returns the result that says most about other
-/// nodes. In falling order these are: another node, a refusal, silence, a closed port, this node
-/// itself.
+/// Dials all addresses of a name at the same time. Returns the most informative result. From best
+/// to worst: another node, a refusal, silence, a closed port, this node itself.
 async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
     let late = || unreachable("the name could not be looked up in time".to_owned());
     let found = tokio::time::timeout(CONNECT, names::addresses(name)).await;
@@ -59,7 +59,7 @@ async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
         Err(HandshakeError::Unreachable(_)) => 2,
         Err(_) => 3,
     };
-    // `None` is less than every weight, so that any result replaces the first one.
+    // `None` is less than every weight, so the first result always replaces the default error.
     let mut most = None;
     while let Some(ended) = dials.join_next().await {
         let Ok(dialled) = ended else { continue };
@@ -86,8 +86,8 @@ fn met(dialled: Dialled) -> Met {
     }
 }
 
-/// Dials an address, and repeats that while the refusal is only temporary. It is if the other side
-/// still counts an earlier process of this node as alive, or cleans up after it.
+/// Dials an address, and retries while the refusal is temporary. That is the case if the other side
+/// still counts an earlier process of this node as alive, or is cleaning up after it.
 async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
     loop {
         let dialled = match dial(engine, address).await {
@@ -101,7 +101,7 @@ async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
             return dialled;
         };
         let (Refusal::NameTaken { .. } | Refusal::CleaningUp) = refusal else { return dialled };
-        // Both refusals pass: the earlier process of this name ends, or its records are cleaned up.
+        // Both refusals are temporary: the earlier process ends, or the clean-up finishes.
         tokio::time::sleep(NAME_PAUSE).await;
     }
 }
@@ -121,7 +121,7 @@ fn explain(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
             if let Some(ahead) = time_ahead(error) {
                 engine.handle(Event::TimeRefused { address: address.to_string(), ahead });
             }
-            // Such a refusal may stop this node. So it must come from a node that knows the secret.
+            // A refusal may stop this node, so it must come from a node that knows the secret.
             if matches!(error, HandshakeError::RefusedByPeer { proved: true, .. }) {
                 engine.on_refused(refusal);
             }
@@ -130,12 +130,12 @@ fn explain(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
 }
 
 /// Returns the lead of the other side's clock over this node's, in milliseconds, if the clocks are
-/// the reason of the refusal.
+/// the reason for the refusal.
 fn time_ahead(error: &HandshakeError) -> Option<i64> {
     // `ahead` describes the clock of the refused side. That is the peer's if this node refused.
     let (refusal, theirs) = match error {
         HandshakeError::Refused { refusal, .. } => (refusal, true),
-        // The time of this node follows from the result, so a stranger's word must not count.
+        // This node adjusts its time by the result, so only an authenticated peer may be trusted.
         HandshakeError::RefusedByPeer { refusal, proved: true, .. } => (refusal, false),
         _ => return None,
     };
@@ -161,10 +161,11 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
     let members = |lane| move || Ok(engine.members_for(lane));
     let (data, peer) = dial_lane(engine, address, Lane::Data, number, members(Lane::Data)).await?;
     if engine.mesh.link(peer.id.incarnation()).is_some() {
-        // The peer is linked under another address already. The result says that both belong to it.
+        // The peer is already linked under another address. Returning its id maps this address to
+        // it, too.
         return Ok(peer.id);
     }
-    // Only the handshake of the first lane tells the name that these refusals go by.
+    // These refusals depend on the peer's name, which is known only after the first handshake.
     if engine.cuts.lock().contains(&peer.id.name) {
         return Err(Refusal::Cut.into());
     }
@@ -226,11 +227,11 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Agrees to the link, whose other lanes are there, and returns the members to tell the peer.
-    /// If the peer has linked meanwhile, that link stays: writers may wait for its
+    /// Confirms the link, whose other lanes are connected, and returns the members to tell the
+    /// peer. If the peer has linked meanwhile, that link stays: writers may wait for its
     /// acknowledgements.
     fn confirm(&self) -> Result<Vec<Member>, Refusal> {
-        // No link can come up between the check and the decision.
+        // Hold `linking`, so that no link comes up between the check and the confirmation.
         let linking = self.engine.linking.lock();
         if self.engine.mesh.link(self.peer).is_some() {
             return Err(Refusal::AlreadyLinked);

@@ -41,7 +41,7 @@ pub(crate) struct DiscoveryState {
     backends: Mutex<Vec<State>>,
     /// The addresses behind host names.
     pub(crate) names: Names,
-    /// The last report to the node machine and the log.
+    /// Discovery result that was last reported to the node machine and the log.
     told: Mutex<Told>,
     /// Number of times that a node came up or went down. Each change makes the back-ends be queried
     /// again early.
@@ -58,7 +58,7 @@ pub(crate) struct Discovered {
 #[derive(Default)]
 struct Told {
     addresses: Vec<String>,
-    /// Every back-end has answered, and every name was looked up.
+    /// True once every back-end has answered, and every name was looked up.
     complete: bool,
     error: Option<String>,
 }
@@ -134,7 +134,7 @@ impl DiscoveryState {
             },
         };
         let mut reached = self.reached.lock();
-        // The map must not grow for ever where each restart of a node brings a new address.
+        // Bound the map, which would grow for ever if each restart of a node brings a new address.
         if reached.len() >= KEPT && !reached.contains_key(address) {
             reached.clear();
         }
@@ -173,7 +173,8 @@ pub(crate) fn spawn(engine: &Arc<Engine>, backends: Vec<Box<dyn Discovery>>) {
         let state = State { status, answered: false, empty_answers: 0, problems: Vec::new() };
         engine.discovery.backends.lock().push(state);
     }
-    // Without any back-end discovery is complete at once, and no answer would ever report that.
+    // Report now: without back-ends, discovery is complete at once, and no answer would trigger a
+    // report.
     tell(engine);
     for (index, backend) in backends.into_iter().enumerate() {
         let engine = Arc::clone(engine);
@@ -262,8 +263,8 @@ async fn ask(
             return Some((answer, ready, backend));
         }
         engine.discovery.change(index, |state| {
-            // The error of an earlier request says more. Otherwise the log would repeat both in
-            // turn, for as long as a slow back-end fails.
+            // Keep an earlier error, which is more informative. Otherwise the log would alternate
+            // between the two messages while a slow back-end keeps failing.
             if state.status.error.is_none() {
                 let error = format!("{name} does not answer; it is waited for");
                 state.status.fail(error, steady().0);
@@ -282,8 +283,8 @@ fn note(engine: &Arc<Engine>, index: usize, answer: Asked, pause: Duration) {
     engine.discovery.change(index, |state| {
         if let Ok(Ok(found)) = &answer {
             let others = names_others(engine, &found.addresses);
-            // An answer with problems does not prove that there is no other node, and a cluster
-            // must not begin beside one (rule 1).
+            // An answer with problems does not prove that there is no other node, and this node
+            // must not begin a second cluster (rule 1).
             let empty = !others && found.problems.is_empty();
             state.empty_answers = if empty { state.empty_answers + 1 } else { 0 };
             // A back-end that fails after its first answer does not hold up the node any more.

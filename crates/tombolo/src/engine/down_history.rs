@@ -13,8 +13,8 @@ use tombolo_core::{DownCause, Event, Member, MemberState, NodeId};
 /// Number of entries that the history keeps.
 const KEPT: usize = 256;
 
-/// The nodes that went down, oldest first, and the state of earlier links, from which the reasons
-/// follow.
+/// History of the nodes that went down, oldest first, and the link state from which reasons are
+/// derived.
 #[derive(Default)]
 pub(crate) struct DownHistory(Mutex<History>);
 
@@ -23,8 +23,7 @@ struct History {
     downs: VecDeque<NodeDown>,
     /// The time at which each member came up.
     up: BTreeMap<String, u64>,
-    /// For each node the reason why its last link ended, and the time up to which this node has its
-    /// writes.
+    /// For each node: why its last link ended, and the time up to which this node has its writes.
     links: BTreeMap<String, (String, u64)>,
 }
 
@@ -101,7 +100,7 @@ impl Engine {
             }
         };
         tracing::info!(node = node.name, %reason, "the node is down");
-        // A member that was never up here has been up for no time.
+        // A member that this node never saw up gets an uptime of zero.
         let since = history.up.remove(&node.name).unwrap_or(at);
         let up_for = Duration::from_millis(at.saturating_sub(since));
         if history.downs.len() == KEPT {
@@ -109,8 +108,8 @@ impl Engine {
         }
         history.downs.push_back(NodeDown { node: node.name.clone(), at, reason, up_for });
         drop(history);
-        // This comes before the event. A hook that returned earlier would not be counted, and the
-        // node would be held back for the longest time.
+        // Start the hold-back before sending the event. A hook that returned first would not be
+        // counted, and the node would be held back until the time limit.
         self.cleaning.begin(&node.name);
         self.discovery.recheck();
         let left = cause == DownCause::Left;

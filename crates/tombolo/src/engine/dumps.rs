@@ -9,7 +9,7 @@ use std::time::Duration;
 use tombolo_core::Millis;
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord};
 
-/// Bytes of records in a part, unless one record alone has more.
+/// Maximum bytes of records in one part of a dump, unless a single record is larger.
 const PART: usize = 256 * 1024;
 
 /// Interval at which the queue to a peer is checked while it has no room for a part.
@@ -40,8 +40,7 @@ impl Engine {
             let mut bytes = 0;
             let mut records = Vec::new();
             let next = table.records.scan_while(cursor, now(), |stored, entry| {
-                // The size of the struct counts too. A part of a million empty records would not be
-                // small.
+                // Count the struct's size too, or a part could hold a million empty records.
                 bytes += stored.len() + size_of::<DumpRecord>();
                 if let Some(found) = record(&entry) {
                     table.copied(stored, found, |key, RawRecord { value, expires }| {

@@ -1,4 +1,4 @@
-//! Age of the tables' data. It follows from pings that every peer answers behind its ops.
+//! Age of the tables' data, derived from pings whose answers each peer queues behind its ops.
 
 use super::Engine;
 use crate::clock::steady;
@@ -13,13 +13,13 @@ use tombolo_core::{Incarnation, MemberState};
 const WATCHED: u64 = 10_000;
 
 impl Engine {
-    /// Returns true if the program has asked lately how old the data is.
+    /// Returns true if the program has recently asked for the age of the data.
     pub(crate) fn is_freshness_watched(&self) -> bool {
         steady().0.saturating_sub(self.freshness_read.load(Relaxed)) < WATCHED
     }
 }
 
-/// State of a member that is the same for all tables.
+/// Freshness data of a member that is the same for all tables.
 struct Peer {
     incarnation: Incarnation,
     reachable: bool,
@@ -48,15 +48,15 @@ fn peers(engine: &Engine) -> Vec<Peer> {
                 // 0 means that the peer has not answered a ping yet.
                 peer.fresh = (fresh > 0).then_some(fresh);
             }
-            // Without a link, the data is as old as the end of the last one.
+            // Without a link, use the freshness that the last link had when it ended.
             None => peer.fresh = engine.down_history.fresh(&peer.name).filter(|fresh| *fresh > 0),
         }
     }
     peers
 }
 
-/// Returns the same as [`of`] to the program. It may ask again soon, so the peers are pinged often
-/// for a while.
+/// Returns the same as [`of`], for a query by the program. The program may ask again soon, so peers
+/// are pinged more often for a while.
 pub(crate) fn watched<'t>(
     engine: &Engine,
     tables: impl Iterator<Item = &'t Arc<SharedTable>>,
@@ -75,14 +75,14 @@ pub(crate) fn of<'t>(
     let peers = peers(engine);
     let mut ages: Vec<Option<u64>> = vec![Some(0); peers.len()];
     for table in tables {
-        // The lock of the node comes before a table's, so this is not asked inside of `with`.
+        // Ask outside of `with`, because the lock order puts the node's lock before a table's.
         let apart = engine.node.lock().apart_from(table.id);
         table.with(|machine| {
             for (peer, age) in peers.iter().zip(&mut ages).filter(|(peer, _)| peer.reachable) {
                 let current = machine.is_current(peer.incarnation);
                 let known = current && !apart.contains(&peer.incarnation);
                 // The peer may have reported events whose ops have not arrived here. `behind` is
-                // the time since then.
+                // the time since that report.
                 let behind = machine.behind(peer.incarnation, steady());
                 *age = age.filter(|_| known).map(|age| age.max(behind));
             }

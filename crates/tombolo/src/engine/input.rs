@@ -13,7 +13,7 @@ use tombolo_wire::{MAX_PACKET, PACKET_HEAD, PacketError};
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
 const READ: usize = 64 * 1024;
 
-/// Least number of bytes in which a large record arrives, however slow the path is.
+/// Minimum number of bytes in a read that counts as progress on a large encrypted record.
 const SEGMENT: usize = 512;
 
 /// Reasons for the end of a lane.
@@ -32,28 +32,28 @@ pub(crate) enum LaneError {
 }
 
 impl LaneError {
-    /// Returns true if the peer itself is the cause. Neither the network nor a lack of time can
-    /// make such bytes: the checksum around them was right.
+    /// Returns true if the peer itself is at fault. The checksum was valid, so neither the network
+    /// nor a timeout can have caused the error.
     pub(crate) fn is_fault(&self) -> bool {
         use PacketError::{Frames, TooLong};
         matches!(self, LaneError::Unreadable(_) | LaneError::Packet(Frames | TooLong(_)))
     }
 }
 
-/// The bytes of a connection that were not taken in yet.
+/// Buffer for the bytes of a connection that were received but not processed yet.
 pub(crate) struct Input {
     stream: OwnedReadHalf,
     /// Decryption, if the link is encrypted.
     opening: Option<Opening>,
     bytes: Vec<u8>,
-    /// Size that the buffer returns to.
+    /// Normal size of the buffer, to which it shrinks after a large packet.
     usual: usize,
     /// The unread bytes are those from `start` to `end`.
     start: usize,
     end: usize,
 }
 
-/// Decryption with the bytes of a record that is not complete.
+/// Decryption state, with the bytes of an incomplete encrypted record.
 struct Opening {
     opener: Opener,
     sealed: Vec<u8>,
@@ -61,12 +61,13 @@ struct Opening {
 
 impl Input {
     pub(crate) fn new((stream, opener): ReadingEnd) -> Input {
-        // One read may complete a record that lacked its last byte, and bring others.
+        // Leave extra room: one read may complete a buffered record and bring further ones.
         let usual = if opener.is_some() { READ + 2 * MAX_CLEAR } else { READ };
         let mut bytes = vec![0; usual];
         let mut end = 0;
         let opening = opener.map(|mut opener| {
-            // TLS may have read further than the handshake. An error returns with the next read.
+            // TLS may have buffered data beyond the handshake. Any error shows up again at the next
+            // read.
             _ = opener.open(&[], &mut bytes, &mut end);
             Opening { opener, sealed: Vec::new() }
         });
@@ -74,8 +75,8 @@ impl Input {
     }
 
     /// Reads once from the socket. The buffer grows only for a packet that does not fit, up to the
-    /// packet's length. Returns false if a few bytes came that could not be decrypted yet. That
-    /// goes on for minutes if the length of a record was changed on its way.
+    /// packet's length. Returns false if only a few bytes arrived that cannot be decrypted yet. A
+    /// record whose length was corrupted in transit can cause that for minutes.
     pub(crate) async fn read(&mut self, link: &Link) -> Result<bool, LaneError> {
         let before = self.unread().len();
         let read = self.read_some(link).await;
@@ -95,15 +96,15 @@ impl Input {
                 self.bytes = vec![0; self.usual];
             }
         } else if self.start > 0 {
-            // A packet must lie in one piece. So the bytes that are here move to the beginning, and
-            // the rest follows them.
+            // A packet must be contiguous, so move the unread bytes to the front to make room for
+            // the rest.
             self.bytes.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
         }
         if self.end == self.bytes.len() {
-            // More than the largest packet, so that there is always room behind an incomplete one.
-            // A read without room returns 0, like one from a closed connection.
+            // Allow more than the largest packet, so that there is always room after an incomplete
+            // one. A read into no room returns 0, which looks like a closed connection.
             let grown = (self.bytes.len() * 2).min(MAX_PACKET + PACKET_HEAD + READ);
             self.bytes.resize(grown, 0);
         }
@@ -131,7 +132,7 @@ impl Input {
         &self.bytes[self.start..self.end]
     }
 
-    /// Notes that `count` of the unread bytes were taken in.
+    /// Marks `count` of the unread bytes as processed.
     pub(crate) fn consume(&mut self, count: usize) {
         self.start += count;
     }

@@ -1,5 +1,5 @@
-//! Care for the node's memory: warnings before it is full, eviction, and the end of a node that
-//! joins and has too little.
+//! Monitoring of the node's memory: warnings, eviction, and stopping a joining node that has too
+//! little.
 
 use crate::clock::now;
 use crate::engine::{Engine, rounds};
@@ -11,24 +11,23 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tombolo_core::JoinState;
 
-/// Interval at which the memory is looked at.
+/// Interval at which memory usage is measured.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Percentages of the limit at which a warning is logged.
 const MARKS: [u64; 3] = [80, 90, 100];
 
-/// Percentage points by which the memory must fall below a mark before that is logged again.
+/// Percentage points by which usage must fall below a threshold before its warning can repeat.
 const APART: u64 = 5;
 
 /// Percentage of the limit at which a node gives up joining its cluster. Above 100, because the
-/// others can be full, and a node that starts anew needs a little more than they do.
+/// others can be full, and a node that starts fresh needs a little more than they do.
 const GIVES_UP_AT: u64 = 125;
 
-/// Number of freed bytes from which on they are returned to the system.
+/// Number of freed bytes above which memory is returned to the system.
 const SLACK: u64 = 16 << 20;
 
-/// Share of the records that must have arrived before their average size is used to estimate the
-/// rest.
+/// The memory estimate is given only after one in this many expected records has arrived.
 const TELLING: u64 = 20;
 
 /// Watches the memory until the node ends.
@@ -38,7 +37,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let mut slack = Slack::default();
     let mut returning = None;
     loop {
-        // Memory grows with the tables.
+        // Measure often only while tables change, because they are what makes memory grow.
         rounds::next(LOOK, rest, engine.lists.unkept.filled()).await;
         let memory = engine.memory_status();
         if returning.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -53,8 +52,8 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         if let Some(warning) = memory.warning().filter(|_| alarm.rings(percent)) {
             tracing::warn!("{warning}");
         }
-        // The writes that evict make too little room: tables without an eviction policy may grow as
-        // well.
+        // Eviction by writes is not keeping up, for example because tables without an eviction
+        // policy grow.
         if engine.memory.is_very_short() {
             engine.evict();
         }
@@ -65,17 +64,16 @@ pub(crate) async fn run(engine: Arc<Engine>) {
 /// Memory that was used and is free now, but may still belong to the process.
 #[derive(Default)]
 struct Slack {
-    /// Most bytes in use since free memory was returned to the system.
+    /// Peak usage in bytes since free memory was last returned to the system.
     most: u64,
-    /// Bytes in use at the last look.
+    /// Bytes in use at the last measurement.
     last: u64,
 }
 
 impl Slack {
     /// Returns true if much memory was freed and no more is being freed.
     fn is_due(&mut self, used: u64) -> bool {
-        // Deletes need the lock that is held while memory is returned. So memory is returned once
-        // they are over.
+        // Wait until usage stops falling: returning memory holds a lock that the deletes need.
         let is_falling = used + SLACK / 8 < self.last;
         self.last = used;
         self.most = self.most.max(used);
@@ -87,18 +85,18 @@ impl Slack {
     }
 }
 
-/// The marks of memory use that were logged. Each is logged once.
+/// State of the memory warnings. Each threshold is logged once.
 #[derive(Default)]
 struct Alarm {
-    /// Number of marks that were logged.
+    /// Number of thresholds that were logged.
     logged: usize,
 }
 
 impl Alarm {
-    /// Returns true if a mark is reached that is not logged yet.
+    /// Returns true if usage has reached a threshold that is not logged yet.
     fn rings(&mut self, percent: u64) -> bool {
         let reached = |percent| MARKS.iter().filter(|mark| percent >= **mark).count();
-        // A mark that is clearly above the memory by now may be logged again.
+        // Re-arm any threshold that usage has fallen well below.
         self.logged = self.logged.min(reached(percent + APART));
         let is_new = reached(percent) > self.logged;
         self.logged = self.logged.max(reached(percent));
@@ -115,25 +113,26 @@ impl Engine {
         }
     }
 
-    /// Returns free memory to the system. If records lie scattered, they are moved together first.
+    /// Returns free memory to the system. Fragmented records are compacted first.
     fn give_back(&self) {
         tombolo_store::give_back(|compaction| {
             for table in self.registry.all() {
                 let mut next = Some(0);
                 while let Some(from) = next.filter(|_| !self.running.is_cancelled()) {
                     next = table.peek(|machine| machine.store_mut().compact(from, compaction));
-                    // A writer that waits for the table gets its turn.
+                    // Yield, so that a writer that waits for the table's lock can take it.
                     std::thread::yield_now();
                 }
             }
         });
     }
 
-    /// Evicts a little from every table that may. Their own writes make the room that they need,
-    /// but tables without an eviction policy grow too, and a limit can be lowered.
+    /// Evicts a little from every table that allows it. Writes make room for themselves, but tables
+    /// without an eviction policy grow too, and the limit can be lowered.
     fn evict(&self) {
         let tables = self.registry.all();
-        // Together these shares are what `Memory::is_very_short` wants to be free.
+        // The shares add up to the 1/128 of the limit that `Memory::is_very_short` requires to be
+        // free.
         let share = self.memory.limit().unwrap_or_default() / 128 / tables.len().max(1) as u64;
         tables.iter().for_each(|table| table.evict_some(now(), share as usize));
     }
@@ -150,7 +149,7 @@ impl Engine {
     }
 
     /// Estimates the bytes that this node needs for the tables that it is being filled with. `None`
-    /// as long as too few records have come.
+    /// as long as too few records have arrived.
     pub(crate) fn expected_memory(&self, progress: &ProgressStatus) -> Option<u64> {
         let ProgressStatus { expected, received, .. } = *progress;
         let telling = received > 0 && received >= expected / TELLING;

@@ -63,7 +63,7 @@ use tombolo_core::{
 };
 use tombolo_wire::hello::Lane;
 
-/// Number of tables for each peer that are kept for the status because they cannot be created here.
+/// Maximum number of refused tables that the status lists for each peer.
 const KEPT_TABLES: usize = 32;
 
 /// One node: the node machine, its links, and the state of the tasks that drive them.
@@ -73,9 +73,9 @@ pub(crate) struct Engine {
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) registry: Arc<Registry>,
-    /// Tables that something is to be done for.
+    /// Work lists of the tables that need attention.
     pub(crate) lists: Lists,
-    /// Messages between programs.
+    /// Publish/subscribe state of this node and its peers.
     pub(crate) topics: Arc<Topics>,
     pub(crate) node: Mutex<Node<Host>>,
     pub(crate) swim: Mutex<Swim>,
@@ -86,11 +86,11 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedure: OnceLock<Procedure>,
-    /// Times between the arrival of writes from other nodes and their end in the tables.
+    /// Latencies from the arrival of remote writes until they are applied to the tables.
     pub(crate) applied: Latencies,
     /// History of the nodes that went down, with the reasons.
     pub(crate) down_history: DownHistory,
-    /// The tables of linked peers that cannot be made here, by peer.
+    /// The tables of linked peers that cannot be created here, by peer.
     pub(crate) refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
     /// State of the discovery of other nodes.
     pub(crate) discovery: DiscoveryState,
@@ -100,25 +100,25 @@ pub(crate) struct Engine {
     pub(crate) cleaning: Arc<Cleaning>,
     /// Limit on the bandwidth of syncs, if there is one.
     pub(crate) throttle: Option<Throttle>,
-    /// The times of the failure detector.
+    /// Intervals and timeouts of the failure detector.
     pub(crate) detector: Detector,
     /// The time at which the program last asked how old the data is.
     freshness_read: AtomicU64,
-    /// Wakes the ticker: the node machine is not at rest.
+    /// Wakes the ticker when the node machine has work to do.
     roused: Notify,
     swim_timers: UnboundedSender<(Instant, Token)>,
     pub(crate) runtime: tokio::runtime::Handle,
     /// Notified when a table was dropped.
     pub(crate) dropped: Notify,
-    /// Wakes the pump: a sync has something to do.
+    /// Wakes the task that drives syncs, when a sync has work to do.
     pub(crate) pump: Notify,
-    /// Held while a link is made or ended, so that this happens one at a time.
+    /// Lock that serializes adding and removing links.
     linking: Mutex<()>,
-    /// Processes with which a link that this node dialled is being made.
+    /// Processes that this node is dialling, each with the stage of its unfinished link.
     linking_with: Mutex<BTreeMap<Incarnation, dial::Stage>>,
     /// Names of the members that a drill cuts off from this node.
     pub(crate) cuts: Mutex<BTreeSet<String>>,
-    /// Peers that are kept out because they sent what no node sends.
+    /// Peers that are banned because they violated the protocol.
     pub(crate) barred: Barred,
     /// Links that were refused.
     pub(crate) refusals: Refusals,
@@ -273,16 +273,16 @@ impl Engine {
                 Effect::Notice(notice) => self.notice(notice),
             }
         }
-        // All messages to a peer share a packet.
+        // Flush once at the end, so that all control messages to a peer share a packet.
         if told {
             self.mesh.flush_control();
         }
-        // These would be late if they waited for a scheduled flush.
+        // Flush clock messages at once, because a scheduled flush would distort the measurement.
         timed.iter().for_each(|link| self.mesh.flush_data(link));
         if sent {
             self.mesh.schedule_flush();
         }
-        // These have no effects of their own.
+        // No effect announces pending syncs or ticks, so check for them here.
         if node.has_syncs() {
             self.pump.notify_one();
         }
@@ -311,16 +311,16 @@ impl Engine {
             }
             first
         });
-        // This comes first. Links close as soon as `running` is cancelled, and without peers all
-        // writes would seem acknowledged.
+        // Mark the mesh as ended first. Links close as soon as `running` is cancelled, and without
+        // peers all writes would seem acknowledged.
         self.mesh.end();
         self.running.cancel();
         self.registry.all().iter().for_each(|table| table.release_all());
         self.topics.end();
     }
 
-    /// Returns the members to tell a peer in the handshake of a lane, this node first. The data
-    /// lane brings all of them, and the others need not repeat that.
+    /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
+    /// data lane carries the full list.
     pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
         let node = self.node.lock();
         match lane {
@@ -332,9 +332,9 @@ impl Engine {
     /// Adds a link whose lanes are all connected.
     ///
     /// If two processes dial each other at once, the lower incarnation decides which link stays, so
-    /// that both ends choose the same. It accepts none beside a link that it has dialled and
-    /// confirmed. The other one gives up its own for that. Neither confirms a link beside one that
-    /// is up. So a link is only replaced after one end has lost it.
+    /// that both ends choose the same. The lower process accepts no link beside one that it has
+    /// dialled and confirmed. The higher process gives up its own link in that case. Neither
+    /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
     pub(crate) fn link_up(
         self: &Arc<Self>,
         link: Link,
@@ -360,13 +360,13 @@ impl Engine {
         let link = Arc::new(link);
         tracing::info!(peer = link.peer.name, address, "linked");
         self.forget_name_refusal(Duration::ZERO);
-        // The effects of the event below send messages, and look for the link in the mesh.
+        // Add the link to the mesh first, because the effects of `Linked` send messages on it.
         self.mesh.add(Arc::clone(&link));
         self.handle(Event::Linked { peer: link.peer.clone(), members });
         self.with_swim(|swim| swim.announce_to(&link.peer, address));
         self.topics.linked(&link);
-        // A newer link could otherwise take this one's place before the topics know it, and they
-        // would then keep it for ever.
+        // Unlock only now. Otherwise a newer link could replace this one before `topics` knows it,
+        // and `topics` would keep the old link for ever.
         drop(turn);
         self.spawn_link(link, incoming);
     }
@@ -385,10 +385,11 @@ impl Engine {
         let engine = Arc::clone(self);
         let data = Arc::clone(&link);
         self.runtime.spawn(async move {
-            // However this task ends, also by a panic, the other tasks of the link end with it.
+            // However this task ends, even by a panic, the other tasks of the link end with it.
             let _closes = data.closed.clone().drop_guard();
             let ended = tokio::select! {
-                // In this order, an error that follows from the end is not taken for its cause.
+                // Check for closing first, so that a resulting read error is not reported as the
+                // cause.
                 biased;
                 () = data.closed.cancelled() => "the link was closed".to_owned(),
                 () = engine.running.cancelled() => "the node ends".to_owned(),
@@ -446,8 +447,8 @@ impl Engine {
         });
     }
 
-    /// Keeps the peer out for a while if the link ended by its fault. Returns the reason of the
-    /// end.
+    /// Bans the peer for a while if it caused the link to end. Returns the reason why the link
+    /// ended.
     fn judge_end(&self, link: &Link, error: &LaneError) -> String {
         let why = error.to_string();
         if error.is_fault() {
@@ -469,7 +470,7 @@ impl Engine {
     /// Ends the link with a peer, and refuses new ones.
     pub(crate) fn cut(self: &Arc<Self>, peer: &str) {
         let turn = self.linking.lock();
-        // The cut comes before the end of the link, or the two would be linked again at once.
+        // Record the cut before closing the link, or the two nodes would link again at once.
         self.cuts.lock().insert(peer.to_owned());
         drop(turn);
         if let Some(link) = self.mesh.named(peer) {
@@ -493,8 +494,8 @@ impl Engine {
         if self.mesh.named(&link.peer.name).is_none() {
             self.swim.lock().unlinked(&link.peer.name);
         }
-        // A node that ends skips this event. It would drop the peer's progress, from which waiting
-        // writers are still told which peers have their writes.
+        // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
+        // still needed to tell waiting writers which peers have their writes.
         if !self.mesh.has_ended() {
             let closed = link.data.is_closed() || link.control.is_closed();
             self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
@@ -537,10 +538,10 @@ impl Engine {
         }
     }
 
-    /// Hands a packet of a peer to the membership protocol. Returns an error if no node would have
-    /// sent it.
+    /// Hands a packet of a peer to the membership protocol. Returns an error if the packet violates
+    /// the protocol.
     fn on_swim(self: &Arc<Self>, packet: &[u8]) -> Result<(), LaneError> {
-        // `with_swim` logs every error. Only one that no node makes ends the link.
+        // `with_swim` logs every error. Only a protocol violation ends the link.
         let mut fault = None;
         self.with_swim(|swim| {
             let received = swim.received(packet);
@@ -551,7 +552,7 @@ impl Engine {
     }
 
     /// Keeps the name of a peer's table that cannot be created here, for the status. Returns true
-    /// if it is new, and not one of too many.
+    /// if the name is new and the list had room for it.
     pub(crate) fn refused_table(&self, peer: &str, table: &str) -> bool {
         let mut refused = self.refused_tables.lock();
         let tables = refused.entry(peer.to_owned()).or_default();

@@ -26,7 +26,7 @@ pub(crate) struct Names(Mutex<BTreeMap<String, Lookup>>);
 struct Lookup {
     /// Identity of the task that looks the name up.
     task: Arc<()>,
-    /// A lookup has ended, with or without an address.
+    /// True once a lookup has finished, with or without an address.
     ended: bool,
     /// Number of lookups in a row that found an address.
     answers: u32,
@@ -50,7 +50,7 @@ impl Names {
         for address in given {
             let found = names.get(address).map_or(&[][..], |lookup| &lookup.addresses);
             let pending = names.get(address).is_some_and(|lookup| !lookup.ended);
-            // During the first lookup nothing is dialled: the addresses follow in a moment.
+            // Dial nothing while the first lookup is pending: its addresses follow in a moment.
             let itself = (found.is_empty() && !pending).then_some(address);
             for address in found.iter().chain(itself) {
                 if !addresses.contains(address) {
@@ -58,7 +58,7 @@ impl Names {
                 }
             }
         }
-        // A DNS server may know this node before it knows the others.
+        // Wait for repeated answers if only this node was found: DNS may list it before the others.
         let is_alone = addresses.iter().all(|address| address == own);
         let is_enough = |it: &Lookup| it.ended && (!is_alone || it.answers >= EMPTY_ANSWERS);
         (addresses, names.values().all(is_enough))
@@ -72,7 +72,7 @@ pub(crate) fn follow(engine: &Arc<Engine>, given: &[String]) {
         **address != engine.local.address && address.parse::<SocketAddr>().is_err()
     };
     let mut names = engine.discovery.names.0.lock();
-    // `look_up` ends when it finds its name gone.
+    // Removing a name also ends its `look_up` task.
     names.retain(|name, _| given.contains(name));
     for name in given.iter().filter(is_name) {
         if !names.contains_key(name) {
@@ -90,7 +90,7 @@ async fn look_up(engine: Arc<Engine>, name: String, task: Arc<()>) {
         let found = addresses(&name).await;
         let pause = {
             let mut names = engine.discovery.names.0.lock();
-            // A name that was given again meanwhile has a new task.
+            // Stop if the name was removed, or was removed and added again with a new task.
             let lookup = names.get_mut(&name).filter(|lookup| Arc::ptr_eq(&lookup.task, &task));
             let Some(lookup) = lookup else { return };
             lookup.ended = true;

@@ -17,8 +17,8 @@ use tombolo_core::{
 /// Largest number of keys whose siblings are resolved in one run.
 const RESOLVABLE: usize = 256;
 
-/// Name of the calls that tell a resolver when a sync begins and ends. At most `BRACKETS` of them
-/// run at once for each table.
+/// Name of the calls that tell a resolver when a sync begins and ends. At most `BRACKETS` such
+/// calls run at once for each table.
 const BRACKET: &str = "resolver, around a sync";
 const BRACKETS: usize = 8;
 
@@ -44,8 +44,8 @@ impl Engine {
                     tracing::error!(table, peer, "the peer's table is refused: {error}");
                 }
             }
-            // There can be one member of each name, so the older of the two processes ends (rule
-            // 1).
+            // There can be only one member of each name, so the older of the two processes ends
+            // (rule 1).
             Notice::Superseded { by } => {
                 self.stop(StopReason::Superseded { by: by.to_string() });
             }
@@ -109,7 +109,7 @@ impl Engine {
         self.remember(id, incarnation, report);
         let name = table.clone();
         self.events.tell(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
-        // The caller holds the node's lock, which `views_of` needs: another task takes it.
+        // Use another task, because the caller holds the node's lock, which `views_of` needs.
         let engine = Arc::clone(self);
         self.runtime.spawn(async move {
             let fragments = engine.node.lock().views_of(&table);
@@ -143,7 +143,7 @@ impl Engine {
         };
         let (table, peer) = self.names(id, peer);
         let tasks = Arc::clone(&self.tasks);
-        // Each call that does not return keeps a thread of the runtime.
+        // Limit the calls, because each one that hangs ties up a thread of the runtime.
         if tasks.under_way(BRACKET, Some(&table)).0 >= BRACKETS {
             let cause = "its earlier calls do not come back, so it is not told of more syncs";
             tasks.fault(BRACKET, Some(&table), cause);
@@ -161,7 +161,7 @@ impl Engine {
     /// resolvers of the program. Outcomes are only written if this node `leads`.
     pub(crate) fn judge(self: &Arc<Self>, id: TableId, leads: bool) {
         let Some(table) = self.table(id) else { return };
-        // A second run at the same time would ask about the same keys.
+        // Allow one run at a time: a second would resolve the same keys.
         if table.judging.swap(true, AcqRel) {
             return;
         }
@@ -183,7 +183,7 @@ impl Engine {
         let siblings: Vec<EntryRef<'_>> =
             resolvable.siblings.iter().map(|one| one.as_ref()).collect();
         let judge = table.judge();
-        // Equal values are no conflict, whatever the policy.
+        // Equal values are not a conflict, whatever the policy.
         let verdict = if resolvable.agree() {
             Verdict::Keep(siblings.len() - 1)
         } else {
@@ -213,8 +213,9 @@ impl Engine {
                     );
                 }
                 let kept = &resolvable.siblings[at];
-                // Two nodes may choose differently by a function of the program, and each would
-                // delete the value that the other keeps.
+                // With a user function, rewrite the chosen value instead of deleting the others.
+                // Two nodes may choose differently, and each would delete the value that the other
+                // keeps.
                 let resolved = match (&kept.value, judge.asks_the_program()) {
                     (Some(value), true) => Resolved::Value { value, expires: kept.expires },
                     _ => table.peek(|machine| machine.keeping(kept)),

@@ -34,7 +34,7 @@ pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: Readin
     let mut input = Input::new(end);
     let mut told = Instant::now();
     loop {
-        // The first bytes may have come with the handshake, so reading comes last.
+        // Process before reading, because the first bytes may have arrived with the handshake.
         if link.closed.is_cancelled() {
             // Another link has replaced this one. The unread ops must not be applied as the new
             // link's.
@@ -66,7 +66,7 @@ pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: Readin
     }
 }
 
-/// Takes in every complete frame of `bytes`. Returns their length.
+/// Processes every complete frame of `bytes`. Returns the number of bytes consumed.
 fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize, LaneError> {
     let began = Instant::now();
     let (frames, consumed) = frames(bytes)?;
@@ -80,7 +80,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
             ops.take_while(|frame| table_of(frame) == Some(table)).count()
         };
         let count = table_of(first).map_or(0, same);
-        // A frame that is no op is taken in alone.
+        // A frame that is not an op is processed on its own.
         let (ops, after) = rest.split_at(count.max(1));
         rest = after;
         let taken = if count > 0 {
@@ -168,8 +168,7 @@ fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &Arc<SharedTable>, arr
     }
 }
 
-/// Takes in a frame of the data lane that is not an op. Returns true if the answer is to be
-/// flushed.
+/// Handles a frame of the data lane that is not an op. Returns true if the answer is to be flushed.
 fn on_data_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<bool, LaneError> {
     match tombolo_wire::decode_frame(frame, link.incarnation, &mut Vec::new()) {
         Ok(Frame::Ping { sent }) => {
@@ -182,7 +181,7 @@ fn on_data_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result
     Ok(false)
 }
 
-/// Takes in a frame that is not an op.
+/// Handles a frame that is not an op.
 fn on_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<(), LaneError> {
     let mut replaces = Vec::new();
     let decoded = tombolo_wire::decode_frame(frame, link.incarnation, &mut replaces)
@@ -192,9 +191,10 @@ fn on_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<(), 
         tracing::trace!(peer = link.peer.name, table, "receive: {message}");
     }
     match decoded {
-        // The data lane takes these in before. On the control lane no node sends any.
+        // The data lane handles ops and batches earlier, and no node sends them on the control
+        // lane.
         Frame::Op { .. } | Frame::Batch { .. } => {}
-        // These frames belong on the lane for topics.
+        // Publish/subscribe frames belong on the lane for topics.
         Frame::Published { .. } | Frame::Subscribers(_) => {}
         Frame::Ping { sent } => link.pong(sent),
         Frame::Pong { sent } => link.on_pong(sent),
@@ -284,7 +284,7 @@ async fn run_frames(
 ) -> LaneError {
     let mut input = Input::new(end);
     loop {
-        // A read may end within a frame. Its beginning stays for the next read.
+        // A read may end within a frame. The partial frame stays buffered for the next read.
         let consumed = match frames(input.unread()) {
             Ok((frames, consumed)) => {
                 for frame in frames {

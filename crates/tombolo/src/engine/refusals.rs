@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 /// Milliseconds after which a repeated refusal is logged again.
 const LOG_AGAIN: u64 = 30_000;
 
-/// Most refusals that are logged within [`LOG_AGAIN`]. A stranger can give another name with every
-/// connection, and must not fill the disk with the log.
+/// Maximum number of refusals logged within [`LOG_AGAIN`]. A stranger can give another name with
+/// every connection, and must not fill the disk with the log.
 const LOGGED: usize = 20;
 
 /// Number of refusals that are kept for the status.
@@ -30,7 +30,7 @@ struct Newest {
 #[derive(PartialEq, Eq, Debug)]
 enum Line {
     Refusal,
-    /// The last line before the log falls silent.
+    /// Log that there are too many refusals, and then stop logging them for a while.
     Many,
     Nothing,
 }
@@ -61,7 +61,8 @@ impl Newest {
     fn add(&mut self, refusal: Refusal) -> Line {
         let at = refusal.at;
         let repeated = self.refusals.iter().position(|(known, _)| is_same(known, &refusal));
-        // Removed here and added below, because the newest refusal is the last.
+        // Remove the earlier entry. The refusal is added again below, since the newest must come
+        // last.
         let repeated = repeated.and_then(|index| self.refusals.remove(index));
         let (line, logged) = match repeated {
             Some((_, logged)) if at.saturating_sub(logged) < LOG_AGAIN => (Line::Nothing, logged),
@@ -85,7 +86,7 @@ impl Newest {
     }
 }
 
-/// True if only digits differ: ports, times and ages change with every attempt.
+/// True if two refusals differ only in digits: ports, times and ages change with every attempt.
 fn is_same(one: &Refusal, other: &Refusal) -> bool {
     let gist = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
     gist(&one.peer) == gist(&other.peer) && gist(&one.reason) == gist(&other.reason)

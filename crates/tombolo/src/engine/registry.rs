@@ -1,4 +1,4 @@
-//! The tables of a node, as its threads and the node machine find them.
+//! Registry of a node's tables, for its threads and for the node machine.
 
 use crate::shared::{Common, SharedTable};
 use papaya::HashMap;
@@ -42,7 +42,7 @@ impl Registry {
     }
 }
 
-/// The tables as the node machine reaches them.
+/// The node machine's access to the tables.
 pub(crate) struct Host {
     pub(crate) me: Incarnation,
     /// Seed of the order in which tables are scanned. It is the same on all nodes of the cluster,
@@ -60,7 +60,7 @@ impl Tables for Host {
         let NewTable { id, name, generation, fragment, declaration, epochs } = new;
         let order = match declaration.kind {
             Kind::Set => Order::Hashed,
-            // A bag reads the objects of one key as a range, so they must be neighbours.
+            // A bag reads the objects of one key as a range, so they must be adjacent.
             Kind::OrderedSet | Kind::Bag => Order::Ordered,
         };
         let (store, records) = Records::open(order, self.scan_seed);

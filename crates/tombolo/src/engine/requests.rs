@@ -32,8 +32,8 @@ impl Default for Requests {
 }
 
 impl Requests {
-    /// Notes that a request of another node was executed. Returns false if an attempt of it is
-    /// being answered already.
+    /// Notes that a request of another node was executed. Returns false if a reply to the same
+    /// request is already pending.
     pub(crate) fn begin_to_serve(&self, id: RequestId) -> bool {
         self.serving.lock().insert(id)
     }
@@ -95,8 +95,8 @@ impl Engine {
     ) -> Option<UnderWay<'_>> {
         let admitted = async {
             let permit = self.requests.under_way.acquire().await.ok()?;
-            // Every node remembers the numbers from the oldest open request on. If the oldest gets
-            // no reply, new ones must wait, or that range would grow without a bound.
+            // Every node remembers the numbers from the oldest open request on. If that request
+            // gets no reply, new ones must wait, or that range would grow without a bound.
             while self.node.lock().open_requests() >= WINDOW {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -109,7 +109,7 @@ impl Engine {
             Ack::Local => Some(1),
             Ack::Count(count) => Some(count.min(u32::MAX as usize) as u32),
         };
-        // A fifth of the time is left for the reply to come back.
+        // Reserve a fifth of the time for the reply to come back.
         let patience = deadline.saturating_duration_since(Instant::now()).mul_f64(0.8);
         // No request waits for more than 5 minutes, so the cast loses nothing.
         let patience = patience.as_millis() as u32;
@@ -123,7 +123,7 @@ impl Engine {
         drop(node);
         self.mesh.batching.note(crowd);
         if crowd == 1 {
-            // No other request would share the flush.
+            // Flush at once, because no other request would share the flush.
             self.mesh.flush();
         } else {
             self.mesh.schedule_flush();

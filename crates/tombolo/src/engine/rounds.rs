@@ -1,7 +1,7 @@
-//! Rounds of the tasks that look after the node again and again.
+//! Scheduling of the node's periodic background tasks.
 //!
-//! To wake its thread costs a node at rest more than all that it does then. So while it rests, the
-//! rounds are few, and those of all tasks fall together.
+//! On an idle node, waking the thread costs more than the work itself. So idle rounds are rare, and
+//! those of all tasks are aligned.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 /// otherwise every `rest`.
 pub(crate) async fn next(period: Duration, rest: Duration, work: impl Future<Output = ()>) {
     tokio::select! {
-        // It is checked first, because a round that is late must not come at once: the writes that
-        // have just ended the rest would wait for it.
+        // Check for work first, so that an overdue round does not run at once. It would delay the
+        // writes that have just ended the idle period.
         biased;
         () = work => multiple_of(period).await,
         () = multiple_of(rest.max(period)) => {}

@@ -28,7 +28,8 @@ impl Engine {
             engine.answer_served(&table, asker, &request, served);
         };
         if asks_the_program {
-            // The program's resolver may take long, and the caller may hold the node's lock.
+            // Use a blocking thread: the program's resolver may take long, and the caller may hold
+            // the node's lock.
             self.runtime.spawn_blocking(serve);
         } else {
             serve();
@@ -91,7 +92,8 @@ impl Engine {
         while let Some((receipt, until)) = table.unanswered.first() {
             let left = until.saturating_duration_since(Instant::now());
             let acked = atomic_acknowledged(table, receipt, Ack::All, left).await;
-            // After a timeout only the first request is due, and 0 covers no other.
+            // After a timeout only the first request is due, and sequence number 0 matches no
+            // other.
             let reach = if acked.is_ok() { table.acked() } else { 0 };
             let (served, were_all) = table.unanswered.take(reach);
             let (by, missing) = match (acked, served.last()) {
@@ -130,7 +132,7 @@ impl Engine {
     /// peers that acknowledged it; this node has it too.
     fn besides(&self, asker: Incarnation, by: &[String]) -> Arc<[String]> {
         let link = self.mesh.link(asker);
-        // The asker tells its caller of the nodes beside itself.
+        // Leave out the asker, because its result lists only the other nodes that have the write.
         let others = by.iter().filter(|name| link.as_ref().is_none_or(|l| l.peer.name != **name));
         let is_ours = asker == self.me.incarnation();
         others.chain((!is_ours).then_some(&self.me.name)).cloned().collect()
@@ -159,7 +161,7 @@ impl Engine {
         reply: Reply,
     ) {
         if asker == self.me.incarnation() {
-            // The caller may hold the node's lock, which `handle` takes: another task calls it.
+            // Use another task, because the caller may hold the node's lock, which `handle` takes.
             let engine = Arc::clone(self);
             let event = Event::Answered { id, attempt, reply };
             self.runtime.spawn(async move { engine.handle(event) });

@@ -1,15 +1,15 @@
 //! Limits on connections that have not proved yet that they belong to a node.
 //!
-//! No connection is refused. If there is no room, a new one replaces the oldest, or the oldest from
-//! its own address if that address has too many. A node speaks as soon as it is connected. So it is
-//! through before it is replaced, however many connections stay silent.
+//! No connection is refused. If there is no room, a new connection replaces the oldest, or the
+//! oldest from its own address if that address has too many. A real node sends its hello as soon as
+//! it is connected. So it finishes before it is replaced, however many connections stay silent.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use tokio::task::AbortHandle;
 
-/// Tasks that each serve a connection which has not proved itself yet, the oldest first.
+/// Tasks that each serve a connection that is not authenticated yet, the oldest first.
 pub(super) struct Strangers {
     most: usize,
     most_of_one: usize,
@@ -25,10 +25,11 @@ impl Strangers {
     /// Admits a connection from `source`. If there is no room, the task of an older one is aborted.
     pub(super) fn admit(&self, source: IpAddr, task: AbortHandle) {
         let mut tasks = self.tasks.lock();
-        // The task of a connection that has proved itself has ended, and takes no more room.
+        // Finished tasks belong to connections that are authenticated or closed, and free their
+        // slots.
         tasks.retain(|(_, task)| !task.is_finished());
         let of_source = tasks.iter().filter(|(from, _)| *from == source).count();
-        // A flood from one address replaces only connections from there.
+        // A flood from one address replaces only connections from that address.
         let oldest = if of_source >= self.most_of_one {
             tasks.iter().position(|(from, _)| *from == source)
         } else {
