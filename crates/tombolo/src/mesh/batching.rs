@@ -2,18 +2,20 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Smallest crowd that is divided. For a smaller one, waking a peer earlier costs more than it
-/// gains.
+/// Smallest number of waiting writers that is split into halves. Below it, an early flush costs
+/// more than it gains.
 const LEAST: usize = 16;
 
 /// Number of writers and requests that wait for the same acknowledgement.
 ///
-/// One acknowledgement releases all of them, and they write again together. So at any time either
-/// they would work or their peers. To keep both busy, the crowd is kept in two halves: one writes
-/// while the other waits. A flush is therefore due as soon as half a crowd has queued something.
+/// One acknowledgement releases all waiting writers, and they write again together. So either the
+/// writers or the peers would be idle at any time. To keep both busy, the writers are split into
+/// two halves: one writes while the other waits. A flush is therefore due as soon as half of the
+/// writers have queued something.
 #[derive(Default)]
 pub(crate) struct Batching {
-    /// Largest number that waited at once since the last tick, and between the last two ticks.
+    /// Peak number of waiters in the current tick period (`now`) and in the previous one
+    /// (`before`).
     now: AtomicUsize,
     before: AtomicUsize,
 }
@@ -21,7 +23,7 @@ pub(crate) struct Batching {
 impl Batching {
     /// Notes that `waiting` writers or requests wait for the same acknowledgement.
     pub(crate) fn note(&self, waiting: usize) {
-        // The number is rarely larger, and a load is cheaper than an atomic change.
+        // The peak rarely changes, and a load is cheaper than a read-modify-write.
         if waiting > self.now.load(Relaxed) {
             self.now.fetch_max(waiting, Relaxed);
         }
@@ -32,7 +34,7 @@ impl Batching {
         self.before.store(self.now.swap(0, Relaxed), Relaxed);
     }
 
-    /// Returns half the size of the crowd, or `None` if it is too small to be divided.
+    /// Returns half the peak number of waiters, or `None` if they are too few to split.
     pub(crate) fn half(&self) -> Option<usize> {
         let crowd = self.now.load(Relaxed).max(self.before.load(Relaxed));
         (crowd >= LEAST).then_some(crowd.div_ceil(2))

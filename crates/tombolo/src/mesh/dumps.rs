@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::{Notify, oneshot};
 use tombolo_wire::{DumpAsk, DumpPart};
 
-/// The requests of a link.
+/// Pending dump requests of a link, in both directions.
 #[derive(Default)]
 pub(crate) struct Dumps {
-    /// Held by the caller whose request is under way.
+    /// Lock held by the caller whose request is in flight.
     turn: tokio::sync::Mutex<()>,
     calls: AtomicU64,
     /// This node's request that waits for its response.
@@ -36,7 +36,7 @@ impl Dumps {
         self.wanted.lock().take()
     }
 
-    /// Takes in a response of the peer. One that nobody waits for any more is dropped.
+    /// Handles a response of the peer, or drops it if no caller waits for it any more.
     pub(crate) fn on_part(&self, part: DumpPart) {
         let mut asked = self.asked.lock();
         if asked.as_ref().is_some_and(|(call, _)| *call == part.call)
@@ -51,8 +51,7 @@ impl Dumps {
     /// if the link ended before.
     pub(crate) async fn ask(&self, send: impl FnOnce(u64)) -> Option<DumpPart> {
         let _turn = self.turn.lock().await;
-        // The response to a request that its caller has given up may still come. The number tells
-        // it apart.
+        // Number the request, because the response to an earlier, abandoned one may still arrive.
         let call = self.calls.fetch_add(1, Relaxed);
         let (answer, answered) = oneshot::channel();
         *self.asked.lock() = Some((call, answer));

@@ -5,7 +5,7 @@
 //! reads no byte beyond the handshake, limits time and size, and compares the clocks fairly. It
 //! also makes sure that refusals arrive, so that the logs of both sides say what to do.
 //!
-//! Everything after the hello and the welcome is encrypted, also if the link will not be.
+//! Everything after the hello and the welcome is encrypted, even if the link itself will not be.
 //!
 //! A connection that does not belong to a node costs one task for [`TIME_LIMIT`] and the bytes that
 //! it sent. It learns nothing about the cluster.
@@ -31,17 +31,18 @@ pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// Time for which the other side may read a refusal before the connection is closed.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// Number of bytes from the other side that are discarded during that time.
+/// Maximum number of bytes that are read and discarded while waiting to close after a refusal.
 const LINGER_BYTES: u64 = 256 << 10;
 
-/// The bytes of the length before each frame.
+/// Size of the length prefix of each frame, in bytes.
 const LENGTH_BYTES: usize = 4;
 
-/// The bytes of the checksum behind each frame. It covers what the side sent before it in one go:
-/// the frame, and the magic bytes before the first.
+/// Size of the checksum after each frame, in bytes. The checksum covers the frame, and for the
+/// first frame also the magic bytes.
 const CHECKSUM_BYTES: usize = 4;
 
-/// Size of the proofs on the data lane. They fill a packet of any usual size, also a jumbo frame.
+/// Size to which the proofs on the data lane are padded. It fills any usual packet, even a jumbo
+/// frame.
 const FULL_PACKET: usize = 9_000;
 
 /// Room for what encryption adds to the largest frame with members.
@@ -55,7 +56,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// Settings and identity of this node for handshakes.
 #[derive(Clone, Debug)]
 pub(crate) struct Local {
-    /// This process.
+    /// Identity of this process.
     pub(crate) id: NodeId,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
     pub(crate) clusters: Vec<String>,
@@ -67,7 +68,7 @@ pub(crate) struct Local {
     /// Certificate of this node for other nodes.
     #[cfg(feature = "tls")]
     pub(crate) certificate: Option<tombolo_tls::MutualTls>,
-    /// True if this node wants its links encrypted. One side is enough.
+    /// True if this node wants its links encrypted. A link is encrypted if either side wants it.
     pub(crate) encrypts: bool,
     /// Largest difference to a peer's clock, in milliseconds.
     pub(crate) max_drift: u64,
@@ -75,8 +76,8 @@ pub(crate) struct Local {
     pub(crate) clock: fn() -> Millis,
 }
 
-/// Values of a link that this node accepts and does not prefer. They are the old ones while a
-/// change of the secret or the cluster name rolls through the cluster.
+/// Flags for the settings in which a link uses an accepted value instead of the preferred one. That
+/// happens while a new secret or cluster name is rolled out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Outdated {
     pub(crate) secret: bool,
@@ -87,17 +88,17 @@ pub(crate) struct Outdated {
 /// of a link from then on.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// The peer's process.
+    /// Identity of the peer's process.
     pub(crate) id: NodeId,
     /// The address at which the peer says that it can be dialled.
     pub(crate) address: String,
-    /// The lane that this connection is.
+    /// The lane that this connection carries.
     pub(crate) lane: Lane,
     /// The dialer's number of the link, the same for all lanes.
     pub(crate) link: u64,
     /// The members that the peer knows.
     pub(crate) members: Vec<Member>,
-    /// The old values that the link had to fall back to.
+    /// Flags for an old secret or cluster name that the link had to fall back to.
     pub(crate) outdated: Outdated,
     /// Encryption of the lane, if one of the nodes wants it.
     pub(crate) cipher: Option<Cipher>,
@@ -109,17 +110,17 @@ pub(crate) enum HandshakeError {
     /// The other side refused the link.
     #[error("{} refuses the link: {refusal}", who(.peer))]
     RefusedByPeer {
-        /// The reason.
+        /// Reason that the other side gave.
         refusal: Refusal,
         /// The peer, if it had introduced itself before the refusal.
         peer: Option<NodeId>,
-        /// True if it had proved that it knows the secret.
+        /// True if the peer had proved that it knows the secret.
         proved: bool,
     },
     /// This node refused the link, and has told the other side.
     #[error("refused the link with {}: {refusal}", who(.peer))]
     Refused {
-        /// The reason.
+        /// Reason for the refusal.
         refusal: Refusal,
         /// The peer, if it had introduced itself.
         peer: Option<NodeId>,
@@ -136,7 +137,7 @@ pub(crate) enum HandshakeError {
     /// The machine answers that no process listens at that port.
     #[error("nobody listens there: {0}")]
     Closed(io::Error),
-    /// The other side answered the hello, and not the larger message after it.
+    /// The other side answered the hello, but not the larger message after it.
     #[error(
         "small packets pass, large ones do not: check the MTU of the path. If that is right, the \
          process at the other end hangs"
@@ -189,10 +190,10 @@ fn who(peer: &Option<NodeId>) -> String {
     peer.as_ref().map_or("the other side".to_owned(), |peer| format!("node {:?}", peer.name))
 }
 
-/// Begins a lane of the link that this node calls `link`.
+/// Performs the dialer's handshake for one lane of the link with the number `link`.
 ///
 /// `confirm` is called once the acceptor has proved that it knows the secret, and agrees. It
-/// returns the members to tell the acceptor, this node first, or the reason of a refusal.
+/// returns the members to tell the acceptor, this node first, or the reason for a refusal.
 pub(crate) async fn dial(
     stream: &mut dyn Stream,
     local: &Local,
@@ -219,10 +220,10 @@ async fn dial_within(
     talk.end(result.unwrap_or(Err(late))).await
 }
 
-/// Answers a connection that was accepted.
+/// Performs the acceptor's handshake on an incoming connection.
 ///
 /// `admit` is called once the dialer has proved that it knows the secret. It returns the members to
-/// tell the dialer, this node first, or the reason of a refusal. Its consent does not mean that
+/// tell the dialer, this node first, or the reason for a refusal. Its consent does not mean that
 /// there will be a link: the connection can still break.
 pub(crate) async fn accept(
     stream: &mut dyn Stream,
@@ -306,7 +307,7 @@ async fn accepting(
     let mine = local.identity();
     let now = (local.clock)();
     hello::check_hello(&mine, &hello)?;
-    // Only certificates count here, and this connection came without TLS.
+    // This node accepts only certificates, and this connection does not use TLS.
     if local.secrets.is_empty() {
         return Err(Refusal::Certificate.into());
     }
@@ -321,7 +322,7 @@ async fn accepting(
     };
     let secret = hello::recognise(&local.secrets, Role::Dialer, &hello, &welcome, &proofs)?;
     talk.proved = true;
-    // The proof comes before any refusal, so that the dialer can tell a node's from a stranger's.
+    // Send the proof before any refusal, so that the dialer can tell that the refusal is authentic.
     let proof = hello::proof(&local.secrets[secret], Role::Acceptor, &hello, &welcome);
     talk.say_proofs(vec![proof], hello.lane).await?;
     // The hello may have been delayed by any time. So it can prove that the dialer's clock is
@@ -360,7 +361,8 @@ impl Local {
         }
     }
 
-    /// Finds the values of a link that are not preferred, given the position of its secret.
+    /// Determines if a link uses an old secret or cluster name. `secret` is the index of its
+    /// secret.
     fn outdated(&self, secret: usize, hello: &Hello, welcome: &Welcome) -> Outdated {
         let cluster = hello::common_cluster(&hello.clusters, &welcome.clusters);
         Outdated { secret: secret > 0, cluster_name: cluster != Some(self.cluster()) }
@@ -368,8 +370,8 @@ impl Local {
 }
 
 /// Estimates this node's clock at the moment when the peer made the welcome, which lies between our
-/// hello and now. In doubt the clocks count as equal: a process that was held up in between is not
-/// refused for that.
+/// hello and now. The estimate is as close to the peer's clock as possible, so that a delay causes
+/// no refusal.
 fn our_clock_at(welcome: &Welcome, sent: Millis, round_trip: u64) -> Millis {
     welcome.clock.clamp(sent, Millis(sent.0.saturating_add(round_trip)))
 }
@@ -411,9 +413,9 @@ impl<'a> Talk<'a> {
         self.say_padded(message, 0).await
     }
 
-    /// Sends proofs, on the data lane as a full packet. A path may let small packets pass and
-    /// swallow large ones. Without this test the link would come up, and stand still with the
-    /// first large record.
+    /// Sends proofs, padded to a full packet on the data lane. A path may pass small packets and
+    /// drop large ones. Without this test the link would come up, and stall at the first large
+    /// record.
     async fn say_proofs(&mut self, proofs: Vec<Proof>, lane: Lane) -> io::Result<()> {
         let least = if lane == Lane::Data { FULL_PACKET } else { 0 };
         self.say_padded(&Handshake::Prove { proofs }, least).await
@@ -439,7 +441,7 @@ impl<'a> Talk<'a> {
             hello::encode_handshake(&mut frame, message);
             frame.len()
         };
-        // Halving takes few steps. The first member is this node itself, and is always told.
+        // Halving takes few steps. The first member is this node itself, and is always sent.
         while length(&message(members.clone())) > MAX_MEMBERS_FRAME - SEALED_BYTES
             && members.len() > 1
         {
@@ -448,8 +450,8 @@ impl<'a> Talk<'a> {
         self.say(&message(members)).await
     }
 
-    /// Encodes the next message, encrypted if both sides have a key. Then it is padded to `least`
-    /// bytes.
+    /// Encodes the next message, encrypted if both sides have a key. An encrypted message is padded
+    /// to `least` bytes.
     fn encoded(&mut self, message: &Handshake, least: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         if let Some(cipher) = &mut self.cipher {
@@ -498,7 +500,7 @@ impl<'a> Talk<'a> {
                     break message?;
                 }
             }
-            // Ask for no byte beyond the handshake: the lane's reader needs those.
+            // Ask for no byte beyond the handshake: later bytes belong to the lane's reader.
             let missing = missing(&buffer, prefix) as u64;
             if (&mut *self.stream).take(missing).read_buf(&mut buffer).await? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -514,8 +516,8 @@ impl<'a> Talk<'a> {
         }
     }
 
-    /// Decrypts a message. Once both sides have a key, nothing else is accepted in clear but a
-    /// refusal, because the dialer may refuse the very message with the key.
+    /// Decrypts a message. Once both sides have a key, only a refusal is accepted unencrypted,
+    /// because the dialer may refuse the welcome that carries the key.
     fn opened(&mut self, message: Handshake) -> Result<Handshake, HandshakeError> {
         match (message, &mut self.cipher) {
             (Handshake::Sealed { records }, Some(cipher)) => {
@@ -525,8 +527,8 @@ impl<'a> Talk<'a> {
                     tombolo_wire::split(&clear, MAX_MEMBERS_FRAME).map_err(Refusal::from)?;
                 Ok(hello::decode_handshake(frame.map_or(&[], |(frame, _)| frame))?)
             }
-            // Anybody between the nodes could have written this message, because it is not
-            // encrypted. So the sender no longer counts as a node that has proved itself.
+            // An attacker could have forged this unencrypted message, so its sender no longer
+            // counts as authenticated.
             (message @ Handshake::Refuse(_), _) => {
                 self.proved = false;
                 Ok(message)
@@ -536,7 +538,7 @@ impl<'a> Talk<'a> {
         }
     }
 
-    /// Ends the handshake. If this side refuses the link, it tells the other side before.
+    /// Ends the handshake. If this side refuses the link, it tells the other side first.
     async fn end(mut self, result: Result<Peer, HandshakeError>) -> Result<Peer, HandshakeError> {
         let Err(HandshakeError::Refused { refusal, .. }) = result else {
             return result;
@@ -557,8 +559,8 @@ impl<'a> Talk<'a> {
     }
 }
 
-/// Number of bytes missing from the frame that begins after `prefix` bytes of the buffer, then from
-/// its checksum, as far as is known yet.
+/// Returns the number of bytes to read next for the frame at offset `prefix`: the rest of its
+/// length prefix, of its content, or of its checksum.
 fn missing(buffer: &[u8], prefix: usize) -> usize {
     let whole = match buffer.get(prefix..).and_then(|frame| frame.first_chunk::<LENGTH_BYTES>()) {
         Some(length) => prefix + LENGTH_BYTES + u32::from_le_bytes(*length) as usize,

@@ -3,7 +3,8 @@
 //! All bytes that wait between two nodes, mostly in their sockets, delay the ops behind them. A
 //! writer waits until the peer has taken in every piece that was sent before its op. So the peer
 //! reports how much it has taken in, and the window allows only as much as it takes in within a few
-//! milliseconds. That is little on a short path, and the capacity of the path on a long one.
+//! milliseconds. The window is thus small on a short path, and reaches the path's capacity on a
+//! long one.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -15,14 +16,14 @@ const LEAST: u64 = 128 * 1024;
 /// Largest size of the window, in bytes.
 const MOST: u64 = 8 * 1024 * 1024;
 
-/// Delay beyond that of the fastest piece after which a piece counts as queued behind others.
+/// Extra delay, relative to the fastest piece, above which a piece counts as having been queued.
 const DELAY: Duration = Duration::from_millis(2);
 
-/// Time for which the fastest piece is the reference. It is measured anew after that, because the
-/// path may have become longer.
+/// Time for which the fastest piece serves as the baseline. The baseline is then measured again,
+/// because the path may have become slower.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
-/// Growth of the window, in bytes, with a piece that was not delayed.
+/// Growth of the window, in bytes, for each piece that was not delayed.
 const GROWTH: u64 = 16 * 1024;
 
 /// Window of the pieces on their way to one peer.
@@ -37,7 +38,7 @@ struct Flow {
     window: u64,
     /// Time that the fastest piece took, and the start of the period that it was measured in.
     least: (Duration, Instant),
-    /// Pieces that the peer has not taken in yet: the value of `sent` behind each, and the time of
+    /// Pieces that the peer has not taken in yet: the value of `sent` after each, and the time of
     /// sending.
     ends: VecDeque<(u64, Instant)>,
 }
@@ -55,7 +56,7 @@ impl Flow {
         self.sent.saturating_sub(self.taken) >= self.window
     }
 
-    /// Returns true if a piece that took so long was queued behind others.
+    /// Returns true if a piece with the delay `took` was queued behind others.
     fn has_waited(&mut self, took: Duration) -> bool {
         let (least, since) = &mut self.least;
         if since.elapsed() > REMEMBERED {
@@ -96,8 +97,8 @@ impl InFlight {
             took = Some(sent.elapsed());
         }
         match took.map(|took| flow.has_waited(took)) {
-            // A window that is too large delays writers, and one that is too small only the sync.
-            // So it shrinks faster than it grows.
+            // An oversized window delays writers, while a small one only slows the sync. So the
+            // window shrinks faster than it grows.
             Some(true) => flow.window = (flow.window / 8 * 7).max(LEAST),
             // Only a full window grows: otherwise the window was not the limit.
             Some(false) if was_full => flow.window = (flow.window + GROWTH).min(MOST),

@@ -14,11 +14,11 @@ use tokio::sync::Notify;
 /// sync makes up for them (rule 13).
 pub(crate) const QUEUE_LIMIT: usize = 8 * 1024 * 1024;
 
-/// Largest number of bytes of messages that wait for a peer. One that keeps to the protocol causes
-/// far fewer.
+/// Largest number of bytes of messages that wait for a peer. A well-behaved peer stays far below
+/// this limit.
 const MESSAGE_LIMIT: usize = 128 * 1024 * 1024;
 
-/// Number of waiting bytes from which on no pieces of syncs are added.
+/// Queue size in bytes at which no more sync pieces are added.
 pub(crate) const ROOM: usize = 256 * 1024;
 
 /// Capacity beyond which a buffer is freed once it is empty.
@@ -37,8 +37,8 @@ pub(crate) struct Lane {
     out: Mutex<Out>,
     /// Wakes the lane's own task when the socket took only a part of the buffer.
     blocked: Notify,
-    /// Counters that are read without a lock: bytes in the queue, pushes that these came in, and
-    /// bytes that a flush has taken and not written yet. Each is changed under the lock of the
+    /// Counters that are read without a lock: bytes in the queue, number of pushes in the queue,
+    /// and bytes that a flush has taken but not written yet. Each is changed under the lock of the
     /// buffer that it describes.
     queued: AtomicU64,
     queued_entries: AtomicUsize,
@@ -57,10 +57,9 @@ pub(crate) struct Lane {
 struct Queue {
     /// Messages that must arrive: declarations, attachments, acknowledgements, syncs. They go
     /// before the waiting ops. So an attachment may overtake older ops, but no op overtakes its
-    /// attachment. Otherwise the peer would take ops that were dropped before the attachment for
-    /// ops from before the link.
+    /// attachment. Otherwise the peer would mistake dropped ops for ops from before the link.
     messages: Vec<u8>,
-    /// Ops. They can be dropped, because a sync makes up for them.
+    /// Queued ops. They can be dropped, because a sync makes up for them.
     ops: Vec<u8>,
     /// Number of pushes that are in the queue. Each stands for a writer or a request.
     entries: usize,
@@ -84,7 +83,7 @@ impl Queue {
     }
 }
 
-/// Bytes that have left the queue.
+/// Outgoing buffer: bytes that were taken from the queue and are being written to the socket.
 #[derive(Default)]
 struct Out {
     bytes: Vec<u8>,
@@ -110,7 +109,7 @@ impl Out {
     /// Returns the next bytes for the socket, encrypted if the link is.
     fn next(&mut self) -> &[u8] {
         let Some(sealing) = &mut self.sealing else { return &self.bytes[self.written..] };
-        // Nothing is encrypted long before the socket can take it.
+        // Encrypt the next portion only after the socket has taken the previous one.
         if sealing.written == sealing.bytes.len() {
             sealing.bytes.clear();
             sealing.written = 0;
@@ -121,7 +120,7 @@ impl Out {
         &sealing.bytes[sealing.written..]
     }
 
-    /// Notes that the socket took `count` of these bytes.
+    /// Records that the socket took `count` of the pending bytes.
     fn took(&mut self, count: usize) {
         match &mut self.sealing {
             Some(sealing) => sealing.written += count,
@@ -133,9 +132,9 @@ impl Out {
 /// Result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flushed {
-    /// Everything is written.
+    /// The whole queue was written to the socket.
     Empty,
-    /// Everything is written after an overflow. Ops may be queued again, and each table begins with
+    /// The queue was emptied after an overflow. Ops may be queued again, and each table begins with
     /// an attachment.
     Resumed,
     /// The socket takes no more for now, or another thread is flushing.
@@ -181,8 +180,8 @@ impl Lane {
         length
     }
 
-    /// Makes the ops that wait now go before all messages that are queued later. They cannot be
-    /// dropped any more.
+    /// Moves the waiting ops ahead of all messages that are queued later. These ops can no longer
+    /// be dropped.
     pub(crate) fn keep_ops_ahead(&self) {
         let Queue { messages, ops, .. } = &mut *self.queue.lock();
         messages.append(ops);
@@ -283,7 +282,7 @@ impl Lane {
                     self.written.fetch_add(count as u64, Relaxed);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    // The lane's own task goes on when the socket takes more.
+                    // The lane's own task resumes the flush when the socket is writable again.
                     self.blocked.notify_one();
                     return Flushed::Busy;
                 }
@@ -356,8 +355,8 @@ impl Lane {
         Some(if resumed { Flushed::Resumed } else { Flushed::Empty })
     }
 
-    /// Returns the time for which bytes have waited without any being written. It must be called
-    /// regularly, because only a call notices progress.
+    /// Returns the time for which bytes have waited without any progress on the socket. It must be
+    /// called regularly, because only a call notices progress.
     pub(crate) fn stalled(&self) -> Duration {
         let written = self.written.load(Relaxed);
         let mut progress = self.progress.lock();

@@ -14,13 +14,13 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Incarnation, Message, NodeId};
 
-/// Number of waiting bytes from which on a flush is due at once: about 700 small ops.
+/// Queue size in bytes above which a flush is due at once: about 700 small ops.
 const MUCH: u64 = 128 * 1024;
 
-/// Number of waiting bytes of published messages from which on they are sent at once.
+/// Queue size in bytes above which published messages are flushed at once.
 const MUCH_PUBLISHED: u64 = 64 * 1024;
 
-/// Number of bytes in the data lane up to which a message that is added arrives at once.
+/// Backlog in bytes below which the data lane counts as idle, so that a new message is not delayed.
 const LITTLE: u64 = 1024;
 
 /// Milliseconds without an answer after which the data lane may be stuck.
@@ -29,7 +29,7 @@ const LATE: u64 = 500;
 /// Initial capacity for an atomic request or its reply. Most of them fit into it.
 const USUAL_MESSAGE: usize = 256;
 
-/// A link that is up. Its lanes live and die together.
+/// A link that is up. If one of its lanes fails, all are closed.
 pub(crate) struct Link {
     pub(crate) peer: NodeId,
     pub(crate) incarnation: Incarnation,
@@ -38,11 +38,11 @@ pub(crate) struct Link {
     pub(crate) dialled_by: Incarnation,
     pub(crate) outdated: Outdated,
     pub(crate) encrypted: bool,
-    /// Carries the large traffic: ops, acknowledgements, syncs.
+    /// Lane for bulk traffic: ops, acknowledgements, syncs.
     pub(crate) data: Lane,
-    /// Carries messages that must not wait behind the data.
+    /// Lane for messages that must not wait behind bulk traffic.
     pub(crate) control: Lane,
-    /// Carries messages that programs publish.
+    /// Lane for the messages that programs publish.
     pub(crate) topics: Lane,
     pub(crate) closed: CancellationToken,
     /// True once the queue is empty again after an overflow, so that each table can attach again.
@@ -90,8 +90,8 @@ pub(crate) struct Counters {
     pub(crate) fresh: AtomicU64,
     /// The time of the oldest ping on the data lane without an answer, in microseconds, or 0.
     unanswered: AtomicU64,
-    /// The time of the last one that was sent while nothing else waited there, in microseconds. Its
-    /// answer tells the round trip.
+    /// Send time, in microseconds, of the last ping that was sent on an idle data lane. Its answer
+    /// measures the round trip.
     timed: AtomicU64,
     pub(crate) round_trip_micros: AtomicU64,
     pub(crate) bytes_in: AtomicU64,
@@ -112,7 +112,7 @@ impl Link {
         let (control_in, control) = ends(connections.control);
         let (topics_in, topics) = ends(connections.topics);
         let counters = Counters::default();
-        // A new link counts as heard, or the watch over silence would close it at once.
+        // Treat a new link as just heard from, or the silence timeout would close it at once.
         counters.heard.store(steady().0, Relaxed);
         counters.heard_data.store(steady().0, Relaxed);
         let link = Link {
@@ -150,17 +150,19 @@ impl Link {
             message if message.goes_with_ops() => {
                 let mut bytes = Vec::with_capacity(USUAL_MESSAGE);
                 let length = tombolo_wire::packet(&mut bytes, encode);
-                // A message is 0 ops: the statistics count only these.
+                // Pass a count of 0, because the statistics count only real ops.
                 self.data.push_ops(&bytes, 0);
                 length
             }
-            // These must arrive in time also while a large sync fills the data lane.
+            // Membership messages and reports must arrive in time, even while a large sync fills
+            // the data lane.
             Message::Members(_) | Message::Report { .. } | Message::Swim(_) => {
                 self.control.push_message(encode)
             }
             Message::Clock { .. } if self.is_data_idle() => self.data.push_message(encode),
             Message::Clock { .. } => self.control.push_message(encode),
-            // The pings measure the age of the data and the round trip.
+            // Send pings with each clock request, to measure the age of the data and the round
+            // trip.
             Message::AskClock { .. } if self.is_data_idle() => {
                 self.counters.timed.store(self.ask_fresh(), Relaxed);
                 self.data.push_message(encode)
@@ -181,16 +183,16 @@ impl Link {
         }
     }
 
-    /// Returns true if a flush is due at once: many bytes wait, or as many pushes as half a crowd
-    /// makes.
+    /// Returns true if a flush is due at once: many bytes wait, or half of the usual waiting
+    /// writers have queued something.
     pub(crate) fn is_due(&self, half: Option<usize>) -> bool {
         self.data.waiting() > MUCH || half.is_some_and(|half| self.data.waiting_entries() >= half)
     }
 
-    /// Returns true if the data lane brings a small message at once. A link at rest needs no other
-    /// lane, so that its messages share packets.
+    /// Returns true if the data lane would deliver a small message without delay. An idle link then
+    /// uses only that lane, so that its messages share packets.
     fn is_data_idle(&self) -> bool {
-        // After a large packet that was lost, no small one arrives either.
+        // An unanswered ping may mean that a lost large packet blocks the lane.
         self.data.waiting() < LITTLE && self.unanswered_millis() < LATE
     }
 
@@ -212,7 +214,7 @@ impl Link {
     /// wait there for this node.
     pub(crate) fn ask_fresh(&self) -> u64 {
         let sent = steady_micros();
-        // This fails if an older ping is unanswered, which is the one that counts.
+        // Keep the time of an older unanswered ping, if there is one.
         let _ = self.counters.unanswered.compare_exchange(0, sent, Relaxed, Relaxed);
         self.data.push_message(|out| tombolo_wire::encode_ping(out, sent));
         sent
@@ -220,8 +222,8 @@ impl Link {
 
     /// Queues a piece of a sync. Returns its length.
     pub(crate) fn send_piece(&self, piece: &Message) -> usize {
-        // The piece may have the results of ops that still wait. Only an op says what its write
-        // replaced, which the conflict ledger of the peer must know.
+        // The piece may contain the results of ops that are still queued, so send those ops first.
+        // Only an op says what its write replaced, which the peer's conflict ledger needs.
         self.data.keep_ops_ahead();
         let bytes = self.send(piece);
         self.in_flight.sent(bytes as u64);
@@ -241,8 +243,8 @@ impl Link {
         self.in_flight.taken(bytes)
     }
 
-    /// Answers a ping behind the ops that wait for the peer. After an overflow there is no answer,
-    /// because dropped ops are missing before it.
+    /// Queues the answer to a ping behind the waiting ops. After an overflow no answer is sent,
+    /// because it would falsely imply that all earlier ops arrived.
     pub(crate) fn say_fresh(&self, sent: u64) {
         if !self.resumes.load(Relaxed) {
             let mut pong = Vec::new();
@@ -270,8 +272,8 @@ impl Link {
         format!("large packets do not pass, small ones do: check the MTU of the path to {peer}")
     }
 
-    /// Notes the answer to a data lane ping of the time `sent`: all that the peer had written until
-    /// then is here.
+    /// Records the answer to the data lane ping sent at `sent`. All that the peer wrote before then
+    /// has arrived.
     pub(crate) fn on_fresh(&self, sent: u64) {
         // The peer only echoes `sent`, and must not be able to claim a time in the future.
         let now = steady_micros();
@@ -300,14 +302,14 @@ impl Link {
         self.control.push_message(|out| tombolo_wire::encode_pong(out, sent));
     }
 
-    /// Takes in the answer to a control lane ping of the time `sent`.
+    /// Handles the answer to the control lane ping sent at `sent`.
     pub(crate) fn on_pong(&self, sent: u64) {
         self.counters.round_trip_micros.store(steady_micros().saturating_sub(sent), Relaxed);
         let mut pinging = self.pinging.lock();
         // Callers that gave up are removed here, so that the list cannot grow without a bound.
         pinging.retain(|(_, answered)| !answered.is_closed());
         while let Some(at) = pinging.iter().position(|(waits, _)| *waits == sent) {
-            // The caller may have given up in this moment.
+            // The caller may have given up just now.
             let _ = pinging.swap_remove(at).1.send(());
         }
     }
@@ -318,8 +320,8 @@ impl Link {
         }
     }
 
-    /// Queues a packet with a published message. If the peer is too slow, it is dropped with all
-    /// others that wait.
+    /// Queues a packet with a published message. If the peer is too slow, the packet is dropped
+    /// with all others that wait.
     pub(crate) fn publish(&self, packet: &[u8]) {
         self.topics.push_ops(packet, 1);
         if self.topics.waiting() > MUCH_PUBLISHED {

@@ -28,7 +28,7 @@ const PACE: Duration = Duration::from_millis(5);
 
 /// Sets the socket options of a link. Small packets are sent at once. A connection that the network
 /// has dropped is detected even when idle: after `silence` it is broken if data is in flight, and
-/// probed otherwise. An option that the system refuses only costs speed.
+/// probed otherwise. Errors are ignored, because a missing option only costs speed.
 pub(crate) fn tune(stream: &TcpStream, silence: Duration) {
     let socket = socket2::SockRef::from(stream);
     let keepalive = TcpKeepalive::new().with_time(silence).with_interval(silence / 5);
@@ -46,7 +46,7 @@ pub(crate) struct Mesh {
     wake: Notify,
     /// The writers and requests that wait for the peers.
     pub(crate) batching: Batching,
-    /// Wakes the pump: a queue has room again, or a link may resume.
+    /// Wakes the task that drives syncs: a queue has room again, or a link may resume.
     pub(crate) room: Notify,
     /// Wakes writers that were too fast for every peer.
     pub(crate) drained: Notify,
@@ -128,11 +128,12 @@ impl Mesh {
         let links = self.links();
         let crowded = || links.iter().all(|link| link.data.is_crowded());
         if !links.is_empty() && crowded() {
-            // Created before the flush, so that room which the flush makes is not missed.
+            // Register for the notification before the flush, so that room freed by the flush is
+            // not missed.
             let drained = self.drained.notified();
             self.flush();
             if crowded() {
-                // A writer that waited in vain goes on: a sync brings what the queues drop.
+                // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
                 let _ = tokio::time::timeout(PACE, drained).await;
             }
         }

@@ -1,34 +1,33 @@
 //! Encryption of a connection, by the Noise protocol framework (crate `snow`).
 //!
 //! The hello and the welcome of the handshake carry the two messages of a Noise exchange without
-//! static keys. It protects against everybody who only listens. Whoever stands between the nodes is
-//! found out by the proofs of the handshake, which cover the keys of both sides.
+//! static keys. The exchange protects against eavesdroppers. A man in the middle is detected by the
+//! proofs of the handshake, which cover the keys of both sides.
 //!
-//! Bytes travel in records, `u16 length | ciphertext`. Both sides count the records, and the number
-//! goes into the encryption. So a record that was changed, left out, repeated or moved cannot be
-//! opened.
+//! Bytes travel in records, `u16 length | ciphertext`. Both sides count the records, and use the
+//! count as the nonce. So a record that was changed, left out, repeated or moved cannot be opened.
 
 use snow::{Builder, HandshakeState, StatelessTransportState};
 use std::sync::Arc;
 use tombolo_wire::hello::{AcceptorKey, DialerKey};
 
-/// The ciphers, in the words of Noise. ChaCha20-Poly1305 may encrypt any number of records under
-/// one key, so that a link can stay up for years. AES-GCM would need new keys in between.
+/// The Noise protocol name. ChaCha20-Poly1305 may encrypt any number of records under one key, so a
+/// link can stay up for years. AES-GCM would need rekeying.
 const PATTERN: &str = "Noise_NN_25519_ChaChaPoly_SHA256";
 
 /// Size of the length before each record.
 const LENGTH_BYTES: usize = 2;
 
-/// Size by which encryption lengthens the content of a record.
+/// Size of the authentication tag that encryption adds to each record, in bytes.
 const TAG_BYTES: usize = 16;
 
-/// Largest record without its length, as Noise allows.
+/// Maximum size of a record that Noise allows, without the length prefix.
 const MAX_RECORD: usize = u16::MAX as usize;
 
 /// Largest content of a record.
 pub(crate) const MAX_CLEAR: usize = MAX_RECORD - TAG_BYTES;
 
-/// Error for a record or a key that is not what the other side has sent.
+/// Error for an encrypted record or a key that was altered in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "encrypted bytes were changed, repeated or left out on their way: if that happens again, \
@@ -43,7 +42,7 @@ pub(crate) struct Cipher {
     pub(crate) opener: Opener,
 }
 
-/// The encrypting direction.
+/// The encrypting half of a Noise cipher.
 #[derive(Debug)]
 pub(crate) struct Sealer {
     keys: Arc<StatelessTransportState>,
@@ -51,7 +50,7 @@ pub(crate) struct Sealer {
     next: u64,
 }
 
-/// The decrypting direction.
+/// The decrypting half of a Noise cipher.
 #[derive(Debug)]
 pub(crate) struct Opener {
     keys: Arc<StatelessTransportState>,
@@ -103,7 +102,7 @@ impl Cipher {
 }
 
 impl Sealer {
-    /// Appends the records of `clear`.
+    /// Encrypts `clear`, and appends the resulting records to `sealed`.
     pub(crate) fn seal(&mut self, clear: &[u8], sealed: &mut Vec<u8>) {
         for content in clear.chunks(MAX_CLEAR) {
             let length = content.len() + TAG_BYTES;
@@ -119,8 +118,9 @@ impl Sealer {
 }
 
 impl Opener {
-    /// Opens the first record of `sealed`. Appends its content to the first `end` bytes of `clear`,
-    /// which grows if it has to. Returns the length of the record, or `None` if it is not complete.
+    /// Decrypts the first record of `sealed`. Appends its content to the first `end` bytes of
+    /// `clear`, which grows if it has to. Returns the length of the record, or `None` if it is not
+    /// complete.
     pub(crate) fn open(
         &mut self,
         sealed: &[u8],
@@ -142,7 +142,7 @@ impl Opener {
         Ok(Some(LENGTH_BYTES + length))
     }
 
-    /// Opens records that make a whole.
+    /// Decrypts a sequence of complete records. An incomplete record is an error.
     pub(crate) fn open_all(&mut self, mut sealed: &[u8]) -> Result<Vec<u8>, Forged> {
         let mut clear = Vec::new();
         let mut end = 0;

@@ -2,10 +2,10 @@
 //! is here.
 //!
 //! A node with certificates does the [handshake](super::handshake) inside of TLS, as if the nodes
-//! had no secret. Without, the handshake proves the secret and brings the keys of a
+//! had no secret. Without certificates, the handshake proves the secret and exchanges the keys of a
 //! [Noise](super::noise) cipher.
 //!
-//! A node that has both accepts either and dials by the secret. So a running cluster gets its
+//! A node that has both accepts either and dials with the secret. So a running cluster gets its
 //! certificates node by node, and then gives up the secret in the same way.
 
 use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use tombolo_core::Member;
 use tombolo_wire::hello::{Hello, Lane, Refusal};
 
-/// First byte that a TLS client sends. A node without the feature `tls` knows it, too, to say why
-/// there is no link.
+/// First byte that a TLS client sends. A node without the feature `tls` checks for it too, to
+/// explain the refusal.
 const FIRST_BYTE_OF_TLS: u8 = 0x16;
 
 /// A connection after its handshake, with both directions of its encryption if it has one.
@@ -38,7 +38,7 @@ pub(crate) enum Opener {
 }
 
 impl Sealer {
-    /// Appends the records of `clear`.
+    /// Encrypts `clear`, and appends the resulting records to `sealed`.
     pub(crate) fn seal(&mut self, clear: &[u8], sealed: &mut Vec<u8>) {
         match self {
             Sealer::Noise(sealer) => sealer.seal(clear, sealed),
@@ -49,7 +49,7 @@ impl Sealer {
 }
 
 impl Opener {
-    /// Opens the complete records at the front of `sealed`. Appends their content to the first
+    /// Decrypts the complete records at the front of `sealed`. Appends their content to the first
     /// `end` bytes of `clear`, which grows if it has to. Returns the number of bytes to remove from
     /// `sealed`.
     pub(crate) fn open(
@@ -83,7 +83,7 @@ pub(crate) async fn dial(
     link: u64,
     confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
 ) -> Result<(Connection, Peer), HandshakeError> {
-    // A node that has a secret dials by it, also while the cluster changes to certificates.
+    // A node that has a secret dials with it, even while the cluster changes to certificates.
     #[cfg(feature = "tls")]
     if let Some(tls) = local.certificate.as_ref().filter(|_| local.secrets.is_empty()) {
         let connecting = timeout(TIME_LIMIT, tls.connect(stream)).await;

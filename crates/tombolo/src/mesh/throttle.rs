@@ -13,7 +13,7 @@ pub(crate) struct Throttle {
 }
 
 struct Room {
-    /// Bytes that may be sent now; negative after a piece that was larger.
+    /// Bytes that may be sent now; negative after a piece that exceeded the budget.
     bytes: f64,
     at: Instant,
 }
@@ -26,7 +26,7 @@ impl Throttle {
     /// Returns the time to wait before the next piece, or `None` if it may be sent now.
     pub(crate) fn wait(&self) -> Option<Duration> {
         let mut room = self.room.lock();
-        // A rate of 0 would make the wait infinite, which is no `Duration`.
+        // Treat a rate of 0 as 1, because a `Duration` cannot hold an infinite wait.
         let rate = self.rate.max(1) as f64;
         let gained = room.at.elapsed().as_secs_f64() * rate;
         room.at = Instant::now();
