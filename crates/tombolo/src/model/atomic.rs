@@ -8,9 +8,9 @@ use tombolo_core::{Edit, Expect, Refused};
 /// An atomic operation: a condition on a key, and the change to make if it holds.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AtomicOp {
-    /// The key.
+    /// Key that the operation reads and changes.
     pub key: Vec<u8>,
-    /// Condition on what the key shows.
+    /// Condition on the key's visible value.
     pub expect: Expect,
     /// Change to make.
     pub edit: Edit,
@@ -25,11 +25,11 @@ pub enum AtomicResult {
     /// number after an [`Edit::Add`] or [`Edit::AddFloat`]; the new length, in digits, after an
     /// [`Edit::Append`].
     Done(Option<Arc<[u8]>>),
-    /// The condition did not hold: the key shows this value. Nothing was changed.
+    /// The condition did not hold: the key shows the contained value. Nothing was changed.
     Unmet(Option<Arc<[u8]>>),
 }
 
-/// Error of an atomic operation that has no result.
+/// Error of an atomic operation.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AtomicError {
@@ -41,7 +41,7 @@ pub enum AtomicError {
     #[error("{0}")]
     Refused(#[from] Refused),
     /// The island had no leader in time, because members are coming or going, or because this node
-    /// cannot reach the leader of its neighbours. Nothing was changed: try again.
+    /// cannot reach the leader that its peers follow. Nothing was changed: try again.
     #[error("no node led the table in time, so nothing was changed; try again")]
     NoLeader,
     /// The leader was asked and has not answered in time, or ended. The operation may have been

@@ -9,11 +9,11 @@ use tombolo_core::Outcome;
 pub struct Conflict {
     /// Identifier of the conflict, equal on all nodes that recorded it: 16 hexadecimal digits.
     pub id: String,
-    /// Time at which this node recorded it, in milliseconds since the Unix epoch.
+    /// Time at which this node recorded the conflict, in milliseconds since the Unix epoch.
     pub at: u64,
     /// Name of the table.
     pub table: String,
-    /// The key. In JSON it is `key`, as text, and `key_base64`, exactly.
+    /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
     #[serde(flatten, with = "json::key")]
     pub key: Vec<u8>,
     /// The key for display. In a bag, this is the key with its object.
@@ -36,7 +36,7 @@ pub struct Conflict {
 pub struct Undecided {
     /// Name of the table.
     pub table: String,
-    /// The key. In JSON it is `key`, as text, and `key_base64`, exactly.
+    /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
     #[serde(flatten, with = "json::key")]
     pub key: Vec<u8>,
     /// The key for display. In a bag, this is the key with its object.
@@ -52,11 +52,13 @@ pub struct Undecided {
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct KeyEvent {
-    /// Name of the write, `NODE:SEQUENCE`, with a number for a node that is gone.
+    /// Name of the write, `NODE:SEQUENCE`. If the writing process is gone, `NODE` is its
+    /// hexadecimal id.
     pub dot: String,
     /// Time of the write, in milliseconds since the Unix epoch, by the hybrid logical clock.
     pub written: u64,
-    /// The value; `None` for a delete. In JSON it is `value`, as text, and `value_base64`, exactly.
+    /// The value; `None` for a delete. JSON has it twice: as text in `value`, and byte for byte in
+    /// `value_base64`.
     #[serde(flatten, with = "json::value")]
     pub value: Option<Vec<u8>>,
     /// Time at which the record expires.

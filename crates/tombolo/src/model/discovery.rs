@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct DiscoveryStatus {
     /// True if every back-end answered its last request without an error.
     pub works: bool,
-    /// Addresses found.
+    /// Addresses that the back-ends have found.
     pub addresses: Vec<String>,
     /// Errors of the last requests, if any.
     pub error: Option<String>,
@@ -18,12 +18,12 @@ pub struct DiscoveryStatus {
     pub backends: Vec<BackendStatus>,
 }
 
-/// An address that discovery found, and what is there.
+/// An address that discovery found, with the result of dialling it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiscoveredStatus {
     /// The address, `HOST:PORT`.
     pub address: String,
-    /// If the host is a name: one of the addresses that it stands for. Each has its own entry.
+    /// If the host is a DNS name, one of the addresses that it resolves to. Each has its own entry.
     pub resolved: Option<String>,
     /// Result of dialling the address.
     #[serde(flatten)]
@@ -31,7 +31,7 @@ pub struct DiscoveredStatus {
 }
 
 impl DiscoveredStatus {
-    /// Returns true if no node of Tombolo is there: another program answers, or nobody does.
+    /// Returns true if no Tombolo node is at the address: another program answers, or nothing does.
     pub fn is_without_tombolo(&self) -> bool {
         matches!(self.reach, Reach::NotTombolo(_) | Reach::Nobody(_))
     }
@@ -45,15 +45,15 @@ pub enum Reach {
     /// The address was not dialled yet.
     #[serde(with = "json::empty")]
     Unknown,
-    /// A linked node of this name. This node itself counts as linked.
+    /// The address leads to the named node, which is linked. This node itself counts as linked.
     Linked(String),
-    /// A node of this name that is not linked now.
+    /// The address leads to the named node, which is not linked now.
     Node(String),
-    /// A node that refuses the link or is refused, with the reason.
+    /// A node is at the address, but one side refuses the link. Contains the reason.
     Refused(String),
-    /// A program that does not speak Tombolo's protocol, with what it sent instead.
+    /// The program at the address does not speak Tombolo's protocol. Contains what it sent.
     NotTombolo(String),
-    /// Nobody answers; the text is the error of the operating system.
+    /// Nothing answers at the address. Contains the error of the operating system.
     Nobody(String),
 }
 
@@ -62,29 +62,29 @@ pub enum Reach {
 pub struct BackendStatus {
     /// Name of the back-end: [`Discovery::name`](tombolo_discovery::Discovery::name).
     pub name: String,
-    /// Phase of its work, which sets the interval of requests.
+    /// Phase of the back-end, which determines the interval between requests.
     pub phase: DiscoveryPhase,
-    /// Time of its last answer, in milliseconds since the Unix epoch.
+    /// Time of the back-end's last answer, in milliseconds since the Unix epoch.
     pub answered: Option<u64>,
     /// Start time of the running request, if there is one. While a request blocks, no other is
     /// made.
     pub asked: Option<u64>,
-    /// Error of its last request: it failed, panicked or does not answer.
+    /// Error of the back-end's last request, if that failed, panicked or hangs.
     pub error: Option<String>,
-    /// Time since which its requests fail, if the last one did.
+    /// Time of the first failure in the current series; `None` if the last request succeeded.
     pub failing_since: Option<u64>,
-    /// Addresses in its last answer.
+    /// Addresses in the back-end's last answer.
     pub addresses: Vec<String>,
 }
 
 impl BackendStatus {
-    /// Notes the error of a request. The first one of several stays the beginning.
+    /// Records a failed request. `failing_since` keeps the time of the first failure in a series.
     pub(crate) fn fail(&mut self, error: String, now: u64) {
         self.error = Some(error);
         self.failing_since.get_or_insert(now);
     }
 
-    /// Notes a request without an error.
+    /// Records a successful request.
     pub(crate) fn recover(&mut self) {
         self.error = None;
         self.failing_since = None;
@@ -101,7 +101,7 @@ pub enum DiscoveryPhase {
     /// The back-end has found an address, and is asked every five seconds and whenever a node comes
     /// or goes.
     Regular,
-    /// The back-end failed the last time. It is asked again after a second; after panics, after 1,
+    /// The last request failed. The back-end is asked again after a second; after panics, after 1,
     /// 2, 4 and at most 32 seconds.
     Retrying,
 }

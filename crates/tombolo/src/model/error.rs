@@ -14,9 +14,9 @@ pub enum WriteError {
     /// Key and value together are larger than a record may be. Split the value.
     #[error("key and value are {size} bytes together, and at most {limit} are allowed")]
     TooLarge {
-        /// Their size in bytes.
+        /// Combined size of key and value, in bytes.
         size: usize,
-        /// The largest size that is allowed.
+        /// Maximum size of a record, in bytes.
         limit: usize,
     },
     /// The memory of this node is full, and the write needs more of it. Deletes, changes of an
@@ -34,7 +34,7 @@ pub enum WriteError {
     )]
     Kind(Kind),
     /// The table was dropped, or another node declared it differently before it was ever open here.
-    /// Open the table again: a dropped one is then made anew, and empty.
+    /// Open the table again: a dropped table is then recreated empty.
     #[error("the table was dropped, or replaced by another node's; open it again")]
     Withdrawn,
     /// The table is paused by [`RawTable::pause`](crate::raw::RawTable::pause). Wait for
@@ -56,11 +56,11 @@ pub enum StopReason {
     /// A newer process of this name took this one's place.
     #[error("a newer process took this node's name ({by}); give this one another name")]
     Superseded {
-        /// The newer process.
+        /// Identity of the newer process.
         by: String,
     },
-    /// A peer knows an earlier process of this name whose start is later by its clock. That process
-    /// has ended. So its clock was ahead, or the clock of this process is behind: start again with
+    /// A peer knows an earlier process of this name with a later start time. That process has
+    /// ended. So either its clock was ahead, or this process's clock is behind. Start again with
     /// [`NodeBuilder::started_after`](crate::NodeBuilder::started_after).
     #[error(
         "an earlier process of this node's name started later by its clock: start this one again \
@@ -70,15 +70,15 @@ pub enum StopReason {
         /// Start time of the earlier process, in microseconds since the Unix epoch.
         started: u64,
     },
-    /// The tables of the cluster need more memory than this node may use. It gave up joining,
-    /// before the system would have killed it. Give it more memory, and start it again.
+    /// The tables of the cluster need more memory than this node may use. The node stopped joining
+    /// before it ran out of memory. Give it more memory, and start it again.
     #[error(
         "the tables of the cluster do not fit into max-memory, which is {} here: give this node \
          as much memory as the others have",
         mebibytes(*limit)
     )]
     Memory {
-        /// Limit of this node in bytes.
+        /// Memory limit of this node, in bytes.
         limit: u64,
     },
     /// [`Node::leave`](crate::Node::leave) was called.

@@ -1,4 +1,4 @@
-//! Age of the data that a node has of the others.
+//! Staleness of a node's copy of the data that other nodes write.
 
 use super::{json, some_of};
 use serde::ser::SerializeStruct;
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 /// Upper bounds on the age of the local copy of a table, or of all tables.
 ///
-/// This node sends every peer pings on the data connection, and the peer answers behind its ops. So
-/// when the answer arrives, everything that the peer had written before the ping is here, and the
-/// age of the ping bounds the age of the data. In a healthy cluster that is some 250 ms at most
-/// while the program asks for it, and 1.3 s if it has not for 10 s. As text it reads like
-/// `every reachable member heard within 140 ms; n7 silent for 12 s`.
+/// This node pings every peer on the data connection, and the peer queues the answer behind its
+/// ops. So when the answer arrives, everything that the peer wrote before the ping has arrived too.
+/// The age of the ping therefore bounds the age of the data. In a healthy cluster the bound is at
+/// most about 250 ms while the program queries it, and 1.3 s after 10 s without a query. As text it
+/// reads like `every reachable member heard within 140 ms; n7 silent for 12 s`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Freshness {
     /// Bound for every other member that has not said goodbye.
@@ -26,22 +26,22 @@ pub struct MemberFreshness {
     pub node: String,
     /// True if the member is linked, so that its writes arrive.
     pub reachable: bool,
-    /// Time for which this node may have missed writes of the member. `None` if that is unknown:
-    /// a sync with it is in progress, the table is paused or kept apart, or this process was never
+    /// Time for which this node may have missed writes of the member. `None` if that is unknown: a
+    /// sync with it is in progress, the table is paused or held apart, or this process was never
     /// linked with it.
     #[serde(rename = "age_ms", with = "json::maybe_millis")]
     pub age: Option<Duration>,
 }
 
-/// Error for a local copy that may be older than was asked for. Nothing was read. Read all the same
-/// if that is good enough, or try again.
+/// Error for a local copy that may be older than was asked for. Nothing was read. Read anyway if
+/// stale data is acceptable, or try again.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not known to be newer than {} ms: {freshness}", .bound.as_millis())]
 #[non_exhaustive]
 pub struct Stale {
-    /// The age that was allowed.
+    /// Maximum age that the caller allowed.
     pub bound: Duration,
-    /// The age that the copy can have.
+    /// Upper bounds on the actual age of the copy.
     pub freshness: Freshness,
 }
 
@@ -59,7 +59,7 @@ impl Freshness {
 
     fn oldest(&self, counts: impl Fn(&MemberFreshness) -> bool) -> Option<Duration> {
         let ages = self.members.iter().filter(|member| counts(member)).map(|member| member.age);
-        // A single unknown age leaves the greatest one unknown.
+        // If any member's age is unknown, so is the maximum.
         ages.collect::<Option<Vec<_>>>().map(|ages| ages.into_iter().max().unwrap_or_default())
     }
 
@@ -70,7 +70,7 @@ impl Freshness {
 }
 
 impl Serialize for Freshness {
-    /// Adds the bounds in words, and the one for linked members.
+    /// Serializes the members' bounds, plus a summary text and the bound for linked members.
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let reachable = self.reachable().map(crate::clock::millis);
         let mut fields = to.serialize_struct("Freshness", 3)?;

@@ -1,4 +1,4 @@
-//! Forms that some values have in JSON, for `#[serde(with = "…")]`.
+//! JSON representations of some values, for `#[serde(with = "…")]`.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::{Error, IgnoredAny};
@@ -106,7 +106,7 @@ pub(super) mod path {
     }
 }
 
-/// A variant without content as the empty text.
+/// A unit variant as an empty string.
 pub(super) mod empty {
     use super::*;
 
@@ -146,7 +146,7 @@ pub(super) mod seen {
     }
 }
 
-/// A key as two fields: `key`, as text, and `key_base64`, exactly.
+/// A key as two fields: lossy text in `key`, and the exact bytes in `key_base64`.
 pub(super) mod key {
     use super::*;
 
@@ -178,8 +178,8 @@ pub(super) mod key {
     }
 }
 
-/// A value as two fields: `value`, as text, and `value_base64`, exactly. Without a value, both are
-/// `null`.
+/// A value as two fields: lossy text in `value`, and the exact bytes in `value_base64`. Without a
+/// value, both are `null`.
 pub(super) mod value {
     use super::*;
 
@@ -202,7 +202,7 @@ pub(super) mod value {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
     ) -> Result<Option<Vec<u8>>, D::Error> {
-        // The text is for people. It has lost all bytes that are not UTF-8.
+        // Ignore the text field: it is for display, and lacks any bytes that are not UTF-8.
         let Value { value_base64, .. } = Value::deserialize(from)?;
         value_base64.map(|text| BASE64_STANDARD.decode(text)).transpose().map_err(D::Error::custom)
     }

@@ -1,20 +1,20 @@
-//! Histograms of times, as Prometheus reads them.
+//! Latency histograms in the form that Prometheus reads.
 
 use super::debug_as;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper limits of the buckets in microseconds. They are dense where a healthy cluster is, between
-/// a loopback and a distant data centre.
+/// Upper bounds of the buckets, in microseconds. They are dense in the usual range of round trips,
+/// from loopback to a distant data centre.
 const LIMITS: [u64; 14] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000,
     5_000_000,
 ];
 
-/// Number of durations since the start, by their lengths. Many threads can add to it.
+/// Histogram of the durations recorded since the start. Many threads can add to it at once.
 #[derive(Default)]
 pub struct Latencies {
-    /// Number of times in each bucket. The last bucket has no limit.
+    /// Number of samples in each bucket. The last bucket has no upper bound.
     counts: [AtomicU64; LIMITS.len() + 1],
     sum_micros: AtomicU64,
 }
@@ -30,8 +30,8 @@ impl Latencies {
         self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Returns each limit in seconds with the number of times up to it, and the sum in seconds. The
-    /// last limit is infinite.
+    /// Returns each bucket's upper bound in seconds with its cumulative count, and the sum of all
+    /// samples in seconds. The last bound is infinite.
     pub fn cumulated(&self) -> (Vec<(f64, u64)>, f64) {
         let mut total = 0;
         let limits = LIMITS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Percentage of the limit from which on a node warns.
+/// Percentage of the memory limit at which a node starts to warn.
 const WARNS_AT: u64 = 80;
 
 /// Memory of a node, and its limit.
@@ -11,7 +11,8 @@ pub struct MemoryStatus {
     /// Allocated bytes: the records of all tables, and the rest of the process if its allocator is
     /// [`CountedSystem`](crate::CountedSystem).
     pub used: u64,
-    /// Number of these bytes from which on writes that grow are refused. `None` without a limit.
+    /// Memory limit in bytes, at which writes that need more memory are refused. `None` without a
+    /// limit.
     pub limit: Option<u64>,
     /// Number of records that this node has evicted.
     pub evicted: u64,
@@ -20,12 +21,12 @@ pub struct MemoryStatus {
 impl MemoryStatus {
     /// Returns the percentage of the limit that is in use. `None` without a limit.
     pub fn percent(&self) -> Option<u64> {
-        // A limit of 0 is allowed, and must not divide.
+        // A limit of 0 is allowed, so avoid dividing by zero.
         let limit = u128::from(self.limit?.max(1));
         Some((u128::from(self.used) * 100 / limit) as u64)
     }
 
-    /// Returns the warning as an addition to the line of the verdict; empty if there is none.
+    /// Returns the memory warning as a suffix for the verdict line; empty if there is none.
     pub(crate) fn remark(&self) -> String {
         self.warning().map_or_else(String::new, |warning| format!("; {warning}"))
     }

@@ -1,7 +1,8 @@
 //! Plain data that the library returns: status, receipts and errors.
 //!
-//! The status types also define the JSON of the HTTP interface, which has clients. A field is only
-//! renamed or reshaped there by an attribute. Moments are milliseconds since the Unix epoch.
+//! The status types also define the JSON of the HTTP interface, on which clients depend. So JSON
+//! fields are renamed or reshaped only by serde attributes. Timestamps are milliseconds since the
+//! Unix epoch.
 
 pub(crate) mod atomic;
 pub(crate) mod conflict;
@@ -16,7 +17,7 @@ pub(crate) mod receipt;
 pub(crate) mod record;
 pub(crate) mod table;
 
-/// Implements `Debug` for a type whose data is elsewhere, with the fields that identify a value.
+/// Implements `Debug` for a handle type, showing only the fields that identify it.
 macro_rules! debug_as {
     (
         $name:ident $(<$($of:ident $(: $bound:path)?),+>)?, $it:ident,
@@ -34,10 +35,10 @@ macro_rules! debug_as {
 }
 pub(crate) use debug_as;
 
-/// Number of items that a list for people names; the others are counted.
+/// Number of items that a list in a message names; the rest are only counted.
 const NAMED: usize = 5;
 
-/// Joins a list for people: the first items, and the number of the others.
+/// Formats a list for a message: the first items, and the number of the others.
 pub(crate) fn some_of(items: &[String]) -> String {
     let named = items[..items.len().min(NAMED)].join(", ");
     match items.len().saturating_sub(NAMED) {

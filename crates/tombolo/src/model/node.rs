@@ -15,15 +15,15 @@ use tombolo_core::{Evidence, MemberState};
 
 /// Status of a node: its view of itself, the cluster and the tables at one moment.
 ///
-/// Moments are milliseconds since the Unix epoch, by the node's clock. The HTTP interface answers
-/// `/api/v1/status` with this type as JSON.
+/// Timestamps are milliseconds since the Unix epoch, by the node's clock. The HTTP interface
+/// answers `/api/v1/status` with this type as JSON.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
     /// Name of the node.
     pub name: String,
     /// Name of the cluster. If the node accepts several, the preferred one.
     pub cluster: String,
-    /// Cluster names that the node accepts: more than one while a change of it rolls out.
+    /// Cluster names that the node accepts: more than one while a new name is rolled out.
     pub cluster_names: Vec<String>,
     /// Number of secrets that the node accepts; 1 also if it has none. More than one while a change
     /// of the secret rolls out.
@@ -38,7 +38,7 @@ pub struct Status {
     pub now: u64,
     /// State of the cluster, as this node sees it.
     pub verdict: Verdict,
-    /// The verdict in words, with the nodes and tables that it is about.
+    /// The verdict as readable text, with the nodes and tables that it concerns.
     pub verdict_line: String,
     /// True if the node is ready: `missing` is empty.
     pub ready: bool,
@@ -86,7 +86,7 @@ pub struct Status {
     pub snapshots: Option<SnapshotStatus>,
     /// Memory of the process, and its limit.
     pub memory: MemoryStatus,
-    /// Certificates that the node shows to others.
+    /// Certificates that the node presents to peers and clients.
     pub certificates: Vec<CertificateStatus>,
 }
 
@@ -104,14 +104,14 @@ pub enum Verdict {
     Whole,
     /// Every member is linked with every other; some table is still being synced.
     Converging,
-    /// Every member is linked with every other; some table is kept apart from another island's,
-    /// because both wrote it and its declaration leaves the join to somebody, or because the two
-    /// declare it in ways that cannot be altered into each other.
+    /// Every member is linked with every other, but some table is held apart from another island's
+    /// copy. Either both islands wrote to it and its declaration requires a manual merge, or their
+    /// declarations are incompatible.
     Apart,
-    /// Every member that is there is linked with every other, and some have ended without a
-    /// goodbye. They are members until they come back or are forgotten.
+    /// All running members are linked with each other, but some members ended without a goodbye.
+    /// These remain members until they come back or are forgotten.
     Down,
-    /// Some members cannot hear each other, or are silent and may be alive on the other side.
+    /// Some members cannot reach each other, or are silent and may be alive on the other side.
     Split,
 }
 
@@ -132,11 +132,11 @@ pub struct MemberStatus {
     /// State of the member, as this node sees it.
     #[serde(with = "json::word")]
     pub state: MemberState,
-    /// Time at which the member entered that state.
+    /// Time at which the member entered its current state.
     pub since: u64,
     /// Start time of the member's process.
     pub started: u64,
-    /// Evidence of the member's process, if it is not linked with this node.
+    /// Evidence on whether the member's process is alive, if it is not linked with this node.
     #[serde(with = "json::word")]
     pub evidence: Evidence,
     /// Names of the nodes that the member reports links to.
@@ -176,21 +176,21 @@ pub struct LinkStatus {
     pub ops_in: u64,
     /// Ops sent.
     pub ops_out: u64,
-    /// Times that the send queue overflowed and was dropped. The peer recovers by a sync.
+    /// Number of times that the send queue overflowed and was dropped. The peer recovers by a sync.
     pub overflows: u64,
 }
 
-/// A certificate that a node shows to others, or the authority by which it checks theirs.
+/// A certificate that a node presents, or the authority against which it verifies those of others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateStatus {
-    /// The others: `nodes` or `clients`.
+    /// Audience of the certificate: `nodes` or `clients`.
     pub shown_to: String,
     /// File of the certificate.
     #[serde(with = "json::path")]
     pub file: PathBuf,
-    /// True for the authority.
+    /// True if this is the certificate of the authority.
     pub authority: bool,
-    /// Time at which it expires, or another one in the same file if that is earlier.
+    /// Earliest expiry time among the certificates in the file.
     pub expires: u64,
 }
 
@@ -208,8 +208,8 @@ impl CertificateStatus {
         ends.into_iter().map(status).collect()
     }
 
-    /// Returns the warning that it is time to replace the certificate, from 14 days before its end.
-    /// `now` is in milliseconds since the Unix epoch.
+    /// Returns a warning to replace the certificate, starting 14 days before its expiry. `now` is
+    /// in milliseconds since the Unix epoch.
     pub fn warning(&self, now: u64) -> Option<String> {
         let ending = tombolo_tls::ending(self.expires / 1_000, now / 1_000)?;
         let whom = &self.shown_to;
@@ -225,7 +225,7 @@ pub struct Refusal {
     pub at: u64,
     /// Address of the other side.
     pub peer: String,
-    /// The reason, and what to do about it.
+    /// Reason for the refusal, and the remedy.
     pub reason: String,
 }
 
@@ -234,10 +234,10 @@ pub struct Refusal {
 pub struct ClockStatus {
     /// Name of the node.
     pub node: String,
-    /// Milliseconds by which its clock is ahead; negative if it is behind.
+    /// Milliseconds by which the node's clock is ahead; negative if it is behind.
     #[serde(rename = "ahead_ms")]
     pub ahead: i64,
-    /// True if that is more than clocks may differ.
+    /// True if the clock is off by more than `max_drift`.
     pub wrong: bool,
 }
 
@@ -260,7 +260,7 @@ pub struct PeerTables {
 pub struct PathStatus {
     /// Name of the peer.
     pub peer: String,
-    /// The problem, and the remedy.
+    /// Description of the problem, and the remedy.
     pub problem: String,
 }
 
@@ -269,12 +269,12 @@ pub struct PathStatus {
 pub struct NodeDown {
     /// Name of the member that went down.
     pub node: String,
-    /// Time at which it went down, in milliseconds since the Unix epoch.
+    /// Time at which the member went down, in milliseconds since the Unix epoch.
     pub at: u64,
-    /// Reason why it went down.
+    /// Reason why the member went down.
     #[serde(with = "json::word")]
     pub reason: DownReason,
-    /// Time for which it had been up.
+    /// Time for which the member had been up.
     #[serde(rename = "up_ms", with = "json::millis")]
     pub up_for: Duration,
 }
@@ -285,7 +285,7 @@ pub struct NodeDown {
 pub enum DownReason {
     /// The member said goodbye.
     Left,
-    /// The link to the member was lost, and no node hears it.
+    /// The link to the member was lost, and no other node can reach it.
     Silent {
         /// The fault that was found with the link.
         link: String,
@@ -310,7 +310,7 @@ impl fmt::Display for DownReason {
 impl FromStr for DownReason {
     type Err = std::convert::Infallible;
 
-    /// Reads what `Display` writes. Any other text is the fault of a link.
+    /// Parses the output of `Display`. Any other text is taken as the fault of a link.
     fn from_str(text: &str) -> Result<DownReason, Self::Err> {
         let silent = text.strip_prefix("it is not heard any more (");
         let link = silent.and_then(|rest| rest.strip_suffix(')')).unwrap_or(text);
@@ -322,24 +322,24 @@ impl FromStr for DownReason {
     }
 }
 
-/// A call of a function of the program that has run for over a second.
+/// A call of a user callback that has run for over a second.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LongTask {
     /// Name of the function: a hook, a resolver or a discovery back-end.
     pub what: String,
-    /// Table that it was called for, if any.
+    /// Table that the callback was called for, if any.
     pub table: Option<String>,
-    /// Time since the call.
+    /// Time since the call began.
     #[serde(rename = "age_ms", with = "json::millis")]
     pub age: Duration,
 }
 
-/// A function of the program that failed: it panicked, or does not answer.
+/// A user callback that failed: it panicked, or does not return.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FaultStatus {
     /// Name of the function.
     pub what: String,
-    /// Table that it was called for, if any.
+    /// Table that the callback was called for, if any.
     pub table: Option<String>,
     /// Text of the last error.
     pub cause: String,
@@ -360,21 +360,22 @@ pub struct SnapshotStatus {
     /// Interval at which a table that changed is written.
     #[serde(rename = "every_ms", with = "json::millis")]
     pub every: Duration,
-    /// Error of the last attempt to write a snapshot, cleared by the next success. The node goes on
-    /// without.
+    /// Error of the last attempt to write a snapshot, cleared by the next success. The node keeps
+    /// running meanwhile.
     pub error: Option<String>,
     /// Files that could not be loaded at the start, each with the place that it was moved to.
     pub set_aside: Vec<String>,
-    /// Newest snapshot of each table. For a table with fragments: the oldest time and all bytes.
+    /// Newest snapshot of each table. For a table with fragments: the oldest fragment's time and
+    /// the total size.
     pub tables: BTreeMap<String, TableSnapshot>,
 }
 
 /// Newest snapshot of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableSnapshot {
-    /// Time at which it was written, in milliseconds since the Unix epoch.
+    /// Time at which the snapshot was written, in milliseconds since the Unix epoch.
     pub at: u64,
-    /// Size in bytes.
+    /// Size of the snapshot, in bytes.
     pub bytes: u64,
 }
 

@@ -11,14 +11,15 @@ use tombolo_core::{Dot, Incarnation};
 #[non_exhaustive]
 pub enum Ack {
     /// Every node that was linked at the time of the write. A node that goes down meanwhile is no
-    /// longer waited for. One whose links keep breaking is waited for again once it has caught up.
+    /// longer waited for. A node whose links keep breaking is waited for again once it has caught
+    /// up.
     #[default]
     All,
     /// This node alone. The others get the write as fast as they can. A writer that is faster than
-    /// every peer is slowed down: it pauses for some milliseconds now and then.
+    /// every peer is slowed down: it pauses for a few milliseconds now and then.
     Local,
-    /// This many nodes, this one included. With fewer nodes linked, the write waits for others
-    /// to link until its timeout.
+    /// The given number of nodes, this one included. With fewer nodes linked, the write waits for
+    /// others to link until its timeout.
     Count(usize),
     /// Every member of the cluster, also those that are down or cut off now: the write waits until
     /// each of them is back, replaced by a newer process of its name, or forgotten. Members report
@@ -61,7 +62,7 @@ impl Receipt {
         self.fragment
     }
 
-    /// Sequence number among the writes of that process to the fragment, from 1.
+    /// Sequence number among the writes of the writing process to the fragment, from 1.
     pub fn sequence(&self) -> u64 {
         self.seq
     }
@@ -95,7 +96,7 @@ pub struct Acked {
 pub struct AckTimeout {
     /// Peers that have the write.
     pub by: Vec<String>,
-    /// Linked peers that are not known to have it.
+    /// Linked peers that are not known to have the write.
     pub missing: Vec<String>,
     /// True if the node ended before the timeout.
     pub ended: bool,

@@ -10,14 +10,14 @@ use tombolo_core::{Declaration, Evict, Kind, Merge, OwnerDown, Policy};
 pub struct TableStatus {
     /// Name of the table.
     pub name: String,
-    /// Declaration of the table. In JSON its fields stand beside the others.
+    /// Declaration of the table. In JSON its fields are flattened into the table's status.
     #[serde(flatten, with = "DeclarationFields")]
     pub declaration: Declaration,
     /// Number of alterations of the declaration.
     pub epoch: u8,
     /// Number of keys that hold a value.
     pub records: usize,
-    /// Bytes of their keys and values, and some 40 more for each record.
+    /// Bytes of all keys and values, plus about 40 for each record.
     pub bytes: usize,
     /// Deletes and expired records that are kept until every member has seen them.
     pub tombstones: usize,
@@ -50,7 +50,7 @@ pub struct TableStatus {
     pub ledger: LedgerStatus,
     /// Progress of the syncs that are bringing records, if there are any.
     pub progress: Option<ProgressStatus>,
-    /// Result of the last sync with each node that changed anything.
+    /// Result of the last sync that changed anything, for each node.
     pub syncs: Vec<SyncStatus>,
     /// Linked nodes with which the table is not merged yet.
     pub held: Vec<HeldStatus>,
@@ -120,7 +120,7 @@ pub struct SyncStatus {
     pub brought: u64,
     /// Values that were removed here because the node had seen that they were deleted or replaced.
     pub removed: u64,
-    /// Keys that the sync put into conflict.
+    /// Number of keys that are in conflict because of the sync.
     pub conflicts: u64,
 }
 
@@ -130,7 +130,7 @@ pub struct SyncStatus {
 pub struct HeldStatus {
     /// Name of the node.
     pub peer: String,
-    /// Time from which on the table is kept apart from the node's.
+    /// Time since which the table is held apart from that node's copy.
     pub since: u64,
     /// True once it is certain that the two sides were separate islands.
     pub apart: bool,
@@ -141,8 +141,8 @@ pub struct HeldStatus {
 /// Changes that a merge would make to a table of this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PreviewStatus {
-    /// Time at which the preview was computed. It is repeated every ten seconds unless very much
-    /// differs.
+    /// Time at which the preview was computed. It is refreshed every ten seconds, unless the
+    /// differences are very large.
     pub looked: u64,
     /// Keys that the merge would add.
     pub adds: u64,
@@ -169,7 +169,7 @@ pub struct LedgerStatus {
     pub dropped: u64,
     /// Bytes used by the conflicts held.
     pub bytes: usize,
-    /// Limit for these bytes.
+    /// Size limit of the ledger, in bytes.
     pub limit: usize,
     /// Keys that wait for a decision.
     pub undecided: usize,
@@ -190,8 +190,8 @@ impl LedgerStatus {
 /// Comparison of a table between all members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Convergence {
-    /// True if every other member was heard to have seen exactly the writes of this node, with the
-    /// same fingerprint.
+    /// True if every other member has reported the same version vector and fingerprint as this node
+    /// has.
     pub converged: bool,
     /// Comparison with each other member, by its last report. Reports come ten times a second and
     /// show one moment of the member, so a table that is being written is hardly ever converged.
@@ -209,7 +209,7 @@ pub struct Standing {
     pub lacks: u64,
     /// Writes that the member has and this node lacks.
     pub ahead: u64,
-    /// True if both have seen the same writes, and yet hold other keys, values or expiries. That is
-    /// so for a moment when one of the two has swept an expired record before the other.
+    /// True if both nodes have seen the same writes, yet hold different keys, values or expiries.
+    /// This happens briefly when one has swept an expired record before the other.
     pub differs: bool,
 }
