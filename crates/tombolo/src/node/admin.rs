@@ -1,11 +1,11 @@
-//! Calls of an operator.
+//! Administrative operations.
 
 use super::{Node, check_fields};
 use crate::model::latencies::Latencies;
 use tombolo_core::{AlterError, Declaration, DropError, ForgetError, HoldError};
 
-/// Calls of an operator, from [`Node::admin`]: they change the declaration of tables, decide how
-/// tables that were kept apart merge, forget members, and try out a split.
+/// Administrative operations, from [`Node::admin`]. They alter and drop tables, decide how tables
+/// that were held apart merge, forget members, and simulate a network split.
 #[derive(Clone, Copy, Debug)]
 pub struct Admin<'n> {
     pub(super) node: &'n Node,
@@ -18,7 +18,7 @@ pub struct Admin<'n> {
 pub struct DrillError {
     /// Name that was asked for.
     pub name: String,
-    /// The other members.
+    /// Names of the other members.
     pub known: Vec<String>,
 }
 
@@ -26,8 +26,8 @@ impl<'n> Admin<'n> {
     /// Alters the declaration of a table while the cluster runs: everything except its kind and its
     /// number of fragments.
     ///
-    /// Writes of nodes that know the new declaration are judged by it, earlier writes by the old
-    /// one. This holds on every node, in whatever order the writes arrive.
+    /// A write is merged under the declaration that its node knew when it made the write. This
+    /// holds on every node, in whatever order the writes arrive.
     ///
     /// # Errors
     ///
@@ -44,8 +44,8 @@ impl<'n> Admin<'n> {
 
     /// Drops a table with all its records, on every node. A node that is down drops it when it
     /// comes back, with whatever was written there. Handles of the table soon show no records, and
-    /// their writes fail with [`WriteError::Withdrawn`](crate::WriteError::Withdrawn). Whoever
-    /// opens the table again gets a new one, which is empty.
+    /// their writes fail with [`WriteError::Withdrawn`](crate::WriteError::Withdrawn). Opening the
+    /// table again creates a new, empty one.
     ///
     /// # Errors
     ///
@@ -54,17 +54,17 @@ impl<'n> Admin<'n> {
         self.node.engine().command(|node, _| node.drop_table(name))
     }
 
-    /// Lets a table merge with the copies of all linked nodes from which it is kept apart. One call
-    /// is enough, on either side.
+    /// Approves the merge of a table with the copies of all linked nodes from which it is held
+    /// apart. One call is enough, on either side.
     ///
     /// # Errors
     ///
-    /// [`HoldError`]: there is no such table, or it is not kept apart from any other node's.
+    /// [`HoldError`]: there is no such table, or it is not held apart from any other node's.
     pub fn approve(self, table: &str) -> Result<(), HoldError> {
         self.node.engine().command(|node, now| node.approve(now, table))
     }
 
-    /// Merges a table that is kept apart from other nodes, and keeps the content of this node's
+    /// Merges a table that is held apart from other nodes, and keeps the content of this node's
     /// side.
     ///
     /// The other island takes over this content. Ordinary writes overrule what it wrote or deleted
@@ -90,7 +90,7 @@ impl<'n> Admin<'n> {
         self.node.engine().command(|node, _| node.forget(name))
     }
 
-    /// Starts or ends a drill in which every table is kept apart from islands that return, whatever
+    /// Starts or ends a drill in which every table is held apart from islands that return, whatever
     /// its declaration says. [`Status`](crate::Status) then previews each merge before it happens.
     /// The end of the drill merges the tables that are declared to merge by themselves.
     pub fn rehearse(self, on: bool) {
@@ -118,13 +118,13 @@ impl<'n> Admin<'n> {
         Ok(())
     }
 
-    /// Returns the times that it took to apply writes of other nodes, from their arrival until
-    /// readers of this node see them. Writes that arrived together are counted once.
+    /// Returns the latencies of applying remote writes, from their arrival until local readers see
+    /// them. Writes that arrived together are counted once.
     pub fn apply_latencies(self) -> &'n Latencies {
         &self.node.engine().applied
     }
 
-    /// Ends all cuts of [`Admin::cut`].
+    /// Allows links again with all members that [`Admin::cut`] has cut off.
     pub fn heal(self) {
         self.node.engine().cuts.lock().clear();
     }

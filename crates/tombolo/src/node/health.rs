@@ -52,7 +52,7 @@ pub struct PingAllError {
 #[error("not ready: {}", .missing.join("; "))]
 #[non_exhaustive]
 pub struct NotReady {
-    /// Reasons why the condition does not hold, in words.
+    /// Reasons why the awaited condition does not hold, as readable text.
     pub missing: Vec<String>,
 }
 
@@ -111,7 +111,8 @@ impl Node {
         let begun = Instant::now();
         let answer = link.ping_back();
         tokio::select! {
-            // If the link is dropped, this branch fails and the other one decides.
+            // If the link is dropped, this pattern does not match and the second branch reports the
+            // loss.
             Ok(()) = answer => Ok(begun.elapsed()),
             () = link.closed.cancelled() => Err(PingError::LinkLost(node.to_owned())),
         }
@@ -129,18 +130,18 @@ impl Node {
     pub async fn ping_all(&self, timeout: Duration) -> Result<(), PingAllError> {
         let engine = self.engine();
         let called = Instant::now();
-        // Pings carry times of the steady clock.
+        // Pings carry timestamps of the monotonic clock.
         let begun = steady().0;
         let links = engine.mesh.links();
         let tables = engine.registry.all();
         // Writes that other tasks make from now on must not prolong the wait.
         let written: Vec<u64> = tables.iter().map(|table| table.written()).collect();
         let mut missing = BTreeSet::new();
-        // All peers are asked before the first is waited for, so that their answers come together.
+        // Ping all peers before waiting for any, so that the round trips overlap.
         for link in links.iter() {
             link.ask_fresh();
         }
-        // No write may follow that would flush the pings.
+        // Flush now, because there may be no later write to flush the pings.
         engine.mesh.flush();
         for link in links.iter() {
             let left = timeout.saturating_sub(called.elapsed());
@@ -179,7 +180,7 @@ impl Node {
         self.wait_until(timeout, || self.missing()).await
     }
 
-    /// Lists the reasons why the node is not ready, in words. Empty if it is ready.
+    /// Lists the reasons why the node is not ready, as readable text. Empty if it is ready.
     pub fn missing(&self) -> Vec<String> {
         readiness::missing(self.engine())
     }
@@ -208,7 +209,8 @@ impl Node {
     ) -> Result<(), NotReady> {
         let begun = Instant::now();
         loop {
-            // Asked before the timeout, so that a timeout of zero tells the present state.
+            // Test the condition before the timeout, so that a timeout of zero reports the current
+            // state.
             let missing = missing();
             if missing.is_empty() {
                 return Ok(());
@@ -227,7 +229,8 @@ impl Node {
 /// Waits until the peer has answered a request made at `begun` or later, or the link is down.
 async fn answered(link: &Arc<Link>, begun: u64) {
     loop {
-        // Created before the test, so that an answer between the test and the wait is not missed.
+        // Register for the notification first, so that an answer right after the test is not
+        // missed.
         let refreshed = link.refreshed.notified();
         if link.counters.fresh.load(Relaxed) >= begun {
             return;

@@ -30,10 +30,10 @@ use tombolo_core::{
     Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind, Policy,
 };
 
-/// Longest time for which a node that leaves passes on writes that no other node has.
+/// Time that a leaving node spends at most on handing over writes that no other node has.
 const HAND_OVER: Duration = Duration::from_secs(15);
 
-/// Longest time for which a node that leaves waits for the last peers to have its writes.
+/// Time that a leaving node waits at most for all peers to receive its writes.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// A member of a cluster, running in this process.
@@ -54,8 +54,8 @@ debug_as!(Node, node, name: node.name());
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CreateError {
-    /// The cluster has the table with another declaration. Nothing was changed. If only the kind,
-    /// the fragments and the second key of a bag are the same, [`Admin::alter`] changes the
+    /// The cluster has the table with another declaration. Nothing was changed. As long as the
+    /// kind, the fragments and a bag's second key stay the same, [`Admin::alter`] can change the
     /// declaration on every node.
     #[error(transparent)]
     Mismatch(Box<DeclarationMismatch>),
@@ -75,7 +75,7 @@ pub enum CreateError {
     /// The name is empty, longer than 255 bytes, or has control characters in it.
     #[error("{0:?} cannot be a table's name: it takes 1 to 255 bytes without control characters")]
     Name(String),
-    /// The cluster has as many tables as it may have. Nothing was changed.
+    /// The cluster has reached its limit on the number of tables. Nothing was changed.
     #[error("{0}")]
     TooMany(String),
     /// The node stopped before the table could be used.
@@ -107,7 +107,7 @@ impl Node {
     /// Sets the procedure of this program, which [`RawTable::call`](crate::raw::RawTable::call)
     /// runs on the leader of a table. Set the same one on every node, right after the start. It
     /// gets a transaction and the argument of the call, and returns the answer. Only the first call
-    /// of this method has an effect; it returns false at any other.
+    /// of this method has an effect; later calls return false.
     ///
     /// The procedure may block, but the other calls of the table wait for it. If another writer
     /// changes a key that it has read, it runs again with a new transaction. So it must have no
@@ -307,13 +307,13 @@ impl Node {
             if table.writable().await == Err(WriteError::Stopped) {
                 return Err(CreateError::Stopped);
             }
-            // Compares the declarations again, because that of a peer may have replaced this one
+            // Loop to compare the declarations again: a peer's may have replaced this node's
             // meanwhile.
         }
     }
 
-    /// Returns the calls of an operator: they alter, approve and settle tables, forget members, and
-    /// try out a split.
+    /// Returns the administrative operations: they alter, drop and merge tables, forget members,
+    /// and simulate a network split.
     pub fn admin(&self) -> Admin<'_> {
         Admin { node: self }
     }
@@ -345,7 +345,7 @@ impl Node {
         status::of(self.engine(), self.snapshots.as_deref())
     }
 
-    /// Sets the number of allocated bytes from which on this node refuses writes that grow, as
+    /// Sets this node's memory limit in bytes, as
     /// [`NodeBuilder::max_memory`](crate::NodeBuilder::max_memory) does. `None` removes the limit.
     pub fn set_max_memory(&self, bytes: Option<u64>) {
         self.engine().memory.set_limit(bytes);
@@ -360,8 +360,8 @@ impl Node {
     /// they do not count it as down. Then stops the node, and writes a last snapshot of each table
     /// if snapshots are enabled. Another call does nothing.
     ///
-    /// This takes a second at most, or 15 s if the node has writes that no other node has. That may
-    /// be so right after a split.
+    /// Leaving takes a second at most, or 15 s if the node has writes that no other node has. That
+    /// can happen right after a split.
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
@@ -372,8 +372,7 @@ impl Node {
         self.hand_over().await;
         engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();
-        // Time to send the goodbye. If a socket's buffer is full, its peer sees the connection
-        // close instead.
+        // Allow time to send the goodbye. A peer whose socket buffer is full only sees the close.
         tokio::time::sleep(Duration::from_millis(20)).await;
         engine.stop(StopReason::Left);
         if let Some(snapshots) = &self.snapshots {
@@ -381,7 +380,7 @@ impl Node {
         }
     }
 
-    /// Waits until the peers have what this node has.
+    /// Waits, for a limited time, until the peers have all of this node's writes.
     async fn hand_over(&self) {
         let engine = self.engine();
         let mut unshared = engine.node.lock().unshared();
@@ -396,7 +395,7 @@ impl Node {
         }
         tracing::info!("passing on writes that no other node has");
         if let Some(snapshots) = &self.snapshots {
-            // A supervisor may kill the process before the others have all.
+            // Save first: a supervisor may kill the process before the peers have all writes.
             snapshots.save(engine).await;
         }
         if self.flush_while(HAND_OVER, is_alone_with_writes).await {
@@ -404,12 +403,12 @@ impl Node {
         }
     }
 
-    /// Sends what waits for the peers while `lasts` returns true, for `limit` at most. Returns true
-    /// if it still does then.
+    /// Flushes the queues to the peers while `lasts` returns true, for at most `limit`. Returns
+    /// true if the limit was reached.
     async fn flush_while(&self, limit: Duration, mut lasts: impl FnMut() -> bool) -> bool {
         let engine = self.engine();
         let begun = tokio::time::Instant::now();
-        // A node that had to stop has no links any more.
+        // A stopped node has no links left to flush.
         while !engine.running.is_cancelled() && lasts() {
             if begun.elapsed() >= limit {
                 return true;

@@ -5,7 +5,7 @@ use crate::topics::{PublishError, SubscribeError, Subscriber};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Limit of the messages that wait for a subscriber, unless it says otherwise.
+/// Default limit on a subscriber's unread messages, in bytes.
 const UNREAD: usize = 32 << 20;
 
 impl Node {
@@ -44,7 +44,7 @@ impl Node {
         self.engine().topics.publish_here(topic.as_ref(), message.as_ref())
     }
 
-    /// Subscribes to a topic, and waits until the linked nodes know it.
+    /// Subscribes to a topic, and waits until the linked nodes know of the subscription.
     ///
     /// # Errors
     ///
@@ -67,14 +67,14 @@ impl Node {
         self.engine().topics.subscribers(topic.as_ref())
     }
 
-    /// Returns all topics that have subscribers by name on this node or a linked one, with the
-    /// number of these.
+    /// Returns each topic that is subscribed to by name, on this node or a linked one, with its
+    /// number of subscribers.
     pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().topics.census(false)
     }
 
-    /// Returns all patterns that have subscribers on this node or a linked one, with the number of
-    /// these.
+    /// Returns each pattern that is subscribed to, on this node or a linked one, with its number of
+    /// subscribers.
     pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().topics.census(true)
     }
