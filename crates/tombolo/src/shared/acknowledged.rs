@@ -12,8 +12,8 @@ use tokio::time::{Instant, Sleep, sleep};
 /// in each turn.
 const LOCAL_WORK: usize = 16;
 
-/// Waits until the nodes of `ack` have a write. After a timeout the write stays, and the error
-/// names the peers that have it.
+/// Waits until the nodes that `ack` requires have a write. After a timeout the write stays, and the
+/// error names the peers that have it.
 pub(crate) async fn acknowledged(
     table: &SharedTable,
     receipt: Receipt,
@@ -44,8 +44,8 @@ pub(crate) async fn acknowledged(
     })
 }
 
-/// Waits for the write of an atomic operation until the nodes of `ack` have it, and a quorum if the
-/// table requires one: the leader may be cut off and not know it yet.
+/// Waits for the write of an atomic operation until the nodes that `ack` requires have it, and a
+/// quorum if the table requires one: the leader may be cut off and not know it yet.
 pub(crate) async fn atomic_acknowledged(
     table: &SharedTable,
     receipt: Receipt,
@@ -125,13 +125,13 @@ impl Future for Acknowledged<'_> {
                 && self.table.acked() + 1 >= self.receipt.seq
                 && !self.table.for_all.is_crowd()
             {
-                // This writer is alone: no earlier op of the table is on its way, and no other
-                // writer was released with it that would share the flush.
+                // Flush at once, because this writer is alone. No earlier op of the table is in
+                // flight, and no other writer was released with this one to share the flush.
                 self.table.mesh.flush();
             }
         } else if self.timer.is_none() {
-            // A later poll means that the wait lasts, or that some peers have the write and others
-            // lack it.
+            // A second poll means that the wait is long, or that only some peers have acknowledged.
+            // Set the timer now.
             self.timer = Some(Box::pin(sleep(self.timeout)));
         }
         if let Some(timer) = &mut self.timer

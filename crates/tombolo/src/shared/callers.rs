@@ -12,7 +12,8 @@ pub(crate) struct Callers {
 }
 
 impl Callers {
-    /// Adds the caller of a request. Returns its end of the reply, and the number of callers.
+    /// Registers the caller of a request. Returns the receiver for the reply, and the number of
+    /// waiting callers.
     pub(crate) fn join(&self, id: RequestId) -> (oneshot::Receiver<Reply>, usize) {
         let (sender, reply) = oneshot::channel();
         let mut waiting = self.waiting.lock();

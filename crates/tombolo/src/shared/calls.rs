@@ -1,8 +1,8 @@
 //! Transactions: those that run under the table's lock, and those that run without it (rule 12).
 //!
-//! Without the lock, other threads go on writing. So a transaction only counts if no key that it
-//! read has changed by its end; otherwise it runs again. If that happens several times, it runs
-//! under the lock, so that a busy key cannot keep it from ending.
+//! Without the lock, other threads go on writing. So a transaction commits only if no key that it
+//! read has changed by its end; otherwise it runs again. After several failed runs it takes the
+//! lock, so that a busy key cannot starve it.
 
 use super::members::{SeenCollections, unique};
 use super::transaction::{Access, Transaction, TransactionError};
@@ -20,7 +20,7 @@ use tombolo_core::{
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::MAX_RECORD;
 
-/// Number of runs without the lock.
+/// Number of optimistic runs before a transaction takes the lock.
 const FREE_RUNS: usize = 4;
 
 /// Longest time for which a transaction may hold the lock. All writers of the table wait meanwhile.
@@ -65,7 +65,7 @@ impl SharedTable {
         let (result, _) =
             prepared::without_asking(&mut Prepared::default(), || run(&mut transaction));
         let result = result?;
-        // A collection that somebody holds would be copied by the writes.
+        // Drop the transaction's references to collections, or the writes would have to copy them.
         transaction.collections = SeenCollections::default();
         let changes: Vec<(&[u8], Change<'_>)> = transaction.changes(None).collect();
         let time = now();
@@ -73,7 +73,7 @@ impl SharedTable {
         Ok((self.write_in_batches(machine, time, &changes), result))
     }
 
-    /// Calls `look` with a transaction that may only read, and does not compare what it read.
+    /// Calls `look` with a read-only transaction whose reads are not validated.
     pub(crate) fn glance<R>(self: &Arc<Self>, look: impl FnOnce(&mut Transaction) -> R) -> R {
         let until = Instant::now() + LONGEST_HOLD;
         look(&mut Transaction::new(self, now(), until, Access::Glance))
@@ -102,14 +102,14 @@ impl SharedTable {
         served.unwrap_or(Served::Reply(Reply::Refused(Refused::Contended)))
     }
 
-    /// Makes plain writes to keys that may have members or increments, and takes these away.
+    /// Makes plain writes to keys that may have members or increments, and removes those first.
     pub(super) fn write_over_members(
         self: &Arc<Self>,
         machine: &mut Machine,
         changes: &[(&[u8], Change<'_>)],
     ) -> Result<Option<u64>, WriteError> {
         let written = self.transact_locked(machine, |transaction| {
-            // A key may have more members than one batch can take away.
+            // A key may have more members than one batch can remove.
             transaction.allow_batches();
             for (key, change) in changes {
                 match *change {
@@ -131,8 +131,8 @@ impl SharedTable {
         }
     }
 
-    /// Returns true if an atomic operation on one key concerns a collection: the number is the sum
-    /// of several records.
+    /// Returns true if an atomic operation on one key touches several records: it adds to a number
+    /// with increments, or the key holds a collection.
     pub(super) fn needs_transaction(&self, key: &[u8], edit: &Edit) -> bool {
         let adds = matches!(edit, Edit::Add(_) | Edit::AddFloat(_));
         self.takes_collections() && (adds || self.records.collections().has(key))
@@ -247,7 +247,8 @@ impl SharedTable {
             let (mut answers, result) = prepared::prepare(|| run(&mut transaction));
             let mut machine = self.machine.lock();
             let (current, same) = prepared::without_asking(&mut answers, || transaction.current());
-            // Without the answers of the program's resolver the entries of now are unknown.
+            // Validate only if no resolver verdict was missing; otherwise the current entries are
+            // unknown.
             let settled = same
                 .then(|| settle(&mut machine, &transaction, &transaction.reads(&current), result));
             if let Some(Some(settled)) = settled {
@@ -263,7 +264,7 @@ impl SharedTable {
         let mut transaction = Transaction::new(self, latest(&machine.table), until, access);
         let result = run(&mut transaction);
         let current = transaction.current();
-        // A transaction that ran out of this short time has no proper result.
+        // Discard the result of a run that hit the shortened deadline: it may be incomplete.
         let in_time = Instant::now() < until;
         in_time
             .then(|| settle(&mut machine, &transaction, &transaction.reads(&current), result))
@@ -319,11 +320,11 @@ impl SharedTable {
     }
 }
 
-/// Returns the time of now, or that of the latest stamp if that is ahead.
+/// Returns the current time, or the time of the table's latest stamp if that is slightly ahead.
 pub(super) fn latest(table: &Table<ConcurrentStore>) -> Millis {
     let time = now();
     let stamped = table.last_stamp().millis();
-    // By the stamp of a wrong clock, every value with an expiry would count as expired.
+    // Ignore a stamp far in the future, which would make every value with an expiry look expired.
     if stamped.is_far_after(time) { time } else { time.max(stamped) }
 }
 

@@ -1,4 +1,4 @@
-//! Eviction: a table that is declared so deletes records when the memory is nearly full.
+//! Eviction: a table with an eviction policy deletes records when the memory is nearly full.
 //!
 //! An eviction is an ordinary delete, so it reaches every node and merges like any other. The node
 //! that takes a write makes room for it, and so no node has to tell another how full it is. A
@@ -12,16 +12,17 @@ use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey};
 use tombolo_store::{Reader, SHARDS};
 use tombolo_wire::MAX_BATCH_WRITES;
 
-/// Number of records from which the best are chosen. Redis looks at 5 for each eviction.
+/// Number of records that are sampled to choose victims. Redis samples 5 for each eviction.
 const SAMPLE: usize = 64;
 
-/// Number of records that a search looks at before it gives up. Perhaps only few of them expire.
+/// Maximum number of records that a search examines. Eligible ones may be rare if the policy evicts
+/// only records with an expiry.
 const LOOKED_AT: usize = 4_096;
 
-/// Milliseconds after a search in vain before the next.
+/// Delay after a fruitless search before the next one, in milliseconds.
 const AGAIN: u64 = 10;
 
-/// Most records that are deleted for one write, which holds the lock meanwhile.
+/// Maximum number of evictions for one write, which holds the lock meanwhile.
 const MOST: usize = 10_000;
 
 /// Bytes that a record takes beside its key and value.
@@ -42,7 +43,7 @@ pub(super) struct Evictor {
     /// would be left with its new members only.
     spared: Vec<Box<[u8]>>,
     /// The key of a large collection whose eviction has begun, and the number of steps that are
-    /// left. These are counted, so that it ends although clients keep adding members.
+    /// left. Counting the steps ends the eviction even if clients keep adding members.
     unfinished: Option<(Box<[u8]>, usize)>,
 }
 
@@ -57,8 +58,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the key that a record belongs to. A collection is found by its first record only, so
-    /// that it counts once.
+    /// Returns the eviction candidate for a record. Only the first record of a collection yields
+    /// one, so that the collection counts once.
     fn of(records: &Reader, key: &[u8], entry: EntryRef<'_>, now: Millis) -> Option<Candidate> {
         let size = OVERHEAD + key.len() + entry.value.map_or(0, <[u8]>::len);
         let Some(part) = PartKey::parse(key) else {
@@ -72,7 +73,7 @@ impl Candidate {
             rank: 0,
             key: part.key.into(),
             expires: found.expires(),
-            // The members are taken to be of one size.
+            // Estimate the size by assuming that all members are as large as the first.
             size: members.max(1) * size,
             members,
         })
@@ -80,7 +81,7 @@ impl Candidate {
 }
 
 impl Evictor {
-    /// Spares the collections that records belong to, until the next call.
+    /// Protects the collections that `records` belong to from eviction, until the next call.
     pub(super) fn spare<'k>(&mut self, records: impl Iterator<Item = &'k [u8]>) {
         self.spared.clear();
         let keys = records.filter_map(PartKey::parse).map(|part| part.key);
@@ -102,16 +103,18 @@ impl Evictor {
         self.chosen.next()
     }
 
-    /// Chooses the best quarter of the next records. The search goes round the table, and each look
-    /// lowers a record's level of use. So "unused" means: not used since the last round.
+    /// Samples the next records, and returns the quarter that is best to evict. The search cycles
+    /// through the table, and each visit lowers a record's usage level. So "unused" means not used
+    /// since the last cycle.
     fn choose(&mut self, records: &Reader, policy: Evict, now: Millis) -> Vec<Candidate> {
-        // A lower level by one stands for half as many uses.
+        // For LFU a visit lowers the usage level by one, which halves the count. Otherwise it
+        // clears the level.
         let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
         let fade = if goes_by_number { 1 } else { u32::MAX };
         let mut found = Vec::new();
         let mut looked_at = 0;
-        // A step goes over a shard at most, of the pages of small collections or of the other
-        // records. So this is one round of a small table, and no record is found twice.
+        // A step covers at most one shard, either of small collections or of other records. So the
+        // loop makes at most one cycle through a small table, and finds no record twice.
         for _ in 0..2 * SHARDS {
             self.hand = records.review(self.hand, now, fade, |key, entry, used| {
                 looked_at += 1;
@@ -151,23 +154,23 @@ impl SharedTable {
         if self.has_room(bytes) {
             return true;
         }
-        // Twice as much, because the memory is to become less short. Deletes are remembered until
-        // every node has seen them, so what they free comes a moment later.
+        // Evict twice the write's size, so that memory pressure falls. Deletes are remembered until
+        // every node has seen them, so the memory is freed a little later.
         let evicted = self.evict(machine, time, 2 * (bytes + OVERHEAD));
         let fits = self.records.bytes().saturating_add(bytes) <= self.max_bytes.load(Relaxed);
         fits && (!self.memory.is_full() || evicted && self.memory.has_headroom())
     }
 
-    /// Evicts records of `bytes` bytes together, if the table has so many that it may evict. The
-    /// node calls this when writes to this table are too few to make room for other tables.
+    /// Evicts about `bytes` bytes of records, if the table has that many eligible ones. The node
+    /// calls this when this table gets too few writes to make room for other tables.
     pub(crate) fn evict_some(&self, time: Millis, bytes: usize) {
         self.evict(&mut self.machine.lock(), time, bytes);
     }
 
     /// Returns false if there was nothing to evict.
     fn evict(&self, machine: &mut Machine, time: Millis, bytes: usize) -> bool {
-        // A delete reaches every node, and a node that joins may be the only one that is short of
-        // memory.
+        // Do not evict while joining or paused. A delete reaches every node, and a joining node may
+        // be the only one that is short of memory.
         if !self.is_writable() || machine.table.is_paused() {
             return false;
         }
@@ -177,7 +180,7 @@ impl SharedTable {
             if policy == Evict::NoEviction || freed >= bytes {
                 break;
             }
-            // Other keys stay as long as the rest of a large collection makes room.
+            // Finish evicting a large collection before choosing other keys.
             if let Some(size) = self.evict_on(machine, time) {
                 freed += size;
                 continue;
@@ -212,26 +215,26 @@ impl SharedTable {
         Some(OVERHEAD * removals.len())
     }
 
-    /// Deletes whatever a key holds. Returns false if that is nothing.
+    /// Deletes whatever a key holds. Returns false if the key held nothing.
     fn evict_key(&self, machine: &mut Machine, time: Millis, key: &[u8]) -> bool {
         let mut removals = self.removals(key, time, usize::MAX);
         if removals.is_empty() {
             return self.write_unchecked(machine, time, key, Change::Delete).is_some();
         }
-        // A number has a string beside its increments.
+        // Also delete the string record, which a number may have beside its increments.
         removals.push((key.to_vec(), None));
         self.remove(machine, time, &removals)
     }
 
-    /// Returns the writes that take away the first `most` members of a key.
+    /// Returns the writes that remove the first `most` members of a key.
     fn removals(&self, key: &[u8], time: Millis, most: usize) -> Vec<Removal> {
         let found = self.records.collections().get(key, || time);
         let parts = found.iter().flat_map(|found| found.records()).take(most);
-        // As with DEL, increments are only taken away as far as this node has seen them.
+        // As with DEL, only the increments that this node has seen are removed.
         parts.map(|(part, sum)| (part.to_bytes(), sum.map(|it| it.reset().to_bytes()))).collect()
     }
 
-    /// Returns false if none of the removals was a write.
+    /// Applies the removals. Returns false if none of them caused a write.
     fn remove(&self, machine: &mut Machine, time: Millis, removals: &[Removal]) -> bool {
         let changes = removals.iter().map(|(record, reset)| {
             let change = match reset {

@@ -54,7 +54,7 @@ struct Waiting {
     waker: Option<Waker>,
 }
 
-/// Result of a look into an inbox.
+/// Result of checking an inbox.
 pub(crate) enum Found {
     Changes(VecDeque<Arc<KeyChange>>),
     /// The inbox is empty, and the watcher must read the feed.
@@ -74,7 +74,8 @@ impl Hub {
     ) -> Arc<Inbox> {
         let head = table.watch();
         let inbox = Arc::new(Inbox::default());
-        // An inbox that took changes at once would hand them out before the older ones in the feed.
+        // Start as behind. Otherwise the inbox would deliver new changes before older ones in the
+        // feed.
         inbox.fall_behind();
         let mut state = self.state.lock();
         state.index.insert(span.clone(), Arc::clone(&inbox));
@@ -96,7 +97,7 @@ impl Hub {
     /// there on, unless later changes have been handed out already.
     pub(crate) fn join(&self, inbox: &Inbox, read: u64) {
         let state = self.state.lock();
-        // Otherwise changes after `read` were handed out while this inbox took none. The watcher
+        // If later changes were already dispatched, this inbox has missed them. The watcher then
         // stays behind, and reads the feed once more.
         if read >= state.dispatched {
             let mut waiting = inbox.state.lock();
@@ -118,7 +119,7 @@ impl Hub {
     /// Hands out some changes. Returns false if there are no more.
     fn dispatch_some(&self, table: &SharedTable) -> bool {
         let from = self.state.lock().dispatched;
-        // This takes the table's lock, so the hub's is free by now.
+        // Reading the feed takes the table's lock, so the hub's lock must not be held here.
         let changes = table.changes_since(from, BATCH);
         let mut wakers: Vec<Waker> = Vec::new();
         let more = match changes {
@@ -141,7 +142,7 @@ impl Hub {
                 true
             }
         };
-        // A waker may run code of the program, which may take any of these locks.
+        // Wake without holding a lock: a waker may run user code, which may take any of the locks.
         wakers.into_iter().for_each(Waker::wake);
         more
     }
@@ -206,7 +207,7 @@ impl Inbox {
         if waiting.behind {
             return Found::Behind;
         }
-        // The inbox is still locked, so no change can come between the look and this line.
+        // The inbox is still locked, so no change can come between the check and storing the waker.
         waiting.waker = Some(context.waker().clone());
         Found::Nothing
     }

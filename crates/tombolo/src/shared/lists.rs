@@ -1,5 +1,5 @@
-//! Lists of the tables that something is to be done for. A node can have thousands of tables at
-//! rest, so no task that runs many times a second may look at all of them.
+//! Work lists of the tables that need attention. A node can have thousands of idle tables, so
+//! frequent tasks must not scan all of them.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::sync::Notify;
 use tombolo_core::TableId;
 
-/// The lists of a node.
+/// The work lists of a node.
 #[derive(Clone, Default)]
 pub(crate) struct Lists {
     /// Tables that changed, for the next tick of the node machine.
     pub(crate) stirred: List,
-    /// Tables that changed or have something left to end, for the next round of upkeep.
+    /// Tables that changed or have records left to expire or drop, for the next round of upkeep.
     pub(crate) unkept: List,
     /// Tables with writers that wait and may need a timer.
     pub(crate) awaited: List,
@@ -26,13 +26,13 @@ pub(crate) struct List {
     entered: Arc<Notify>,
 }
 
-/// The place of one table in a list.
+/// Entry of one table in a work list, with a flag that is set while the table is listed.
 struct Place {
     table: TableId,
     is_taken: AtomicBool,
 }
 
-/// The means of one table to enter a list.
+/// Handle with which one table adds itself to a work list.
 pub(super) struct Entrance {
     place: Arc<Place>,
     list: List,
@@ -43,8 +43,8 @@ impl List {
     pub(crate) fn take(&self) -> Vec<TableId> {
         let places = std::mem::take(&mut *self.places.lock());
         let leave = |place: Arc<Place>| {
-            // Before the caller locks the table. So whoever changes the table after that enters
-            // again.
+            // Clear the flag before the caller locks the table, so that any later change lists the
+            // table again.
             place.is_taken.store(false, Relaxed);
             place.table
         };
@@ -53,7 +53,8 @@ impl List {
 
     /// Waits until there is a table in the list.
     pub(crate) async fn filled(&self) {
-        // Created before the look, so that an entrance between the two is not missed.
+        // Register for the notification first, so that a table added right after the check is not
+        // missed.
         let entered = self.entered.notified();
         if self.places.lock().is_empty() {
             entered.await;
@@ -67,7 +68,7 @@ impl List {
 }
 
 impl Entrance {
-    /// Enters the table into the list. This costs next to nothing if the table is there already, as
+    /// Adds the table to the list. This costs next to nothing if the table is there already, as
     /// after most writes.
     #[inline]
     pub(super) fn enter(&self) {

@@ -5,8 +5,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::ops::{Deref, DerefMut};
 use tokio::sync::Notify;
 
-/// Mutex that notifies a waiting task when it is unlocked and its contents have news. So no code
-/// path that writes a table can forget the watchers.
+/// Mutex that notifies a waiting task when it is unlocked and its contents have changes to report.
+/// So no code path that writes a table can forget the watchers.
 pub(crate) struct BellLock<T> {
     inner: Mutex<T>,
     has_news: fn(&mut T) -> bool,
@@ -44,7 +44,7 @@ struct Ring<'a> {
 
 impl<T> Drop for BellGuard<'_, T> {
     fn drop(&mut self) {
-        // The lock is still held here, as the check for news changes the contents.
+        // Check for changes while the lock is still held, because the check mutates the contents.
         self.ring.due = (self.has_news)(&mut self.guard);
     }
 }

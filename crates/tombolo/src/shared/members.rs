@@ -50,8 +50,8 @@ impl Transaction {
     /// [`TransactionError::TooMany`].
     pub fn collection(&mut self, key: &[u8]) -> Result<Option<Arc<Collection>>, TransactionError> {
         let collections = self.table.records.collections();
-        // A read that is checked at the end is noted also where there is nothing: the first
-        // collection of the table may come meanwhile.
+        // Only unvalidated reads may take this shortcut. A validated read must be recorded even if
+        // the table has no collections, because the first one may appear meanwhile.
         if self.is_unchecked() && collections.is_empty() && self.writes.is_empty() {
             return Ok(None);
         }
@@ -89,8 +89,7 @@ impl Transaction {
         count: usize,
         mut see: impl FnMut(&Collection),
     ) -> u64 {
-        // The keys of all records of collections begin with the same bytes, so the records are
-        // neighbours.
+        // All collection records share a key prefix, so they are adjacent among the writes.
         let records = self.writes.range(RESERVED.to_vec()..).map(|(record, _)| record);
         let parts = records.map_while(|record| PartKey::parse(record));
         let changed: BTreeSet<Vec<u8>> = parts.map(|part| part.key.to_vec()).collect();
@@ -132,7 +131,8 @@ impl Transaction {
         Ok(Some((sums.count(set.as_deref()), expires)))
     }
 
-    /// Returns true if `key` holds a string that was set. It hides the members beside it.
+    /// Returns true if `key` holds a string that was set. Such a string hides any members under the
+    /// same key.
     ///
     /// # Errors
     ///
@@ -164,7 +164,7 @@ impl Transaction {
         // The string may hide members of another type until they are deleted.
         let sums = found.as_ref().filter(|found| found.is_number()).and_then(|it| it.members());
         if sums.is_none() {
-            // The increments must end with the string that they are added to.
+            // The increments must expire together with the string that they are added to.
             let set = self.show_record(key, |entry| entry.map(|entry| entry.expires))?;
             let expires = set.flatten();
             if expires.is_some() || found.as_ref().is_some_and(|it| it.lifetime().is_some()) {
@@ -177,17 +177,17 @@ impl Transaction {
         if by.part == 0.0 {
             return Ok(AtomicResult::Done(sum));
         }
-        // The last digit depends on the order in which doubles are added.
+        // Read the sum back, because its last digit depends on the order in which floats are added.
         let value = self.number(key)?.map(|(value, _)| value.into());
         Ok(AtomicResult::Done(value))
     }
 
-    /// Returns a member of a collection, unless it has expired by itself.
+    /// Returns a member of a collection, unless its own expiry has passed.
     pub fn member<'m>(&self, members: &'m Members, name: &[u8]) -> Option<Member<'m>> {
         members.get(name).filter(|member| self.shows(member))
     }
 
-    /// Returns true if a member has not expired by itself.
+    /// Returns true if a member's own expiry has not passed.
     pub fn shows(&self, member: &Member<'_>) -> bool {
         member.is_visible(self.now)
     }
@@ -208,8 +208,8 @@ impl Transaction {
         self.put_part(part, value, expires)
     }
 
-    /// Sets the expiry of a member, or takes it away. Its increments stay increments, so that those
-    /// of another island are still added.
+    /// Sets the expiry of a member, or removes the expiry. Its increments stay increments, so that
+    /// those of another island are still added.
     ///
     /// # Errors
     ///
@@ -246,7 +246,7 @@ impl Transaction {
         Ok(was_there)
     }
 
-    /// Takes away the increments of a member.
+    /// Resets the increments of a member.
     fn reset_member(
         &mut self,
         members: &Members,
@@ -258,8 +258,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Adds to the number that a member of a hash or sorted set holds. Returns the value that it
-    /// has then. The caller must have checked that both are numbers.
+    /// Adds to the number that a member of a hash or sorted set holds. Returns the new value. The
+    /// caller must have checked that both are numbers.
     ///
     /// # Errors
     ///
@@ -270,7 +270,7 @@ impl Transaction {
         part: PartKey<'_>,
         by: Total,
     ) -> Result<Vec<u8>, TransactionError> {
-        // A lifetime holds no number.
+        // A lifetime record is not a member, so there is no number to add to.
         let Some(of) = part.role.of() else { return Ok(Vec::new()) };
         let present = self.member(members, part.name);
         let expires = present.and_then(Member::expires);
@@ -314,8 +314,8 @@ impl Transaction {
         self.write(&part.to_bytes(), Some(value.into()), expires.map(Millis))
     }
 
-    /// Deletes a record of a collection. If the record holds increments, only those are taken away
-    /// that this node has seen.
+    /// Deletes a record of a collection. If the record holds increments, only those that this node
+    /// has seen are removed.
     ///
     /// # Errors
     ///
@@ -342,7 +342,7 @@ impl Transaction {
         Ok(found.members().is_some())
     }
 
-    /// Sets the expiry of whatever `key` holds, or takes it away.
+    /// Sets the expiry of whatever `key` holds, or removes the expiry.
     ///
     /// # Errors
     ///
@@ -356,15 +356,16 @@ impl Transaction {
         }
     }
 
-    /// Makes the members that the transaction adds to `key` a new collection, if the key has none.
-    /// They must not end with an earlier one.
+    /// Starts a new collection under `key`, if the key has no members. The members that the
+    /// transaction adds then do not expire with an earlier collection.
     ///
     /// # Errors
     ///
     /// [`TransactionError`].
     pub fn begin_collection(&mut self, key: &[u8]) -> Result<(), TransactionError> {
         match self.collection(key)? {
-            // Also after an end that was written: another island may have renewed the earlier one.
+            // Write a new lifetime even if the old one has ended: another island may have renewed
+            // it.
             Some(found) if found.members().is_none() && found.lifetime().is_some() => {
                 self.put_lifetime(key, None)
             }
@@ -388,8 +389,8 @@ impl Transaction {
         Place::pushed(end, self.table.me, unique(), right)
     }
 
-    /// Returns the name of an element that is inserted into a list right behind the element
-    /// `before`. `next` is the present element there.
+    /// Returns the name of an element that is inserted into a list right after the element
+    /// `before`. `next` is the element that currently follows `before`.
     pub fn inserted_name(&self, before: &[u8], next: Option<&[u8]>) -> Vec<u8> {
         // Another process may have used greater numbers than this one.
         LAST_UNIQUE.fetch_max(Place::latest_behind(before, next), Ordering::Relaxed);

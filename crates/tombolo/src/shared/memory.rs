@@ -6,12 +6,13 @@ use tombolo_store::{allocated_elsewhere, allocated_records};
 /// The memory limit of a node, which all its tables check.
 ///
 /// Only writes of this node's clients are refused. Writes that come from peers are always taken in,
-/// because all nodes must hold the same. So the limit has to leave room for them.
+/// because all nodes must hold the same data. So the limit has to leave room for them.
 #[derive(Debug)]
 pub(crate) struct Memory {
-    /// Number of bytes from which on writes that grow are refused. `u64::MAX` stands for no limit.
+    /// Memory limit in bytes, at which writes that need more memory are refused. `u64::MAX` means
+    /// no limit.
     limit: AtomicU64,
-    /// Number of bytes beside the records, as it was at the last look.
+    /// Bytes allocated for anything but records, as of the last measurement.
     rest: AtomicU64,
     /// Number of records that were evicted.
     evicted: AtomicU64,
@@ -35,39 +36,41 @@ impl Memory {
         self.limit.store(limit.unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Counts the allocated bytes. The node does so some ten times a second.
+    /// Measures the allocated bytes. The node does so about ten times a second.
     pub(crate) fn look(&self) -> u64 {
         self.rest.store(allocated_elsewhere() as u64, Relaxed);
         self.used()
     }
 
-    /// Returns the number of allocated bytes. Those beside the records are as old as the last look:
-    /// every write calls this, and counting them takes longer.
+    /// Returns the number of allocated bytes. The part outside of records is from the last
+    /// measurement, because every write calls this and measuring is slow.
     #[inline]
     fn used(&self) -> u64 {
         allocated_records() as u64 + self.rest.load(Relaxed)
     }
 
-    /// Returns true if tables that evict begin to do so. They leave 1/32 of the limit to tables
-    /// that do not. Every write asks.
+    /// Returns true if eviction should start. Evicting tables leave 1/32 of the limit for tables
+    /// that do not evict. Every write checks this.
     #[inline]
     pub(crate) fn is_short(&self) -> bool {
         let limit = self.limit.load(Relaxed);
         self.used() >= limit - limit / 32
     }
 
-    /// Returns true if too little is evicted by the writes that need the room.
+    /// Returns true if memory is nearly full, which means that eviction by writes is not keeping
+    /// up.
     pub(crate) fn is_very_short(&self) -> bool {
         let limit = self.limit.load(Relaxed);
         self.used() >= limit - limit / 128
     }
 
-    /// Returns true if writes that grow are refused.
+    /// Returns true if the limit is reached, so that writes that need more memory are refused.
     pub(crate) fn is_full(&self) -> bool {
         self.used() >= self.limit.load(Relaxed)
     }
 
-    /// Returns true if a write that was made room for can go on although the memory is full.
+    /// Returns true if usage exceeds the limit by less than 1/16. A write that has evicted records
+    /// may then proceed.
     pub(crate) fn has_headroom(&self) -> bool {
         let limit = self.limit.load(Relaxed);
         self.used() < limit.saturating_add(limit / 16)

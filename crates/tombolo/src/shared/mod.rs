@@ -85,7 +85,7 @@ impl Common {
 /// Lock order: the node machine, a table, a link's queue. None is held over a wait. The waiters'
 /// lock is taken last. Wakers are called while neither it nor a table's lock is held.
 pub(crate) struct SharedTable {
-    /// This process.
+    /// Incarnation of this process.
     pub(crate) me: Incarnation,
     pub(crate) id: TableId,
     /// The table's name, which all its fragments share.
@@ -100,7 +100,8 @@ pub(crate) struct SharedTable {
     functions: Arc<Functions>,
     /// True while a task resolves siblings.
     pub(crate) judging: AtomicBool,
-    /// For each peer the last sync that changed something, or else the first one.
+    /// Status of the last sync with each peer that changed anything. If none did, of the first
+    /// sync.
     pub(crate) syncs: Mutex<BTreeMap<String, SyncStatus>>,
     pub(crate) records: Reader,
     machine: BellLock<Machine>,
@@ -119,9 +120,9 @@ pub(crate) struct SharedTable {
     callers: Arc<Callers>,
     /// Atomic operations that this node executed for others and has not answered.
     pub(crate) unanswered: Unanswered,
-    /// Entered by each writer that begins to wait.
+    /// Handle for the list of tables with waiting writers. Each writer that starts to wait uses it.
     awaited: Entrance,
-    /// Held by the running call of the program's procedure. The others wait in their order.
+    /// Lock held by the running call of the program's procedure. Other calls wait in arrival order.
     pub(crate) calls: Arc<tokio::sync::Mutex<()>>,
     /// Clients that wait for members of collections.
     pub(crate) pops: Arc<PopQueues>,
@@ -144,12 +145,13 @@ pub(crate) struct SharedTable {
 
 struct Machine {
     table: Table<ConcurrentStore>,
-    /// Links to the table's contacts, which this node's ops are sent on.
+    /// Links to the peers that this node sends the table's ops to.
     links: Vec<Arc<Link>>,
-    /// Sorted names of these peers. They are shared, because each fully acknowledged write returns
-    /// them.
+    /// Sorted names of the attached peers. The list is shared, because each fully acknowledged
+    /// write returns it.
     names: Arc<[String]>,
-    /// Ops of the current hold of the lock. They are queued on the links before it ends.
+    /// Ops written under the current hold of the lock. They are queued on the links before
+    /// unlocking.
     outgoing: Outgoing,
     /// Time to live of values without an expiry of their own, in milliseconds.
     ttl: Option<u64>,
@@ -159,7 +161,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// Called before each end of a hold of the lock. Returns true if there is news for watchers.
+    /// Runs before each release of the lock. Returns true if there are changes for watchers.
     fn note_changes(&mut self) -> bool {
         if self.table.take_stirred() {
             self.stirred.enter();
@@ -202,7 +204,8 @@ impl SharedTable {
             unkept: lists.unkept.entrance(id),
         };
         records.set_notes_use(declaration.evict.goes_by_use());
-        // The first round tells the table the time by which it remembers atomic operations.
+        // Schedule a first round of upkeep. It gives the table the time base for remembering atomic
+        // operations.
         machine.unkept.enter();
         SharedTable {
             me: table_of,
@@ -255,8 +258,8 @@ impl SharedTable {
         self.declaration.load().takes_collections()
     }
 
-    /// Continues a scan of the collections at `cursor`, or starts one at 0. It calls `see` with
-    /// some `count` that readers see at `now`, without those beside a string, and returns the next
+    /// Continues a scan of the collections at `cursor`, or starts one at 0. Calls `see` with about
+    /// `count` collections that are visible at `now` and not hidden by a string. Returns the next
     /// cursor, which is 0 at the end.
     pub(crate) fn scan_collections(
         &self,
@@ -290,7 +293,7 @@ impl SharedTable {
         let mut machine = self.machine.lock();
         machine.table.adopt(declaration, epochs);
         machine.ttl = declaration.ttl_millis();
-        // Records that the old policy chose may have to stay by the new one.
+        // Discard the eviction candidates: the new policy may not allow evicting them.
         machine.evictor = Evictor::default();
         self.records.set_notes_use(declaration.evict.goes_by_use());
         self.max_bytes.store(max_bytes(declaration), Ordering::Relaxed);
@@ -311,7 +314,8 @@ impl SharedTable {
             links.retain(|link| machine.table.is_attached(link.incarnation));
             machine.set_links(links);
         }
-        // Pieces of syncs are such steps, and so is the acknowledgement of ops.
+        // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
+        // values (rule 9).
         let deleted = self.is_writable() && self.delete_overtaken(&mut machine, time);
         let moved = self.note_acked(&machine);
         drop(machine);
@@ -439,8 +443,8 @@ impl SharedTable {
         machine.links.iter().map(|link| (link.peer.name.clone(), has(link))).collect()
     }
 
-    /// Returns true if a request is one of this node whose caller has given up. Asked under the
-    /// table's lock, so that the request has no effect after a later write of that caller.
+    /// Returns true if a request is from this node and its caller has given up. Call it under the
+    /// table's lock, so that the request cannot take effect after a later write of that caller.
     fn is_given_up(&self, id: RequestId) -> bool {
         id.origin == self.me && !self.callers.wait_for(id)
     }
@@ -466,7 +470,8 @@ impl SharedTable {
     /// Marks the table as dropped, or as replaced by another before it was ever open. No writer
     /// waits for peers any more.
     pub(crate) fn withdraw(&self) {
-        // Set before `writable`, so that a writer that finds the table closed also learns why.
+        // Set `withdrawn` before clearing `writable`, so that a writer that finds the table closed
+        // also learns why.
         self.withdrawn.store(true, Ordering::Release);
         self.writable.store(false, Ordering::Release);
         self.became_writable.notify_waiters();
@@ -476,7 +481,7 @@ impl SharedTable {
         });
     }
 
-    /// Returns the name of this fragment between nodes.
+    /// Returns the name by which nodes identify this fragment to each other.
     pub(crate) fn full_name(&self) -> String {
         full_name(&self.name, self.generation, self.fragment)
     }
@@ -515,7 +520,7 @@ impl SharedTable {
         let for_all = self.for_all.nudge();
         let for_some = self.for_some.nudge();
         if for_all || for_some {
-            // Newer writers still wait, and need the next call.
+            // Newer writers are still waiting, so list the table for the next nudge.
             self.awaited.enter();
         }
     }

@@ -16,8 +16,8 @@ impl SharedTable {
         self.read_among_collections(key, look)
     }
 
-    // Kept apart, because a short lookup lets the processor begin the next one while it waits for
-    // memory.
+    // A separate function keeps the common lookup short, so that the CPU can start the next lookup
+    // while it waits for memory.
     #[inline(never)]
     fn read_among_collections<R>(
         &self,
@@ -51,15 +51,15 @@ impl SharedTable {
         Some((key, Some(number)))
     }
 
-    /// Calls `see` with a record of a scan as copies of the table need it: a number is one record,
-    /// with its increments. Members of collections stay as they are stored.
+    /// Calls `see` with a scanned record in the form used for dumps and backups: a number and its
+    /// increments become one record. Members of collections stay as they are stored.
     pub(crate) fn copied(
         &self,
         stored: &[u8],
         found: RawRecord<'_>,
         see: impl FnOnce(&[u8], RawRecord<'_>),
     ) {
-        // The objects of a bag are no numbers, whatever their keys look like.
+        // The objects of a bag are never numbers, whatever their keys look like.
         if self.kind == Kind::Bag {
             return see(stored, found);
         }

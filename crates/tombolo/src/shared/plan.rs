@@ -16,23 +16,24 @@ use tombolo_core::{Change, Lifetime, Millis, PartKey, Role, Sum, VersionVector};
 /// Number of records that one step writes.
 pub(super) const STEP: usize = 256;
 
-/// Time that a transaction is told to have for its plan.
+/// Time budget that the transaction of a plan reports to its closure.
 const LONGEST: Duration = Duration::from_secs(300);
 
 /// The writes of a transaction, to be made in short steps; from
 /// [`RawTable::plan`](crate::raw::RawTable::plan).
 ///
-/// Readers see each step. A key that gets new content loses its old one first. Keys that are only
-/// deleted go last, so a plan that moves a key loses nothing of it if it is cut off. A delete
-/// spares what others have written since the plan began.
+/// Readers see each step. A key that gets new content loses its old content first. Keys that are
+/// only deleted come last, so an interrupted move loses none of the moved data. A delete skips
+/// records that others have written since the plan began.
 pub struct Plan {
     table: Arc<SharedTable>,
-    /// The writes that the table had when the plan began.
+    /// Version vector of the table when the plan began.
     seen: VersionVector,
     writes: IntoIter<(Vec<u8>, NewValue)>,
-    /// The deadlines that the plan gives to collections.
+    /// Expiry times that the plan sets on collections, by key.
     deadlines: BTreeMap<Vec<u8>, Millis>,
-    /// Bytes for which the next step must find room. The first one does that for all.
+    /// Bytes of memory that the next step must make room for. The first step does so for the whole
+    /// plan.
     bytes: usize,
 }
 
@@ -51,8 +52,10 @@ impl SharedTable {
         let added = || writes.iter().filter(|(record, new)| !is_removal(record, new));
         let bytes = added().map(|(record, new)| record.len() + new.size()).sum();
         let filled: BTreeSet<&[u8]> = added().map(|(record, _)| key_of(record)).collect();
+        // Copy the keys, because `writes` cannot be sorted while they borrow from it.
         let filled: BTreeSet<Vec<u8>> = filled.into_iter().map(<[u8]>::to_vec).collect();
-        // Old and new content side by side would look like two types that met after a split.
+        // Remove a key's old content before writing the new. Both together would look like a type
+        // conflict after a split.
         writes.sort_by_cached_key(|(record, new)| {
             (!filled.contains(key_of(record)), !is_removal(record, new))
         });
@@ -83,8 +86,9 @@ impl Plan {
         }
         self.bytes = 0;
         let mut writes: Vec<(Vec<u8>, NewValue)> = self.writes.by_ref().take(STEP).collect();
-        // A member that is written after the deadline of its collection would begin a new one, and
-        // stay for ever. The stamps of this step may run into the next millisecond.
+        // Drop members of expired collections: written after the deadline, they would start a new
+        // collection that never expires. Add 1 ms, because this step's stamps may reach the next
+        // millisecond.
         let stamped = latest(&machine.table).plus(1);
         writes.retain(|(record, new)| is_removal(record, new) || !self.is_over(record, stamped));
         writes.retain_mut(|(record, new)| self.spare_later_writes(&machine, time, record, new));
@@ -102,8 +106,8 @@ impl Plan {
         member.and_then(|part| self.deadlines.get(part.key)).is_some_and(|at| *at <= time)
     }
 
-    /// Adapts a removal to the writes that its record has got since the plan began. Returns false
-    /// if it is to be left out.
+    /// Adjusts a removal so that it preserves writes made to its record since the plan began.
+    /// Returns false if the removal must be skipped.
     fn spare_later_writes(
         &self,
         machine: &Machine,
@@ -118,7 +122,8 @@ impl Plan {
         let Some(reset) = new.value.as_deref().and_then(Sum::parse) else {
             return held.iter().all(|entry| self.seen.covers(entry.dot));
         };
-        // Increments since the beginning stay, because the reset has not seen them.
+        // Join the reset with the current sums, so that increments made since the plan began
+        // survive.
         let sums = held.iter().filter_map(|entry| Sum::parse(entry.value.as_deref()?));
         new.value = Some(sums.fold(reset, Sum::join).to_bytes().into());
         true
@@ -132,7 +137,7 @@ fn is_removal(record: &[u8], new: &NewValue) -> bool {
     new.value.as_deref().is_none_or(is_reset)
 }
 
-/// Returns the key and the deadline of a collection, if the record is its lifetime.
+/// Returns the key and the deadline of a collection, if the record holds its lifetime.
 fn deadline(record: &[u8], new: &NewValue) -> Option<(Vec<u8>, Millis)> {
     let part = PartKey::parse(record).filter(|part| part.role == Role::Lifetime)?;
     Some((part.key.to_vec(), Lifetime::parse(new.value.as_deref()?)?.deadline))

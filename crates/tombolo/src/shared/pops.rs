@@ -15,7 +15,7 @@ pub(crate) struct PopQueues {
     clients: AtomicUsize,
 }
 
-/// A client in the queues of some keys. It leaves them when this is dropped.
+/// A client's place in the queues of some keys. Dropping it removes the client from the queues.
 pub struct PopWait {
     queues: Arc<PopQueues>,
     keys: Vec<Vec<u8>>,
@@ -63,7 +63,7 @@ impl Drop for PopWait {
             queue.retain(|other| !Arc::ptr_eq(other, &self.woken));
             match queue.front() {
                 // This client may have been woken for a member that it does not take, or for one of
-                // several. So it passes the news on.
+                // several. So wake the next client.
                 Some(next) => next.notify_one(),
                 None => drop(queues.remove(key)),
             }

@@ -1,5 +1,5 @@
 //! Optimistic transactions (Kung and Robinson, 1981): a closure runs on the caller's node, and the
-//! leader makes its writes if all that it read is unchanged there.
+//! leader applies its writes if everything that it read is unchanged on the leader.
 
 use super::SharedTable;
 use super::calls::latest;
@@ -14,7 +14,7 @@ use tombolo_store::Collection;
 pub(crate) const PROCEDURE: u8 = 0;
 /// First byte of a call with a [`Proposal`].
 pub(crate) const PROPOSAL: u8 = 1;
-/// The leader's answer to a proposal whose writes it has made.
+/// The leader's answer to a proposal that it has committed.
 pub(crate) const ACCEPTED: &[u8] = b"1";
 
 /// The origin and the sequence number of a dot.
@@ -50,8 +50,8 @@ impl SharedTable {
     ) -> Result<(Vec<u8>, R), E> {
         let time = self.peek(|table| latest(table));
         let mut transaction = Transaction::new(self, time, until, Access::Shared);
-        // The leader writes these increments. In the sums that this process extends by itself, one
-        // of two concurrent increments would be lost.
+        // Use a separate adder id, because the leader writes these increments. Sharing the sum that
+        // this process updates directly could lose one of two concurrent increments.
         transaction.adder = Incarnation(!self.me.0);
         let result = run(&mut transaction)?;
         let reads = transaction.reads.iter();
@@ -61,6 +61,7 @@ impl SharedTable {
             key: key.clone(),
             value: new.value.as_deref().map(<[u8]>::to_vec),
             expires: new.expires.map(|at| at.0),
+            // Only a renewal names an owner.
             renews: new.owner.is_some(),
         });
         let proposal = Proposal {
@@ -73,17 +74,19 @@ impl SharedTable {
     }
 }
 
-/// Decides about a proposal on the leader. Returns [`ACCEPTED`], or nothing if it made no write.
+/// Validates and applies a proposal on the leader. Returns [`ACCEPTED`], or an empty answer if the
+/// proposal was rejected.
 pub(crate) fn decide(transaction: &mut Transaction, proposal: &[u8]) -> &'static [u8] {
     let Ok(proposal) = postcard::from_bytes(proposal) else { return &[] };
     if accept(transaction, proposal) == Ok(true) {
         return ACCEPTED;
     }
+    // An error may have left some of the writes in the transaction.
     transaction.roll_back();
     &[]
 }
 
-/// Makes the writes of a proposal. Returns false if something that it read is different here.
+/// Applies the writes of a proposal. Returns false if anything that it read differs on this node.
 fn accept(transaction: &mut Transaction, proposal: Proposal) -> Result<bool, TransactionError> {
     for (key, seen) in proposal.records {
         if transaction.last_write(&key)?.map(|receipt| name(receipt.dot())) != seen {

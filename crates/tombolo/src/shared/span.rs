@@ -17,11 +17,11 @@ pub enum Filter {
     Range(Bound<Vec<u8>>, Bound<Vec<u8>>),
 }
 
-/// Range of keys from `from` up to, but without, `to`. Every filter has such a range.
+/// Half-open range of keys, from `from` up to but excluding `to`. Every filter maps to one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Span {
     pub(crate) from: Vec<u8>,
-    /// `None` if the range has no end.
+    /// Exclusive upper bound; `None` if the range is unbounded.
     pub(crate) to: Option<Vec<u8>>,
 }
 
@@ -58,13 +58,13 @@ impl Span {
         Span { from: prefix, to }
     }
 
-    /// Returns true if a watch of this range is told of the record `key`.
+    /// Returns true if a watch of this range covers the record `key`.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
         let key = watched_key(key);
         *self.from <= *key && ends_after(self.to.as_deref(), key)
     }
 
-    /// Returns the key of a range that can have only one.
+    /// Returns the key if the range contains exactly one.
     pub(crate) fn only(&self) -> Option<&[u8]> {
         // The next key after any key is the same with a zero byte at its end.
         let to = self.to.as_deref()?;
@@ -84,7 +84,7 @@ fn after(mut key: Vec<u8>) -> Vec<u8> {
 }
 
 /// Translates a bound of a range. Returns the first key of the range for its lower bound (`below`),
-/// and the first key behind the range for its upper one.
+/// and the first key after the range for its upper one.
 fn edge(bound: Bound<Vec<u8>>, below: bool) -> Option<Vec<u8>> {
     match bound {
         Bound::Unbounded => None,
@@ -103,7 +103,7 @@ fn edge_of_bag(bound: Bound<Vec<u8>>, below: bool) -> Option<Vec<u8>> {
     };
     let mut prefix = Vec::new();
     composite::prefix(&mut prefix, &key);
-    // The prefix ends with zeros, so there is always a key behind all that begin with it.
+    // The prefix ends in zeros, so its range always has an upper bound.
     if with { Some(prefix) } else { Span::of_prefix(prefix).to }
 }
 
@@ -133,7 +133,7 @@ impl<T> Index<T> {
     pub(crate) fn insert(&mut self, span: Span, thing: T) {
         let at = self.spans.partition_point(|(other, _)| other.from <= span.from);
         self.spans.insert(at, (span, thing));
-        // The next search builds the tree again. So many new watchers cost one rebuild.
+        // Defer the rebuild to the next search, so that many new watchers cost only one.
         self.stale = true;
     }
 
@@ -185,7 +185,7 @@ impl<T> Index<T> {
             return;
         }
         let middle = from.midpoint(to);
-        // No span of this tree reaches as far as the key.
+        // Prune this subtree if all of its spans end at or before the key.
         if !ends_after(self.spans[self.last[middle]].0.to.as_deref(), key) {
             return;
         }

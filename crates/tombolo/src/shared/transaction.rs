@@ -17,7 +17,7 @@ use tombolo_core::{
 use tombolo_store::Kept;
 use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, MAX_RECORD};
 
-/// Limit of the keys that one transaction reads. Each is compared before the writes are made.
+/// Maximum number of keys that one transaction may read. Each is validated before the commit.
 const MOST_READS: usize = 64 * 1024;
 
 /// Error of a read or write in a [`Transaction`]. The call had no effect.
@@ -33,13 +33,13 @@ pub enum TransactionError {
     /// The transaction would read or write too many keys. Make several transactions.
     #[error("the transaction uses more than {limit} keys and members")]
     TooMany {
-        /// Most keys that a transaction may read, or write.
+        /// Maximum number of keys that a transaction may read, or write.
         limit: usize,
     },
     /// The written keys and values are too large together. Make several transactions.
     #[error("the transaction writes more than {limit} bytes of keys and values")]
     TooLarge {
-        /// Greatest size that they may have, in bytes.
+        /// Maximum total size of the written keys and values, in bytes.
         limit: usize,
     },
     /// The key lies in another fragment of the table than the one that the transaction runs in.
@@ -59,14 +59,13 @@ pub enum TransactionError {
 
 /// Reads and writes of several keys of one table that take effect together, or not at all.
 ///
-/// Reads see the writes that the same transaction made before. Nobody else sees them before its
-/// end.
-/// [`RawTable::transact`](crate::raw::RawTable::transact) runs a transaction on this node,
-/// [`RawTable::transaction`](crate::raw::RawTable::transaction) and
+/// Reads see the writes that the same transaction made before. Other readers see these writes only
+/// after the commit. [`RawTable::transact`](crate::raw::RawTable::transact) runs a transaction on
+/// this node, [`RawTable::transaction`](crate::raw::RawTable::transaction) and
 /// [`RawTable::call`](crate::raw::RawTable::call) by the leader of the island.
 pub struct Transaction {
     pub(super) table: Arc<SharedTable>,
-    /// The writer whose sums the increments of the transaction are added to.
+    /// Id under which the transaction's increments are summed.
     pub(super) adder: Incarnation,
     fragments: u16,
     /// Time to live of values that are written without an expiry, in milliseconds.
@@ -93,32 +92,33 @@ debug_as!(Transaction, it, table: it.table.name, reads: it.reads.len(), writes: 
 /// Rights of a transaction, and of other threads while it runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Other threads write meanwhile. Each key that was read must be compared at the end.
+    /// Other threads write concurrently. Each key that was read is validated at the end.
     Shared,
-    /// The same, and the transaction may not write.
+    /// Like `Shared`, but the transaction may not write.
     ReadOnly,
-    /// The transaction may not write, and nothing is compared.
+    /// The transaction may not write, and its reads are not validated.
     Glance,
     /// The caller holds the table's lock.
     Exclusive,
-    /// Other threads write meanwhile, and nothing is compared. The writes have no limit.
+    /// Other threads write concurrently, and reads are not validated. The number of writes is
+    /// unlimited.
     Plan,
 }
 
-/// Moment in a [`Transaction`]; from [`Transaction::savepoint`].
+/// Point in a [`Transaction`] to roll back to; from [`Transaction::savepoint`].
 #[derive(Clone, Copy, Debug)]
 pub struct Savepoint {
     replaced: usize,
 }
 
-/// Value that a transaction writes; without one it deletes the key.
+/// Pending write of a transaction: a new value, or a delete if there is no value.
 #[derive(Clone)]
 pub(super) struct NewValue {
     pub(super) value: Option<Arc<[u8]>>,
     pub(super) expires: Option<Millis>,
-    /// The process that the record stays with, if only its expiry changes.
+    /// Owner that the record keeps. Set only if the write changes just the expiry.
     pub(super) owner: Option<Incarnation>,
-    /// Number of savepoints before it was written.
+    /// Number of savepoints that were taken before this write.
     savepoints: usize,
 }
 
@@ -127,7 +127,7 @@ impl NewValue {
         self.value.as_deref().map_or(0, <[u8]>::len)
     }
 
-    /// Returns the change that writes it. A new value belongs to `owner`.
+    /// Converts the pending write into a change. A new value belongs to `owner`.
     pub(super) fn change(&self, owner: Option<Incarnation>) -> Change<'_> {
         let expires = self.expires;
         match (&self.value, self.owner) {
@@ -180,13 +180,14 @@ impl Transaction {
         }
     }
 
-    /// Returns the time of the transaction, in milliseconds since the Unix epoch. It stands still.
+    /// Returns the time of the transaction, in milliseconds since the Unix epoch. The time is fixed
+    /// for the whole transaction.
     pub fn now(&self) -> u64 {
         self.now.0
     }
 
-    /// Returns the time that the transaction has left. Nothing interrupts it, and other writers may
-    /// wait for it. So a long one must watch this itself, and return at zero.
+    /// Returns the time that the transaction has left. Nothing interrupts a transaction, and other
+    /// writers may be waiting. So a long transaction must check this itself, and return at zero.
     pub fn time_left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())
     }
@@ -216,8 +217,8 @@ impl Transaction {
         Ok(dot.map(|dot| Receipt { origin: dot.origin, fragment, seq: dot.seq }))
     }
 
-    /// Writes a value, as [`RawTable::put`](crate::raw::RawTable::put) does. It takes the place of
-    /// whatever the key holds, also of a collection.
+    /// Writes a value, as [`RawTable::put`](crate::raw::RawTable::put) does. The value replaces
+    /// whatever the key holds, even a collection.
     pub fn put(
         &mut self,
         key: &[u8],
@@ -263,9 +264,9 @@ impl Transaction {
         }
     }
 
-    /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` keys or
-    /// some more, and returns the next cursor, which is 0 at the end. The table is no snapshot for
-    /// a scan: a key that another writer adds meanwhile may be missing.
+    /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` keys or a
+    /// few more, and returns the next cursor, which is 0 at the end. A scan is not a snapshot: a
+    /// key that another writer adds meanwhile may be missing.
     pub fn scan(&self, cursor: u64, at_least: usize, mut see: impl FnMut(&[u8])) -> u64 {
         let mut shown = 0;
         let mut show = |key: &[u8]| {
@@ -276,9 +277,10 @@ impl Transaction {
         if cursor == 0 {
             let holds = |key: &[u8]| self.table.records.read(key, || self.now, |it| it.is_some());
             let written = self.writes.iter().filter(|(_, new)| new.entry(self.now).is_some());
-            // The keys that the table has come with the others below.
+            // Show only new keys here. Keys that the table already has come from the scan below.
             for (key, _) in written.filter(|(key, _)| !holds(key)) {
-                // All are shown at once: these keys have no place in the table for a cursor.
+                // Ignore `at_least` for new keys: a cursor cannot point to a key that is not in the
+                // table.
                 let _ = show(key);
             }
         }
@@ -289,7 +291,7 @@ impl Transaction {
         })
     }
 
-    /// Returns a mark of the writes that the transaction has made so far, to go back to.
+    /// Returns a savepoint, to which the transaction can roll back its later writes.
     pub fn savepoint(&mut self) -> Savepoint {
         self.savepoints += 1;
         Savepoint { replaced: self.replaced.len() }
@@ -297,7 +299,7 @@ impl Transaction {
 
     /// Drops the writes since `savepoint`.
     pub fn roll_back_to(&mut self, savepoint: Savepoint) {
-        // Collections are made anew from the writes that are left, at the next read of each.
+        // Each collection is rebuilt from the remaining writes at its next read.
         self.collections.forget_changes();
         while self.replaced.len() > savepoint.replaced {
             let Some((key, before)) = self.replaced.pop() else { return };
@@ -319,14 +321,14 @@ impl Transaction {
         self.size = 0;
     }
 
-    /// Returns the entries that the keys which were read show now, in the order of the keys.
+    /// Returns the current entry of each key that the transaction read, in key order.
     pub(super) fn current(&self) -> Vec<Option<Kept>> {
-        // All keys are read at the time of the transaction. So a value that expires meanwhile is no
-        // change.
+        // All keys are read at the time of the transaction. So a value that expires meanwhile does
+        // not count as changed.
         self.reads.keys().map(|key| self.table.records.get(key, || self.now)).collect()
     }
 
-    /// Returns for each key that was read the entry that the transaction saw, and that of now from
+    /// Pairs the entry that the transaction saw for each key with its entry from
     /// [`Transaction::current`].
     pub(super) fn reads<'e>(
         &'e self,
@@ -358,7 +360,7 @@ impl Transaction {
         self.show_record(key, look)
     }
 
-    /// Calls `look` with the entry of the record alone.
+    /// Calls `look` with the entry of `key`, without adding increments.
     pub(super) fn show_record<R>(
         &mut self,
         key: &[u8],
@@ -370,7 +372,7 @@ impl Transaction {
         self.stored(key, look)
     }
 
-    /// Shows the entry that the table has under a key, and notes it for the comparison at the end.
+    /// Calls `look` with the stored entry of a key, and records the read for validation.
     fn stored<R>(
         &mut self,
         key: &[u8],
@@ -380,7 +382,7 @@ impl Transaction {
         if self.is_unchecked() {
             return Ok(self.table.records.read(key, || self.now, look));
         }
-        // A repeated read shows the same, whatever others have written since.
+        // Repeatable read: return the entry seen first, whatever others have written since.
         if let Some(seen) = self.reads.get(key) {
             return Ok(look(seen.as_ref().map(Kept::entry)));
         }
@@ -391,8 +393,7 @@ impl Transaction {
         Ok(result)
     }
 
-    /// Returns true if nobody compares the reads of the transaction with what the table holds at
-    /// its end.
+    /// Returns true if the transaction does not record its reads for validation.
     pub(super) fn is_unchecked(&self) -> bool {
         matches!(self.access, Access::Glance | Access::Exclusive)
     }
@@ -408,7 +409,7 @@ impl Transaction {
         if is_here { Ok(()) } else { Err(TransactionError::Parts) }
     }
 
-    /// Writes a string, or nothing, in the place of whatever the key holds.
+    /// Replaces whatever the key holds with a string, or deletes the key if `value` is `None`.
     fn replace(
         &mut self,
         key: &[u8],

@@ -35,7 +35,7 @@ impl Default for Turnstile {
     }
 }
 
-/// One count in `busy`, which ends when this is dropped.
+/// Guard for one count in `busy`. Dropping it decrements the count.
 pub(crate) struct Busy<'t>(&'t Turnstile);
 
 impl<'t> Busy<'t> {
@@ -71,8 +71,8 @@ impl Turnstile {
     /// Adds a guard. The first one pauses the table.
     pub(crate) fn close(&self, pause: impl FnOnce()) {
         let mut guards = self.guards.lock();
-        // Counted before the pause begins. A writer that is refused for it must not find the
-        // turnstile free, or it would try again at once.
+        // Count the guard before the pause begins. Otherwise a refused writer could find the
+        // turnstile free, and retry at once.
         self.busy.fetch_add(1, SeqCst);
         guards.count += 1;
         if guards.count == 1 {
@@ -99,7 +99,7 @@ impl Turnstile {
     /// Resolves once no guard is left.
     pub(crate) async fn no_guard(&self) {
         loop {
-            // Created before the check, so that an opening between the check and the wait is not
+            // Register for the notification first, so that an unpause right after the check is not
             // missed.
             let opened = self.opened.notified();
             if self.guards().is_none() {

@@ -17,7 +17,7 @@ pub(crate) struct Waiters {
 #[derive(Default)]
 struct Line {
     waiting: VecDeque<Waiting>,
-    /// The last write in the line at the last call of [`Waiters::nudge`].
+    /// Highest waiting sequence number at the last call of [`Waiters::nudge`].
     mark: u64,
 }
 
@@ -63,7 +63,7 @@ impl Waiters {
             }
             woken += count;
             if count < due.len() {
-                // Stored before the last group is woken, because these writers ask for it with
+                // Store the count before waking the last group, because those writers read it at
                 // their next write.
                 self.woken.store(woken, Relaxed);
             }

@@ -24,7 +24,8 @@ const KEPT_CAPACITY: usize = 1024 * 1024;
 
 /// Result of a request that this node was asked to execute.
 pub(crate) enum Served {
-    /// The request was executed by this write. The reply must wait for its acknowledgements.
+    /// The request was executed by the write with this dot. The reply must wait for its
+    /// acknowledgements.
     Done { dot: Dot, told: Option<Arc<[u8]>>, lost: bool },
     /// The request can be answered at once.
     Reply(Reply),
@@ -189,7 +190,7 @@ impl SharedTable {
     }
 
     /// Makes room for new values, or returns an error if the memory is full. A value may always
-    /// replace one that is as long.
+    /// replace one that is at least as long.
     fn check_memory<'w>(
         &self,
         machine: &mut Machine,
@@ -197,7 +198,7 @@ impl SharedTable {
         writes: impl Iterator<Item = (&'w [u8], Option<&'w [u8]>)> + Clone,
     ) -> Result<(), WriteError> {
         let size = |(key, value): (&[u8], Option<&[u8]>)| Some(key.len() + value?.len());
-        // Most writes end here. To find out if a value grows takes a lookup.
+        // Fast path: with enough room, skip the lookups that tell whether each value grows.
         if self.has_room(writes.clone().filter_map(size).sum()) {
             return Ok(());
         }
@@ -275,7 +276,8 @@ impl SharedTable {
         }
         let shown = shown.as_ref().map(Kept::entry);
         let expires = machine.expires(time);
-        // Making room may evict this very key. The operation still goes by the value shown.
+        // Making room may evict this very key. The operation still uses the value that was read
+        // above.
         let room = self.room(&mut machine, time, key, &operation.edit);
         let Machine { table, links, outgoing, .. } = &mut *machine;
         match table.serve(time, request, operation, shown, room, expires) {
@@ -300,8 +302,8 @@ impl SharedTable {
     /// Executes an atomic operation of this node itself. Returns the sequence number of the write
     /// and the reply, or `None` if this node is not the leader.
     pub(crate) fn serve_here(self: &Arc<Self>, op: &AtomicOp) -> Option<(Option<u64>, Reply)> {
-        // A node that is not the leader is spared the lookup. The check is repeated under the lock,
-        // because the lookup may take long and the lease may end meanwhile.
+        // Check first, so that only the leader does the lookup. The check is repeated under the
+        // lock, because the lookup may take long and the lease may end meanwhile.
         if !self.leads() {
             return None;
         }
@@ -328,7 +330,7 @@ impl SharedTable {
                 (Change::Put { value, expires: *expires, owner: None }, told)
             }
         };
-        // Decided above: the memory may fill up in between, and then the next write is refused.
+        // Memory was checked above. If it has filled up since, only the next write is refused.
         let seq = self.write_unchecked(&mut machine, time, &op.key, change);
         let done = Done { told: told.clone(), ..Done::nothing() };
         Some((seq, Reply::Done(done)))
@@ -348,7 +350,7 @@ impl SharedTable {
             (self.lock_to_write()?, Prepared::default())
         };
         let time = now();
-        // This runs under the table's lock. So what it reads still holds when its changes are
+        // `choose` runs under the table's lock. So what it reads still holds when its changes are
         // written.
         let (changes, _) = prepared::without_asking(&mut said, choose);
         let mut changes = changes?;
@@ -375,8 +377,8 @@ impl SharedTable {
         self.check_memory(machine, time, writes)
     }
 
-    /// Writes changes in as few batches as their limits allow. Mostly that is one. The caller has
-    /// checked the memory.
+    /// Writes changes in as few batches as their limits allow. Usually one batch is enough. The
+    /// caller has checked the memory.
     pub(super) fn write_in_batches(
         &self,
         machine: &mut Machine,
@@ -475,8 +477,8 @@ impl SharedTable {
         last.inspect(|seq| self.send(machine, *seq)).is_some()
     }
 
-    /// Writes these keys anew with the values of this island, which override what another island
-    /// wrote alone.
+    /// Rewrites the given keys with this island's values, to override the writes that only another
+    /// island has.
     pub(crate) fn override_writes(&self, exclusive: &[ExclusiveWrite]) {
         let mut machine = self.machine.lock();
         for ExclusiveWrite { key, writes } in exclusive {
@@ -529,12 +531,12 @@ impl Outgoing {
         written: &Written<'_>,
         request: Option<RequestRef<'_>>,
     ) {
-        // Without a peer, nobody would read the op.
+        // Without peers, the op need not be encoded.
         if !links.is_empty() {
             let Written { dot, stamp, mark, expires, replaces } = *written;
             let entry = EntryRef { dot, stamp, mark, expires, value };
             let op = OpRef { key, entry, replaces, request };
-            // Room for the head, which is known only when all ops are there.
+            // Reserve space for the packet header, which is known only after the last op.
             if self.packet.is_empty() {
                 self.packet.extend_from_slice(&[0; PACKET_HEAD]);
             }
