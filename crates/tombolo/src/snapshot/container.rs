@@ -23,10 +23,10 @@ const VERSION: u16 = 2;
 const PRELUDE: usize = 16;
 const HEAD: usize = 16;
 
-/// Size in bytes from which on a block is ended.
+/// Size in bytes at which a block is ended.
 const BLOCK: usize = 256 << 10;
 
-/// Largest size of a block in bytes: the largest record behind an almost full block.
+/// Largest size of a block in bytes: the largest record added to an almost full block.
 const MAX_BLOCK: usize = MAX_FRAME + BLOCK;
 
 /// Type of the content of a container.
@@ -61,7 +61,7 @@ pub enum Damage {
         /// Number of complete blocks.
         blocks: u64,
     },
-    /// Bytes follow the end of the container.
+    /// Extra bytes follow the trailer of the container.
     #[error("something follows its end")]
     Trailing,
     /// All checksums are right, but the content is invalid.
@@ -172,11 +172,11 @@ impl Reader {
             }
             self.ended = true;
             self.at += HEAD;
-            // Checks that nothing follows the trailer.
+            // Call `next` again to check that nothing follows the trailer.
             return self.next();
         }
-        // Tested before the body arrives, so that a damaged length cannot make the reader collect
-        // or allocate gigabytes.
+        // Check the lengths before the body arrives, so that a damaged length cannot make the
+        // reader collect or allocate gigabytes.
         if length > MAX_BLOCK || packed > lz4_flex::block::get_maximum_output_size(length) {
             return Err(wrong);
         }
@@ -206,7 +206,7 @@ impl Reader {
 
     fn begin(&mut self) -> Result<bool, Damage> {
         let rest = &self.bytes[self.at..];
-        // A foreign file is refused with its first bytes, even if it is shorter than a prelude.
+        // Refuse a foreign file by its first bytes, even if it is shorter than a prelude.
         if !rest.starts_with(&MAGIC[..rest.len().min(MAGIC.len())]) {
             return Err(self.foreign());
         }

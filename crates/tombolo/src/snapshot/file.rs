@@ -35,7 +35,7 @@ pub(super) enum Piece {
         epochs: Epochs,
     },
     Members(Vec<Member>),
-    /// All of the file that lists the dropped tables.
+    /// The list of dropped tables, which is the whole content of its own file.
     Dropped(Vec<Dropped>),
     /// A step of the sync: its beginning, any number of chunks, its end.
     Step(SyncBody),
@@ -86,7 +86,7 @@ pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     builder.create(path)
 }
 
-/// Path of a file that is removed when this is dropped. A renamed file stays.
+/// Guard that removes a temporary file when dropped. A file that was renamed is not affected.
 struct Temporary(PathBuf);
 
 impl Drop for Temporary {
@@ -115,7 +115,7 @@ impl Unfinished {
         let mut writer = Writer::new(Content::Snapshot, &mut out);
         let header = postcard::to_stdvec(header).map_err(io::Error::other)?;
         writer.raw().extend_from_slice(&header);
-        // The header is no message, so it has a block of its own.
+        // The header is not a message, so it has a block of its own.
         writer.end_block(&mut out);
         Ok(Unfinished { path, temporary, file, writer, out, written: 0 })
     }
@@ -123,7 +123,7 @@ impl Unfinished {
     pub(super) fn push(&mut self, message: &Message) -> io::Result<()> {
         tombolo_wire::encode_message(self.writer.raw(), message);
         self.writer.settle(&mut self.out);
-        // The file takes every finished block at once, so memory holds no more than one.
+        // Write each finished block at once, so that at most one is held in memory.
         self.flush()
     }
 
@@ -144,7 +144,7 @@ impl Unfinished {
         drop(self.file);
         std::fs::rename(&self.temporary.0, &self.path)?;
         if let Some(dir) = self.path.parent() {
-            // Without this, a power cut could bring back the previous file.
+            // Sync the directory, or a power cut could bring back the previous file.
             File::open(dir)?.sync_all()?;
         }
         Ok(self.written + self.out.len() as u64)
@@ -210,7 +210,7 @@ pub(super) fn walk(
         reader.push(&piece[..count]);
         while let Some(block) = reader.next()? {
             let mut rest = &block[..];
-            // The file begins with its header, which is no message.
+            // The file begins with its header, which is not a message.
             if stage == Stage::Header {
                 let (header, after) = postcard::take_from_bytes(rest).map_err(content)?;
                 see(Piece::Header(header))?;
@@ -226,7 +226,8 @@ pub(super) fn walk(
         }
     }
     reader.end()?;
-    // A file that was cut at the end of a block has no other damage.
+    // Valid checksums do not prove that the sync is complete, so check that its last piece was
+    // read.
     if stage == Stage::End {
         return Ok(());
     }

@@ -105,7 +105,7 @@ fn load(
     };
     let mut complete = None;
     let walked = walk(path, &mut |piece| {
-        // The rest is skipped. An error would put the snapshot aside, which is whole.
+        // Out of memory: skip the rest. Returning an error would set aside an intact snapshot.
         if engine.gives_up() {
             return Ok(());
         }

@@ -1,9 +1,8 @@
 //! Snapshots: files from which a restarted node fills its tables.
 //!
 //! A snapshot of a table is the response of a sync (rule 4), recorded into a file. The node's next
-//! process takes it in like its first sync. A thread that may block writes it in the short steps of
-//! every sync, beside the writers. It replaces the previous snapshot once it is complete and on
-//! disk.
+//! process replays it like a first sync. A blocking thread writes the file in short steps, while
+//! writers continue. The file replaces the previous snapshot once it is complete and on disk.
 
 mod container;
 mod dropped;
@@ -33,7 +32,8 @@ use tombolo_core::{Answered, Message, SyncBody, TableId, VersionVector};
 /// Time limit for the previous process of the node to release the directory.
 const LOCK_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Limits of the interval between snapshots. Timers take neither zero nor more than some centuries.
+/// Limits of the interval between snapshots. Timers accept neither zero nor more than a few
+/// centuries.
 const SHORTEST: Duration = Duration::from_millis(1);
 const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
@@ -51,7 +51,8 @@ pub(crate) struct Keeper {
     newest: Mutex<BTreeMap<(String, TableId), (PathBuf, TableSnapshot)>>,
 }
 
-/// State of a table at the time of its last snapshot. While it is the same, no new one is needed.
+/// State of a table at the time of its last snapshot. While the state is unchanged, no new snapshot
+/// is needed.
 #[derive(PartialEq, Eq)]
 struct State {
     seen: VersionVector,
@@ -104,7 +105,8 @@ impl Keeper {
 
     /// Writes snapshots of the changed tables at every interval, until the node stops.
     pub(crate) async fn run(self: Arc<Self>, engine: Arc<Engine>) {
-        // An interval, because a timer that begins anew with each dropped table might never end.
+        // Use an interval, because a sleep that restarts after each dropped table might never
+        // finish.
         let every = self.every.clamp(SHORTEST, LONGEST);
         let mut next = interval_at(tokio::time::Instant::now() + every, every);
         next.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -119,11 +121,11 @@ impl Keeper {
     /// Writes the last snapshots after the node has stopped, and releases the directory.
     pub(crate) async fn finish(self: &Arc<Self>, engine: &Arc<Engine>) {
         self.save(engine).await;
-        // A table may have been dropped while the snapshots before were written.
+        // A table may have been dropped while the last snapshots were written.
         if !engine.node.lock().dropped().is_empty() {
             self.note_dropped(engine).await;
         }
-        // The next process may read the directory only now that it is complete.
+        // Release the lock last, so that the next process reads only complete snapshots.
         *self.lock.lock() = None;
     }
 
@@ -140,7 +142,7 @@ impl Keeper {
     fn save_changed(&self, engine: &Engine) {
         let mut saved = self.saving.lock();
         let mut failed = None;
-        // A table that is being filled may have fewer records than its last snapshot.
+        // Skip tables that are being filled: they may have fewer records than their last snapshot.
         for table in engine.registry.all().into_iter().filter(|table| table.is_writable()) {
             let written = save_table(engine, &table, &self.dir, saved.get(&table.id));
             match written {
@@ -227,7 +229,7 @@ fn header(engine: &Engine) -> Header {
     }
 }
 
-/// Drops the table's record when writing ends, also after an error.
+/// Guard that ends the table's snapshot recording when writing ends, even after an error.
 struct DropRecord<'a>(&'a SharedTable);
 
 impl Drop for DropRecord<'_> {
