@@ -1,4 +1,4 @@
-//! Status of discovery: the addresses that were found, and what answers there.
+//! Status of discovery: the addresses that were found, and the result of dialling each.
 
 use crate::engine::Engine;
 use crate::model::discovery::{DiscoveredStatus, DiscoveryStatus, Reach};

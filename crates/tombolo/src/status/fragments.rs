@@ -10,7 +10,7 @@ pub(crate) fn grouped(mut fragments: Vec<(u16, TableStatus)>) -> Vec<TableStatus
     let mut tables: Vec<TableStatus> = Vec::new();
     for (fragment, mut status) in fragments {
         status.fingerprint = weighted(fragment, status.fingerprint);
-        // After the sorting the fragments of a table are neighbours.
+        // After sorting, the fragments of a table are adjacent.
         match tables.last_mut().filter(|table| table.name == status.name) {
             Some(table) => join(table, status),
             None => tables.push(status),
@@ -20,7 +20,7 @@ pub(crate) fn grouped(mut fragments: Vec<(u16, TableStatus)>) -> Vec<TableStatus
 }
 
 fn join(table: &mut TableStatus, other: TableStatus) {
-    // Every field is named, so that the compiler asks what a new one means for a whole table.
+    // Destructure every field, so that a new one fails to compile until it is combined here.
     let TableStatus {
         name: _,
         declaration: _,
@@ -99,7 +99,7 @@ fn both(mut one: ProgressStatus, other: ProgressStatus) -> ProgressStatus {
         expected: one.expected + other.expected,
         received: one.received + other.received,
         since: one.since.min(other.since),
-        // Fragments are synced side by side, so the slowest one decides.
+        // Fragments are synced in parallel, so the slowest one decides.
         remaining: one.remaining.zip(other.remaining).map(|(one, other)| one.max(other)),
         from: one.from,
     }

@@ -6,7 +6,8 @@ use crate::model::table::TableStatus;
 use std::collections::BTreeSet;
 use tombolo_core::MemberState;
 
-/// Membership summary, in the terms of CETS: names in order, without this node.
+/// Membership summary, with the categories that the Erlang library CETS uses. The names are sorted,
+/// and exclude this node.
 #[derive(Default)]
 pub(crate) struct Summary {
     pub(crate) available: Vec<String>,
@@ -39,7 +40,7 @@ pub(crate) fn of(engine: &Engine, members: &[MemberStatus], tables: &[TableStatu
         let unknown: Vec<String> = refused.get(name).into_iter().flatten().cloned().collect();
         if missing.is_empty() && conflicts.is_empty() {
             summary.available.push(name.clone());
-            // A table that is kept apart from the peer's has not joined, even if no sync is
+            // A table that is held apart from the peer's has not joined, even if no sync is
             // missing.
             let synced = |table: &TableStatus| {
                 !table.missing.contains(name) && table.held.iter().all(|held| held.peer != *name)

@@ -41,7 +41,8 @@ struct Names(BTreeMap<Incarnation, String>);
 
 impl Names {
     fn name(&self, incarnation: Incarnation) -> String {
-        // Only the newest process of a name is a member; older ones left their number in `seen`.
+        // Only the newest process of a name is a member; older ones are known only by their id in
+        // `seen`.
         let known = self.0.get(&incarnation);
         known.cloned().unwrap_or_else(|| format!("gone-{:016x}", incarnation.0))
     }
@@ -50,7 +51,7 @@ impl Names {
 /// Gathers the status. `snapshots` is given if the node keeps any.
 pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
     let missing = readiness::missing(engine);
-    // One hold of the lock, so that members, links and tables are of one moment.
+    // Read under one hold of the lock, so that members, links and tables are consistent.
     let (known, link_views, table_views, leader, rehearsing, joined) = {
         let node = engine.node.lock();
         let members = node.members();
@@ -65,7 +66,7 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
     let names = Names(by_incarnation.collect());
     let members: Vec<MemberStatus> =
         known.iter().enumerate().map(|(at, known)| member(known, &names, at == 0)).collect();
-    // Filled while the tables are read: a link's lag is that of all tables together.
+    // The lags are summed while the tables are read: a link's lag is that of all tables together.
     let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
     let mut table =
         |view: &TableView| Some((view.fragment, table(engine, view, &names, &mut lags)?));
@@ -130,7 +131,7 @@ fn clocks(engine: &Engine) -> Vec<ClockStatus> {
     clocks.collect()
 }
 
-/// Advice about wrong clocks, to follow the verdict.
+/// Returns advice about wrong clocks, as a suffix for the verdict line.
 fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
     let wrong = clocks.iter().filter(|clock| clock.wrong);
     let texts = wrong.map(|clock| {
@@ -142,7 +143,7 @@ fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
     texts.collect()
 }
 
-/// Joins the core's knowledge of the links, and the ops that wait for each, to the connections.
+/// Builds the status of each link from the core's view, its lag in ops, and its connections.
 fn links(
     engine: &Engine,
     views: &[LinkView],
@@ -205,8 +206,8 @@ fn table(
     });
     let syncs = shared.syncs.lock().values().cloned().collect();
     let held = view.held.iter().map(|held| held_status(held, names)).collect();
-    // Asked before the table is locked: a pause holds the queue while it waits for the node
-    // machine, which comes before all tables.
+    // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
+    // for the node's lock, which comes before all table locks.
     let paused = shared.turnstile.status();
     Some(shared.with(|table| {
         let written = table.last_written();

@@ -4,7 +4,7 @@ use crate::engine::Engine;
 use crate::mesh::link::Link;
 use crate::model::node::PathStatus;
 
-/// Milliseconds from which on an answer counts as slow.
+/// Response time in milliseconds at which a peer counts as slow.
 const SLOW: u64 = 1_000;
 
 /// Returns the peers whose links keep breaking, and the linked peers that answer slowly.

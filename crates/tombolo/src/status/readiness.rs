@@ -1,4 +1,4 @@
-//! The reasons for which a node is not ready, in words.
+//! Readable reasons why a node is not ready.
 
 use crate::engine::Engine;
 use crate::model::discovery::Reach;

@@ -1,4 +1,4 @@
-//! The verdict on the cluster, in a word and in a line.
+//! The verdict on the cluster's state, as one word and as a summary line.
 
 use crate::model::node::{MemberStatus, Verdict};
 use crate::model::some_of;
@@ -12,7 +12,7 @@ pub(crate) fn of(members: &[MemberStatus], tables: &[TableStatus], now: u64) -> 
         return (Verdict::Alone, format!("alone: {} knows no other node", one.name));
     }
     let split = deaf(&here).into_iter().chain(silent(&here, now));
-    // A process that has ended writes nothing on another side, so its absence is no split.
+    // A process that has ended cannot write anywhere, so its absence is not a split.
     let ended = here.iter().filter(|member| has_ended(member)).map(|member| {
         let name = &member.name;
         let ago = seconds(member, now);
@@ -50,8 +50,7 @@ pub(crate) fn of(members: &[MemberStatus], tables: &[TableStatus], now: u64) -> 
     (Verdict::Whole, line)
 }
 
-/// Describes what the members that are up do not hear: whole islands, and single members of their
-/// own island.
+/// Describes missing links among the members that are up: between islands, and within an island.
 fn deaf(here: &[&MemberStatus]) -> Vec<String> {
     let up = here.iter().copied().filter(|member| member.state == MemberState::Up);
     let islands = islands(up.collect());
@@ -62,7 +61,7 @@ fn deaf(here: &[&MemberStatus]) -> Vec<String> {
             (ours, theirs) => format!("{} cannot hear {}", names(ours), names(theirs)),
         });
     }
-    // Within an island, two members may hear each other only through a third one.
+    // Within an island, two members may reach each other only through a third one.
     for island in &islands {
         for (at, one) in island.iter().enumerate() {
             let deaf = island[at + 1..].iter().filter(|other| !hear_each_other(one, other));
@@ -72,13 +71,13 @@ fn deaf(here: &[&MemberStatus]) -> Vec<String> {
     found
 }
 
-/// Divides members into groups that hear each other, at least through others.
+/// Groups members into islands: the connected components of the link graph.
 fn islands(mut rest: Vec<&MemberStatus>) -> Vec<Vec<&MemberStatus>> {
     let mut islands = Vec::new();
     while !rest.is_empty() {
         let mut island = vec![rest.remove(0)];
         let mut next = 0;
-        // Each new member of the island may hear further ones.
+        // Breadth-first search: each new member of the island may be linked with further ones.
         while let Some(one) = island.get(next).copied() {
             let (heard, others): (Vec<_>, Vec<_>) =
                 rest.into_iter().partition(|other| hear_each_other(one, other));
@@ -130,7 +129,7 @@ fn silent(here: &[&MemberStatus], now: u64) -> Vec<String> {
     found
 }
 
-/// Returns true if a member is down and nothing shows that its process may live.
+/// Returns true if a member is down and nothing shows that its process may be alive.
 fn has_ended(member: &MemberStatus) -> bool {
     let alive = matches!(member.evidence, Evidence::Silence | Evidence::Answered);
     member.state == MemberState::Down && !alive
