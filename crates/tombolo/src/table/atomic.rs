@@ -41,7 +41,7 @@ impl RawTable {
         let deadline = Instant::now() + timeout.min(LONGEST);
         if let Some((receipt, outcome)) = self.execute_as_leader(&op)? {
             let Some(receipt) = receipt else { return Ok((Acked::default(), outcome)) };
-            // The time that the operation itself took counts, too.
+            // The time spent on the operation counts towards the timeout.
             let left = deadline.saturating_duration_since(Instant::now());
             let part = self.part_of(receipt);
             return Ok((atomic_acknowledged(part, receipt, ack, left).await?, outcome));
@@ -88,7 +88,7 @@ impl RawTable {
     fn execute_as_leader(&self, op: &AtomicOp) -> Result<Option<ServedHere>, AtomicError> {
         let edit = match &op.edit {
             Edit::Put { value, .. } | Edit::Append(value) => value.len(),
-            // The other edits are some bytes long.
+            // The other edits take only a few bytes.
             _ => 0,
         };
         // The expected value travels in the request, so it counts towards the limit.
@@ -106,7 +106,8 @@ impl RawTable {
             Reply::Unmet(holds) => Ok(Some((None, AtomicResult::Unmet(holds)))),
             Reply::Refused(refused) => Err(AtomicError::Refused(refused)),
             Reply::Done(done) => Ok(Some((receipt, AtomicResult::Done(done.told)))),
-            // Only other nodes reply so. Here an operation is executed or refused at once.
+            // Only a remote leader sends these replies. A local operation is executed or refused at
+            // once.
             Reply::Again | Reply::Uncertain => Ok(None),
         }
     }
@@ -138,12 +139,12 @@ impl RawTable {
         };
         let part = self.part_of(receipt);
         let left = deadline.saturating_duration_since(Instant::now());
-        // The leader has waited for the acknowledgements of all, but not until the write is stable.
+        // The leader has waited for all acknowledgements, but not for the write to become stable.
         if ack == Ack::Stable {
             return Ok((acknowledged(part, receipt, ack, left).await?, AtomicResult::Done(told)));
         }
-        // A leader that gave up names only linked nodes as missing. If there are too few of them,
-        // it names none.
+        // A leader that timed out lists only linked nodes as missing. With too few linked nodes
+        // that list is empty, so count the acknowledgements.
         let count = if let Ack::Count(count) = ack { count } else { 0 };
         let needed = count.max(part.declaration().quorum.unwrap_or(0).into());
         if 1 + by.len() < needed {

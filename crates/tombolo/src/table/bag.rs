@@ -13,8 +13,8 @@ use std::ops::{Bound, ControlFlow};
 use tombolo_core::{Change as CoreChange, Kind, Millis};
 
 impl RawTable {
-    /// Adds an object to a bag. A bag holds equal objects once. Adding an object that is there is
-    /// still a write, so that a concurrent delete on another node does not remove it.
+    /// Adds an object to a bag. A bag holds equal objects once. Adding an object that already
+    /// exists is still a write, so that a concurrent delete on another node does not remove it.
     ///
     /// If the policy names a second key (`last_version(FIELD,per=FIELD)`), objects that agree in
     /// that field are versions of one object, and the bag keeps one of them. If one writer had seen
@@ -37,7 +37,7 @@ impl RawTable {
         let part = self.part(&composite);
         let seq = part.write(&composite, change)?;
         part.mesh.schedule_flush();
-        // Only a delete can have no sequence number, when there is nothing to delete.
+        // `seq` is `None` only for a delete of a missing key, never for a put.
         Ok(part.receipt(seq.unwrap_or_default()))
     }
 
@@ -89,7 +89,7 @@ impl RawTable {
     }
 
     /// Calls `see` with every object of a key of a bag, in the order of their bytes or of their
-    /// second key. It takes no lock. A table that is no bag shows nothing.
+    /// second key. It takes no lock. Does nothing if the table is not a bag.
     pub fn for_objects(&self, key: &[u8], mut see: impl FnMut(&[u8])) {
         let second = self.has_second_key();
         self.walk_key(key, |composite, value| {
@@ -161,7 +161,7 @@ impl RawTable {
     }
 
     /// Splits a record of a bag, as [`scan`](RawTable::scan) shows it, into its key and its object.
-    /// Returns `None` if the table is no bag.
+    /// Returns `None` if the table is not a bag.
     pub fn object_at<'r>(
         &self,
         stored_key: &'r [u8],
@@ -194,7 +194,7 @@ impl RawTable {
 
     fn next_key(&self, after: Option<&[u8]>) -> Option<Vec<u8>> {
         let mut prefix = Vec::new();
-        // The search begins behind all objects of `after`. So it does not have to read them.
+        // Start the search after all objects of `after`, to avoid reading them.
         let end = after.map(|key| {
             composite::prefix(&mut prefix, key);
             composite::upper(&prefix)

@@ -22,7 +22,7 @@ pub enum BatchError {
     TooMany {
         /// Number of writes in the batch.
         count: usize,
-        /// Most writes that a batch may have.
+        /// Maximum number of writes in a batch.
         limit: usize,
     },
     /// The keys and values of the batch are too large together. Make several batches.
@@ -30,7 +30,7 @@ pub enum BatchError {
     TooLarge {
         /// Size of all keys and values, in bytes.
         size: usize,
-        /// Greatest size that a batch may have, in bytes.
+        /// Maximum size of a batch, in bytes.
         limit: usize,
     },
     /// The keys lie in different fragments of the table, which cannot be written in one step.
@@ -42,11 +42,11 @@ pub enum BatchError {
 /// Outcome of [`RawTable::rename`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Renamed {
-    /// The value has moved. Contains the receipt of the last of the two writes.
+    /// The value has moved. Contains the receipt of the second of the two writes.
     Moved(Receipt),
     /// The old key holds nothing.
     Missing,
-    /// The new key holds a value, which was not to be replaced.
+    /// The new key already holds a value, and `replace` was false.
     Taken,
 }
 
@@ -57,7 +57,7 @@ pub enum Renamed {
 /// writes of their keys. No reader sees only a part. Reads take no lock for that. There are three
 /// exceptions:
 ///
-/// - A walk (an iteration, a scan, a range) is no snapshot. It shows each key as it finds it.
+/// - A walk (an iteration, a scan, a range) is not a snapshot. It shows each key as it finds it.
 /// - A node that is being filled for the first time gets earlier batches in pieces.
 ///   [`RawTable::is_writable`] is false until then.
 /// - Some nodes get the batches that they missed in pieces: a node that was unlinked for so long
@@ -66,7 +66,7 @@ pub enum Renamed {
 ///   MiB of keys and values in batches that share keys. All other members get whole batches.
 ///
 /// A batch may have 16,384 writes and 4 MiB of keys and values. It costs as much as its writes one
-/// by one, and some hundred bytes of memory for each key until every member has the batch.
+/// by one, and a few hundred bytes of memory for each key until every member has the batch.
 #[must_use = "nothing is written before `write`"]
 #[derive(Clone)]
 pub struct RawBatch {
@@ -150,25 +150,26 @@ impl RawTable {
 }
 
 impl RawBatch {
-    /// Adds the writing of a value, as [`RawTable::put`].
+    /// Adds a put to the batch; see [`RawTable::put`].
     pub fn put(mut self, key: &[u8], value: &[u8], expires: Option<u64>) -> RawBatch {
         self.steps.push(Step::Put { key: key.to_vec(), value: value.to_vec(), expires });
         self
     }
 
-    /// Adds the deletion of a key, in a bag of all its objects, as [`RawTable::delete`].
+    /// Adds a delete to the batch; see [`RawTable::delete`]. In a bag it deletes all objects of the
+    /// key.
     pub fn delete(mut self, key: &[u8]) -> RawBatch {
         self.steps.push(Step::Delete { key: key.to_vec() });
         self
     }
 
-    /// Adds the addition of an object to a bag, as [`RawTable::add`].
+    /// Adds an insert of a bag object to the batch; see [`RawTable::add`].
     pub fn add(mut self, key: &[u8], object: &[u8], expires: Option<u64>) -> RawBatch {
         self.steps.push(Step::Add { key: key.to_vec(), object: object.to_vec(), expires });
         self
     }
 
-    /// Adds the deletion of an object of a bag, as [`RawTable::delete_object`]. The object is
+    /// Adds a delete of a bag object to the batch; see [`RawTable::delete_object`]. The object is
     /// looked up when the batch is written.
     pub fn delete_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
         self.steps.push(Step::DeleteObject { key: key.to_vec(), object: object.to_vec() });
@@ -210,8 +211,8 @@ impl RawBatch {
         if !steps.iter().all(|step| Arc::ptr_eq(table.part_of_key(step.key()), part)) {
             return Err(BatchError::Parts);
         }
-        // Planned under the table's lock, because deletes depend on the objects that a bag holds
-        // then.
+        // The plan is made under the table's lock, because deletes depend on the bag's current
+        // objects.
         let plan = || {
             let mut changes = Vec::with_capacity(steps.len());
             for step in steps {
@@ -231,7 +232,7 @@ impl RawBatch {
         Ok(seq.map(|seq| part.receipt(seq)))
     }
 
-    /// Adds the changes that a step stands for.
+    /// Translates one step of the batch into changes, and appends them to `changes`.
     fn plan<'s>(&self, step: &'s Step, is_bag: bool, changes: &mut Vec<(Vec<u8>, CoreChange<'s>)>) {
         match step {
             Step::Put { key, value, expires } => {
@@ -247,7 +248,8 @@ impl RawBatch {
             }
             Step::DeleteObject { key, object } => {
                 let (composite, value) = self.table.place(key, object);
-                // The last change of the object in this batch counts.
+                // An earlier change of the object in this batch takes precedence over the table's
+                // content.
                 let before = changes.iter().rev().find(|(key, _)| *key == composite);
                 // With a second key the bag may hold another version of the object, which must
                 // stay.

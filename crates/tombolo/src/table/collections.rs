@@ -24,7 +24,8 @@ impl RawTable {
         self.shared.records.collections()
     }
 
-    /// Returns the collection under `key`, if it has members. It stays as it is now.
+    /// Returns the collection under `key`, if it has members. Later writes do not change the
+    /// returned collection.
     pub fn collection(&self, key: &[u8]) -> Option<Arc<Collection>> {
         if self.collections().is_empty() {
             return None;
@@ -34,22 +35,23 @@ impl RawTable {
     }
 
     /// Continues a scan of the keys that hold collections at `cursor`, or starts one at 0. It calls
-    /// `see` with some `count` of them, and returns the next cursor, which is 0 at the end. Numbers
-    /// without increments, and those that were set, are among the strings of [`RawTable::scan`].
+    /// `see` with about `count` collections, and returns the next cursor, which is 0 at the end.
+    /// Numbers without increments, and those that were set, are among the strings of
+    /// [`RawTable::scan`].
     pub fn scan_collections(&self, cursor: u64, count: usize, see: impl FnMut(&Collection)) -> u64 {
         self.shared.scan_collections(cursor, count, crate::clock::now(), see)
     }
 
     /// Calls `look` with a transaction that may only read. It takes no lock, and runs once: other
-    /// threads may write between two reads. See [`RawTable::look`] for reads that agree.
+    /// threads may write between two reads. See [`RawTable::look`] for consistent reads.
     pub fn glance<R>(&self, look: impl FnOnce(&mut Transaction) -> R) -> R {
         self.shared.glance(look)
     }
 
     /// Does the same as [`RawTable::transact`] if this node is the leader (see
     /// [`RawTable::execute`]). Returns `None` if it is not, or if the table requires a quorum,
-    /// which must be waited for: [`RawTable::call`] works in both cases. Of the transactions of an
-    /// island's leader each sees those before it.
+    /// which must be waited for: [`RawTable::call`] works in both cases. Each transaction on an
+    /// island's leader sees all earlier ones.
     ///
     /// # Errors
     ///
@@ -68,8 +70,9 @@ impl RawTable {
         Ok(Some((seq.map(|seq| self.shared.receipt(seq)), result)))
     }
 
-    /// Prepares [`RawTable::transact_as_leader`] on the node that is to lead. That takes some
-    /// round trips to the other nodes. Without this call only an atomic operation does it.
+    /// Prepares [`RawTable::transact_as_leader`] on the future leader, by collecting the peers'
+    /// leases. That takes a few round trips. Without this call, only an atomic operation collects
+    /// them.
     pub fn prepare_to_lead(&self) {
         let collect = |node: &mut Node<Host>, now| {
             Ok::<_, Infallible>(node.collect_leases(now, self.shared.id))
@@ -77,9 +80,9 @@ impl RawTable {
         let Ok(()) = self.engine().command(collect);
     }
 
-    /// Adds members to the conflict ledger that were deleted because readers see another type under
-    /// their key. `dropped` is the collection before the delete, which took the first `count` of
-    /// these members.
+    /// Records members in the conflict ledger that were deleted because readers see another type
+    /// under their key. `dropped` is the collection before the delete, which removed the first
+    /// `count` of these hidden members.
     pub fn note_dropped(&self, dropped: &Collection, shown: Option<CollectionType>, count: usize) {
         let now = crate::clock::now();
         self.shared.peek(|table| {
@@ -93,8 +96,8 @@ impl RawTable {
         });
     }
 
-    /// Adds a client to the queues for members of these keys. Whoever is first in a queue is woken
-    /// when the key gets a member.
+    /// Queues a client that waits for a member under any of `keys`. When a key gets a member, the
+    /// first client in its queue is woken.
     pub fn wait_for_members(&self, keys: Vec<Vec<u8>>) -> PopWait {
         self.shared.pops.join(keys)
     }

@@ -15,7 +15,7 @@ use tombolo_core::{
 /// Decision about a key in conflict, for [`RawTable::resolve`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice<'a> {
-    /// Keep the sibling of that name; see [`KeyEvent::dot`].
+    /// Keep the sibling with this dot; see [`KeyEvent::dot`].
     Take(&'a str),
     /// Write this value.
     Value(&'a [u8]),
@@ -27,7 +27,7 @@ pub enum Choice<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
-    /// The key holds no sibling of that name now.
+    /// The key no longer holds, or never held, a sibling with the given dot.
     #[error("no value of the key is by the write {wanted:?}: {}", writes(known))]
     NoSibling {
         /// Name of the sibling that was asked for.
@@ -38,7 +38,7 @@ pub enum ResolveError {
     /// The ledger has no entry with this id. Old entries make room for newer ones.
     #[error("the ledger of table {table:?} has no entry {id:?}; it may have been dropped for room")]
     NoEntry {
-        /// The table.
+        /// Name of the table.
         table: String,
         /// Id of the entry that was asked for.
         id: String,
@@ -46,7 +46,7 @@ pub enum ResolveError {
     /// The merge left the key undecided, so there is nothing to undo. Resolve the key instead.
     #[error("key {0:?} has no decision that could be undone; resolve it instead")]
     NothingDecided(String),
-    /// The key was written since, and undoing the merge would overwrite that write.
+    /// The key was written after the merge, and undoing the merge would overwrite that write.
     #[error("key {0:?} was written since, which undoing would overwrite; resolve it with a value")]
     Changed(String),
     /// The key holds nothing.
@@ -85,7 +85,7 @@ impl RawTable {
     /// Returns the ledger of this node, oldest entry first: the values that merges discarded, and
     /// the keys that they could not decide.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        // Taken before a table is locked: the node's lock comes first.
+        // Get the names before locking a table: the lock order puts the node's lock first.
         let writers = self.writers();
         let mut all: Vec<Conflict> = Vec::new();
         for part in self.parts() {
@@ -179,7 +179,7 @@ impl RawTable {
                         let known = siblings.iter().map(|entry| writers.event(entry).dot).collect();
                         return (None, Err(ResolveError::NoSibling { wanted, known }));
                     };
-                    // The copy stays its owner's (rule 10). Otherwise it would be hidden when this
+                    // The copy keeps its owner (rule 10). Otherwise it would be hidden when this
                     // node is down.
                     put(&mut taken, entry, machine.owner_of_copy(entry))
                 }
@@ -203,7 +203,7 @@ impl RawTable {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
         let find = |part: &Arc<SharedTable>| {
-            // The reverse of the id in `shown`.
+            // Undoes the XOR with the fragment's id that `shown` applies.
             part.with(|machine| machine.ledger().find(number ^ part.id.0).cloned())
         };
         let found = self.parts().iter().find_map(|part| Some((part, find(part)?)));
@@ -257,8 +257,8 @@ impl RawTable {
         }
     }
 
-    /// Returns a key as readable text; in a bag with its object or second key, for a member of a
-    /// collection with its name.
+    /// Returns a key as readable text. The text includes a bag's object or second key, or the name
+    /// of a collection's member.
     pub fn key_text(&self, key: &[u8]) -> String {
         if let Some(part) = PartKey::parse(key) {
             return format!("{} {}", text(part.key), text(part.member_name()));

@@ -1,4 +1,4 @@
-//! Comparison of a table between nodes: whether all are equal, and the keys that differ.
+//! Comparison of a table between nodes: convergence, and the keys that differ.
 
 use crate::model::table::{Convergence, Standing};
 use crate::table::RawTable;
@@ -12,8 +12,8 @@ pub const DIGEST_PARTS: u32 = 256;
 /// State of a table at one moment, for comparison with other nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Digest {
-    /// Number of writes taken in from each process, as pairs of a process and its count. Each
-    /// fragment beyond the first has its own numbers for the processes.
+    /// Number of writes applied from each process, as pairs of process id and count. Each fragment
+    /// after the first uses different ids for the processes.
     pub seen: Vec<(u64, u64)>,
     /// Sum of hashes over all live records: dot, key, value and expiry of each.
     pub fingerprint: u64,
@@ -30,7 +30,7 @@ impl RawTable {
     pub fn converged(&self) -> Convergence {
         let others: Vec<(Incarnation, String)> = {
             let node = self.engine().node.lock();
-            // A member that said goodbye takes in nothing more, so it is left out.
+            // A member that said goodbye applies no more writes, so it is left out.
             let awaited = node.members().awaited();
             let ids = node.members().others().map(|known| &known.member.id);
             let counted = ids.filter(|id| awaited.contains(&id.incarnation()));
@@ -69,7 +69,7 @@ impl RawTable {
             *part = part.wrapping_add(print);
         });
         let after = self.state();
-        // With equal version vectors no write came between the two.
+        // Equal version vectors mean that no write happened during the walk.
         let at_rest = before.0 == after.0;
         let (seen, fingerprint) = after;
         Digest { seen, fingerprint, parts, at_rest }
@@ -93,8 +93,8 @@ impl RawTable {
         let mut seen = Vec::new();
         let mut fingerprint = 0u64;
         for part in self.parts() {
-            // Every fragment counts the writes of a process anew, so the process needs another
-            // number in each. This is 0 for the first fragment.
+            // Each fragment has its own sequence numbers, so process ids are XORed with a mask for
+            // the fragment. The mask of the first fragment is 0.
             let place = part.id.0 ^ self.shared.id.0;
             part.with(|table| {
                 let counted = table.seen();

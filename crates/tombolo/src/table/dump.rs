@@ -20,34 +20,34 @@ pub enum DumpError {
     /// linked, or ask another node.
     #[error("no node called {node:?} is linked; linked are {linked:?}")]
     NotLinked {
-        /// Name of the node that was asked for.
+        /// Name of the node that was asked for its copy.
         node: String,
-        /// The linked nodes.
+        /// Names of the linked nodes.
         linked: Vec<String>,
     },
     /// The node is linked but does not have the table yet, because it was declared a moment ago.
     /// Ask again.
     #[error("node {node:?} does not have the table {table:?} yet; ask again shortly")]
     UnknownTable {
-        /// The node.
+        /// Name of the node that was asked.
         node: String,
-        /// The table.
+        /// Name of the table.
         table: String,
     },
     /// The link broke before everything was read. The records that were read are dropped.
     #[error("the link to {node:?} broke before everything was read; ask again once it is linked")]
     Lost {
-        /// The node.
+        /// Name of the node that was asked.
         node: String,
     },
     /// The next part did not come in time. The records that were read are dropped. A timeout of
-    /// zero always ends like this.
+    /// zero always gives this error.
     #[error("node {node:?} did not send the next part in time; ask again, with a longer timeout")]
     Timeout {
-        /// The node.
+        /// Name of the node that was asked.
         node: String,
     },
-    /// A record is of another type than the table was opened with.
+    /// A record does not match the types that the table was opened with.
     #[error(transparent)]
     Decode(#[from] crate::codec::DecodeError),
 }
@@ -160,17 +160,18 @@ impl RawTable {
         let asking = link.dumps.ask(|call| {
             let ask = DumpAsk { table, call, cursor };
             link.data.push_message(|out| tombolo_wire::encode_dump_ask(out, &ask));
-            // No write may follow that would flush the request.
+            // Flush now, because there may be no later write to flush the request.
             self.engine().mesh.flush_data(link);
         });
         tokio::select! {
             answered = tokio::time::timeout(timeout, asking) => match answered {
-                // A late answer can arrive before the coarse timer fires. The clock decides.
+                // A late answer can arrive before the coarse timer fires, so check the elapsed
+                // time.
                 Ok(Some(part)) if begun.elapsed() < timeout => Ok(part.page),
                 Ok(None) => Err(DumpError::Lost { node: node() }),
                 Ok(Some(_)) | Err(_) => Err(DumpError::Timeout { node: node() }),
             },
-            // The request itself does not end with the link, which other tasks may still hold.
+            // Other tasks may keep a closed link alive, so the request would not fail by itself.
             () = link.closed.cancelled() => Err(DumpError::Lost { node: node() }),
         }
     }

@@ -61,14 +61,14 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, AckTimeout> {
-        // Nearly always there is one write, and the timeout need not be divided.
+        // Fast path: a single write, so the timeout need not be shared.
         if let (Some(receipt), true) = (writes.latest, writes.others.is_empty()) {
             return self.acknowledged(receipt, ack, timeout).await;
         }
         let begun = Instant::now();
         let mut all: Option<Acked> = None;
         for receipt in writes.iter() {
-            // The writes replicate side by side, so the later waits are mostly over at once.
+            // The writes replicate in parallel, so the later waits usually return at once.
             let left = timeout.saturating_sub(begun.elapsed());
             let acked = self.acknowledged(receipt, ack, left).await?;
             all = Some(match all {
@@ -98,7 +98,7 @@ impl From<Option<Receipt>> for LastWrites {
 }
 
 impl LastWrites {
-    /// Notes a write that is later than those noted before.
+    /// Records a write, which must be later than all writes recorded so far.
     pub(crate) fn note(&mut self, receipt: Receipt) {
         // A node that has the later write of a fragment has the earlier ones, too.
         self.others.retain(|noted| noted.fragment != receipt.fragment);
@@ -111,9 +111,9 @@ impl LastWrites {
     }
 }
 
-/// Returns the share of a fragment's fingerprint in that of the whole table. Each fragment counts
-/// its own dots, so equal fingerprints of two fragments must count differently.
+/// Returns a fragment's contribution to the fingerprint of the whole table. Each fragment has its
+/// own dots, so equal fingerprints of two fragments must be weighted differently.
 pub(crate) fn weighted(fragment: u16, fingerprint: u64) -> u64 {
-    // An odd factor can be undone, so that no difference between two fingerprints is lost.
+    // Multiplying by an odd factor is invertible, so different fingerprints stay different.
     fingerprint.wrapping_mul(2 * u64::from(fragment) + 1)
 }

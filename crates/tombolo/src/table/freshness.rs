@@ -6,14 +6,14 @@ use crate::model::freshness::{Freshness, Stale};
 use std::time::Duration;
 
 impl RawTable {
-    /// Returns upper bounds on the age of this node's copy of the table. It locks the node and the
-    /// table for a moment: not for every read.
+    /// Returns upper bounds on the age of this node's copy of the table. It briefly locks the node
+    /// and the table, so do not call it for every read.
     pub fn freshness(&self) -> Freshness {
         freshness::watched(self.engine(), self.parts().iter())
     }
 
     /// Returns `Ok` if this node's copy is known to have everything that any member had written
-    /// `bound` ago. A read after it has at least that.
+    /// `bound` ago. A subsequent read sees at least those writes.
     ///
     /// A member that is down counts, because it may be alive on the other side of a split, until it
     /// says goodbye or a newer process of its name comes. Where that is too strict, compare with
@@ -22,7 +22,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`Stale`], with the age that the copy can have.
+    /// [`Stale`], with the upper bound on the age of the copy.
     pub fn fresh_within(&self, bound: Duration) -> Result<(), Stale> {
         self.freshness().within(bound)
     }

@@ -10,7 +10,7 @@ use tombolo_core::{Declaration, Incarnation, Kind, Policy};
 pub struct TableInfo {
     /// Name of the table.
     pub name: String,
-    /// Shape of the table.
+    /// Kind of the table: set, ordered set or bag.
     pub kind: Kind,
     /// Policy for concurrent writes.
     pub policy: Policy,
@@ -18,9 +18,9 @@ pub struct TableInfo {
     pub declaration: Declaration,
     /// Number of keys that hold a value.
     pub records: usize,
-    /// Bytes of all keys and values, and some 40 more for each record.
+    /// Bytes of all keys and values, and about 40 more for each record.
     pub bytes: usize,
-    /// Linked nodes that have the table, too, by name.
+    /// Names of the linked nodes that also have the table.
     pub other_nodes: Vec<String>,
     /// Nodes among `other_nodes` that the table is synced with, by name.
     pub joined: Vec<String>,

@@ -8,7 +8,7 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use tombolo_core::EntryRef;
 
-/// Most records that are fetched from a fragment at a time. The first fetches are smaller.
+/// Maximum number of records fetched from a fragment at a time. The first fetches are smaller.
 const FETCHED: usize = 64;
 
 /// Size of the fetched records, in bytes, at which a fetch ends early.
@@ -53,7 +53,7 @@ pub(crate) fn in_order(
     let mut lanes: Vec<Lane<'_>> = parts.iter().map(|part| Lane::new(part)).collect();
     loop {
         lanes.iter_mut().for_each(|lane| lane.fetch(range));
-        // Each fragment is in order, so the next key is the smallest of their first ones.
+        // Each fragment is sorted, so the next key is at the head of one of the lanes.
         let heads = lanes.iter().enumerate().filter_map(|(at, lane)| Some((lane.head()?, at)));
         let Some((_, at)) = (if range.back { heads.max() } else { heads.min() }) else { return };
         let Some(copy) = lanes[at].ahead.pop_front() else { return };
@@ -72,7 +72,7 @@ struct Lane<'t> {
     last: Option<Vec<u8>>,
     /// True if the fragment has no records beyond those that were fetched.
     ended: bool,
-    /// Number of records in the next fetch. It begins with 1, because callers often want no more.
+    /// Number of records in the next fetch. Starts at 1, because callers often want only one.
     most: usize,
 }
 
@@ -104,7 +104,7 @@ impl<'t> Lane<'t> {
         let ahead = &mut self.ahead;
         let most = self.most;
         let mut bytes = 0;
-        // Corrected below if the walk breaks off before the end of the range.
+        // Reset below if the walk stops before the end of the range.
         self.ended = true;
         let ended = &mut self.ended;
         rest.walk(self.part, |key, entry| {

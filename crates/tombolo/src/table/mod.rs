@@ -42,14 +42,14 @@ use tombolo_wire::MAX_RECORD;
 const POSITION_BITS: u32 = 53;
 const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 
-/// Number of members of collections that a scan passes before it ends a call.
+/// Maximum number of collection members that one call of a scan skips.
 const MOST_PASSED: usize = 4_096;
 
 /// Version of a key's value; see [`RawTable::version`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Version(Dot);
 
-/// A value that outlives the read. It derefs to its bytes, which clones share.
+/// A value that outlives the read. It dereferences to its bytes, which its clones share.
 #[derive(Clone)]
 pub struct Value {
     bytes: Bytes,
@@ -163,7 +163,7 @@ impl RawTable {
     }
 
     /// True if the table takes writes: the node has joined its cluster, and the table is filled.
-    /// Until then reads see the records that have come so far, which may be none.
+    /// Until then reads see the records that have arrived so far, which may be none.
     pub fn is_writable(&self) -> bool {
         self.shared.is_writable()
     }
@@ -186,7 +186,8 @@ impl RawTable {
     /// [`WriteError::Withdrawn`] or [`WriteError::Stopped`], if the table will never take any.
     pub async fn writable(&self) -> Result<(), WriteError> {
         loop {
-            // Created before the check, so that an opening right after the check is not missed.
+            // Register for the notification first, so that an opening right after the check is not
+            // missed.
             let opened = self.shared.became_writable.notified();
             if self.is_writable() {
                 return Ok(());
@@ -204,7 +205,7 @@ impl RawTable {
     /// True if the table is synced with every node that is linked now.
     pub fn is_complete(&self) -> bool {
         let fragments = self.engine().node.lock().views_of(self.name());
-        // The name may belong to a new table by now. This handle is one for the old table.
+        // The name may belong to a new table by now, while this handle refers to the dropped one.
         !self.is_withdrawn()
             && fragments.iter().all(|view| view.writable && view.missing.is_empty())
     }
@@ -216,7 +217,8 @@ impl RawTable {
     }
 
     /// Returns the version of the value that `key` shows; `None` if it shows none. Every write and
-    /// every change of the expiry gives it a new one. All nodes with the same value have the same.
+    /// every change of the expiry produces a new version. Nodes that show the same write return the
+    /// same version.
     pub fn version(&self, key: &[u8]) -> Option<Version> {
         self.part(key).read(key, |entry| {
             let entry = entry.filter(|entry| entry.value.is_some())?;
@@ -290,7 +292,7 @@ impl RawTable {
         let part = self.part(key);
         let seq = part.write(key, change)?;
         part.mesh.schedule_flush();
-        // Only a delete can have no sequence number, when there is nothing to delete.
+        // `seq` is `None` only for a delete of a missing key, never for a put.
         Ok(part.receipt(seq.unwrap_or_default()))
     }
 
@@ -324,7 +326,7 @@ impl RawTable {
                 parts.iter().map(of).collect()
             }
         };
-        // Before the first write, so that a full memory refuses all records or none.
+        // Check before the first write, so that the memory limit refuses all records or none.
         by_part.iter().try_for_each(|(part, records)| part.check_room(records))?;
         let mut last = LastWrites::default();
         for (part, records) in by_part {
@@ -377,7 +379,8 @@ impl RawTable {
                 }),
                 Change::Put { value, expires } => {
                     let size = key.len() + value.len();
-                    // The closure cannot return an error, so `too_large` carries it out.
+                    // The closure cannot return an error, so it reports the size through
+                    // `too_large`.
                     too_large = (size > MAX_RECORD).then_some(size);
                     let expires = expires.map(Millis);
                     too_large.is_none().then_some(CoreChange::Put { value, expires, owner: None })
@@ -398,8 +401,8 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`AckTimeout`] if the nodes do not have it in time. The write stays, and goes on
-    /// replicating.
+    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write stays, and goes
+    /// on replicating.
     pub async fn acknowledged(
         &self,
         receipt: Receipt,
@@ -420,7 +423,7 @@ impl RawTable {
         self.parts().iter().map(|part| part.with(|table| table.len())).sum()
     }
 
-    /// Returns the number of values that have expired and were ended by this process.
+    /// Returns the number of expired values that this process has removed.
     pub fn expired(&self) -> u64 {
         self.parts().iter().map(|part| part.with(|table| table.expired())).sum()
     }
@@ -452,7 +455,7 @@ impl RawTable {
     }
 
     /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` records or
-    /// some more, and returns the next cursor, which is 0 at the end. Where most keys are
+    /// a few more, and returns the next cursor, which is 0 at the end. Where most keys are
     /// tombstones it shows fewer records, even none, so that a call never takes long. A record that
     /// exists during the whole scan is shown exactly once. Members of collections are left out: see
     /// [`RawTable::scan_collections`].
@@ -526,7 +529,7 @@ impl RawTable {
         }
         let dice: u64 = rand::random();
         let parts = self.parts();
-        // The other fragments follow in case that the first one is empty.
+        // Fall back on the other fragments if the chosen one is empty.
         let first = (dice % parts.len() as u64) as usize;
         let mut from_first = parts[first..].iter().chain(&parts[..first]);
         from_first.find_map(|part| part.records.any_key(rand::random(), now())).map(Vec::from)
@@ -564,7 +567,7 @@ impl RawTable {
     }
 }
 
-/// Shows a record of a scan as readers see it. Returns false if they see nothing of it.
+/// Passes a scanned record to `see` as readers see it. Returns false if it is hidden from them.
 fn show(
     part: &SharedTable,
     key: &[u8],
@@ -574,7 +577,7 @@ fn show(
     let Some((key, number)) = part.shown_as(key) else { return false };
     let number = number.as_ref().map(Kept::entry);
     let shown = number.as_ref().and_then(record).unwrap_or(found);
-    // In other tables these bytes have no meaning.
+    // The reserved prefix has no special meaning in tables without collections.
     let is_member = key.starts_with(&RESERVED) && part.takes_collections();
     if !is_member {
         see(key, shown);

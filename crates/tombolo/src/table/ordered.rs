@@ -6,7 +6,7 @@ use crate::table::merged::{Range, in_order};
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::Kind;
 
-/// The table's keys are in no order. Declare it `kind=ordered_set`.
+/// The table is not ordered. Declare it `kind=ordered_set`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the table is kind={0}, whose keys are in no order; declare it kind=ordered_set")]
 pub struct NotOrdered(pub Kind);
@@ -47,7 +47,7 @@ impl RawTable {
         Ok(())
     }
 
-    /// The record with the lowest key.
+    /// Calls `look` with the record that has the lowest key.
     ///
     /// # Errors
     ///
@@ -59,7 +59,7 @@ impl RawTable {
         self.one(Bound::Unbounded, Bound::Unbounded, false, look)
     }
 
-    /// The record with the greatest key.
+    /// Calls `look` with the record that has the greatest key.
     ///
     /// # Errors
     ///
@@ -71,7 +71,8 @@ impl RawTable {
         self.one(Bound::Unbounded, Bound::Unbounded, true, look)
     }
 
-    /// The record with the lowest key above `key`, which need not be there itself.
+    /// Calls `look` with the record that has the lowest key above `key`. `key` itself need not
+    /// exist.
     ///
     /// # Errors
     ///
@@ -84,7 +85,8 @@ impl RawTable {
         self.one(Bound::Excluded(key), Bound::Unbounded, false, look)
     }
 
-    /// The record with the greatest key below `key`, which need not be there itself.
+    /// Calls `look` with the record that has the greatest key below `key`. `key` itself need not
+    /// exist.
     ///
     /// # Errors
     ///
@@ -104,7 +106,7 @@ impl RawTable {
         back: bool,
         look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
     ) -> Result<Option<R>, NotOrdered> {
-        // A walk may call its closure often, and `look` can be called only once.
+        // The walk needs an `FnMut`, but `look` can be called only once.
         let mut look = Some(look);
         let mut found = None;
         let see = |key: &[u8], record: RawRecord<'_>| {

@@ -1,4 +1,4 @@
-//! Pauses of a table on this node, each for as long as a guard lives.
+//! Pausing a table on this node for the lifetime of a guard.
 
 use crate::engine::Engine;
 use crate::model::debug_as;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::sync::SemaphorePermit;
 use tombolo_core::TableId;
 
-/// Pauses a table on this node until it is dropped; see [`RawTable::pause`].
+/// Guard that keeps a table paused on this node until it is dropped; see [`RawTable::pause`].
 #[must_use = "the table moves again as soon as the guard is dropped"]
 pub struct PauseGuard {
     table: RawTable,
@@ -115,7 +115,7 @@ impl RawTable {
     }
 
     async fn stand_in_line<'t>(&self, turnstile: &'t Turnstile) -> Result<Turn<'t>, WriteError> {
-        // This writer counts from now on, so that later writers queue behind it.
+        // Count this writer as waiting now, so that later writers queue behind it.
         let busy = Busy::new(turnstile);
         let permit = self.while_running(turnstile.line.acquire()).await?;
         // The semaphore is never closed, so this error does not occur.
@@ -157,7 +157,7 @@ impl RawTable {
 
     async fn while_running<R>(&self, wait: impl Future<Output = R>) -> Result<R, WriteError> {
         tokio::select! {
-            // A wait that is over counts, even if the node ends at the same moment.
+            // Prefer a completed wait, even if the node stops at the same moment.
             biased;
             done = wait => Ok(done),
             () = self.shared.running.cancelled() => {
@@ -167,7 +167,7 @@ impl RawTable {
     }
 
     pub(crate) fn turnstile(&self) -> &Turnstile {
-        // All fragments pause together, so the one that has the empty key keeps the queue for all.
+        // All fragments pause together, so they share the queue of the fragment with the empty key.
         &self.part(b"").turnstile
     }
 }

@@ -22,8 +22,8 @@ impl RawTable {
     ///
     /// `run` holds up every writer of the table, so it must be short. It must not write to the
     /// table in any other way. As with [`RawTable::decide`], writes that this node does not have
-    /// yet are not seen: see [`RawTable::call`] for those. A resolver of the program is not asked
-    /// about siblings; `run` sees the newest of them.
+    /// yet are not seen: use [`RawTable::call`] to include them. A resolver of the program is not
+    /// asked about siblings; `run` sees the newest of them.
     ///
     /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
     /// will do.
@@ -108,14 +108,15 @@ impl RawTable {
         self.ask_to_call(key, [&[PROCEDURE], argument].concat(), ack, deadline).await
     }
 
-    /// Runs a transaction that the leader of the island puts in order with all others, and with the
-    /// atomic operations. Returns the result of `run` once the nodes that `ack` asks for have its
-    /// writes. `timeout` limits the whole call, and is at most 5 minutes.
+    /// Runs a transaction that the leader of the island serializes with all other such transactions
+    /// and with the atomic operations. Returns the result of `run` once the nodes that `ack` asks
+    /// for have its writes. `timeout` limits the whole call, and is at most 5 minutes.
     ///
-    /// `run` reads this node's copy, without a lock. The leader makes its writes as one batch if
-    /// every key that it read is unchanged there. Otherwise `run` is called again, so it must have
-    /// no other effects. Only its last run is sure to have read keys that fit together. Each run
-    /// costs a round trip to the leader, and a look at all members of the collections it read.
+    /// `run` reads this node's copy, without a lock. The leader applies the writes as one batch if
+    /// every key that `run` read is unchanged on the leader. Otherwise `run` is called again, so it
+    /// must have no other effects. Only a run that the leader accepts is guaranteed to have seen a
+    /// consistent state. Each run costs a round trip to the leader, and a pass over all members of
+    /// the collections that it read.
     ///
     /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
     /// will do. [`Database::transaction`](crate::Database::transaction) has an example.
@@ -139,7 +140,7 @@ impl RawTable {
             if *answer == *ACCEPTED {
                 return Ok((acked, result));
             }
-            // The write that came between is on its way to this node.
+            // Give the conflicting write time to reach this node before retrying.
             tokio::time::sleep(Duration::from_millis(1)).await;
             if Instant::now() >= deadline {
                 return Err(AtomicError::from(Refused::Contended).into());
