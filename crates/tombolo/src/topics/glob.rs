@@ -1,7 +1,7 @@
-//! Glob patterns as Redis has them: `*`, `?`, `[a-z]`, `[^x]`, and `\` before a character that is
-//! taken literally.
+//! Glob patterns as in Redis: `*`, `?`, `[a-z]`, `[^x]`, and `\` before a character that is taken
+//! literally.
 
-/// Number of bytes that a [`Matcher`] compares before it gives up: some hundredths of a second.
+/// Number of bytes that a [`Matcher`] compares before it gives up: tens of milliseconds of work.
 const WORK: usize = 16 << 20;
 
 /// True if `pattern` matches all of `text`, which should be short.
@@ -30,12 +30,12 @@ impl<'p> Matcher<'p> {
         Matcher { pattern, work_left: WORK }
     }
 
-    /// True if the limit was reached. No later text matches then.
+    /// True if the work limit was reached. No further text matches after that.
     pub fn gave_up(&self) -> bool {
         self.work_left == 0
     }
 
-    /// Begins a new amount of work, after other connections had a turn.
+    /// Refills the work budget, unless it was exhausted. Call it after yielding to other tasks.
     pub fn go_on(&mut self) {
         if !self.gave_up() {
             self.work_left = WORK;

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// Bytes that a waiting message takes besides its content.
+/// Bookkeeping overhead of each queued message, in bytes.
 const OVERHEAD: usize = 64;
 
 /// Message that was published, as a [`Subscriber`](super::Subscriber) gets it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Published {
-    /// Topic that it was published to.
+    /// Topic that the message was published to.
     pub topic: Arc<[u8]>,
     /// Pattern by which the subscription matched. `None` for a subscription to the topic itself. A
     /// subscriber gets a message once for each subscription that matches.
@@ -31,9 +31,9 @@ pub(super) struct Inbox {
 struct Waiting {
     messages: VecDeque<Published>,
     bytes: usize,
-    /// True if no more messages come.
+    /// True if the inbox accepts no more messages.
     ended: bool,
-    /// True if they do not come because the limit was reached.
+    /// True if the inbox ended because it exceeded its limit.
     cut_off: bool,
     waker: Option<Waker>,
 }
@@ -43,15 +43,15 @@ impl Inbox {
         Inbox { limit, state: Mutex::default() }
     }
 
-    /// Adds a message. If it exceeds the limit, drops all messages and takes no more. Returns the
-    /// waker of the subscriber, which must be woken while no lock is held.
+    /// Adds a message. If the inbox would exceed its limit, drops all messages and accepts no more.
+    /// Returns the waker of the subscriber, which must be woken while no lock is held.
     pub(super) fn offer(&self, message: Published) -> Option<Waker> {
         let mut waiting = self.state.lock();
         if waiting.ended {
             return None;
         }
         let size = message.topic.len() + message.message.len() + OVERHEAD;
-        // An empty inbox takes a message of any size: its subscriber reads.
+        // An empty inbox accepts a message of any size, because its subscriber is keeping up.
         if waiting.bytes + size > self.limit && !waiting.messages.is_empty() {
             waiting.messages = VecDeque::new();
             waiting.ended = true;
@@ -63,7 +63,7 @@ impl Inbox {
         waiting.waker.take()
     }
 
-    /// Takes no more messages. Those that wait can still be read.
+    /// Closes the inbox for new messages. Queued messages can still be read.
     pub(super) fn end(&self) {
         let mut waiting = self.state.lock();
         waiting.ended = true;
@@ -72,7 +72,7 @@ impl Inbox {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Takes the next message. Returns `None` if no more come.
+    /// Takes the next message. Returns `None` once the inbox is closed and empty.
     pub(super) fn poll(&self, context: &Context<'_>) -> Poll<Option<Published>> {
         let mut waiting = self.state.lock();
         if let Some(message) = waiting.messages.pop_front() {
@@ -94,7 +94,7 @@ impl Inbox {
         Some(message)
     }
 
-    /// Resolves when the limit is reached.
+    /// Resolves when the subscriber is cut off for exceeding the limit.
     pub(super) fn poll_cut_off(&self, context: &Context<'_>) -> Poll<()> {
         let mut waiting = self.state.lock();
         if waiting.cut_off {

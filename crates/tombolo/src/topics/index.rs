@@ -10,7 +10,7 @@ const NAME_LIMIT: usize = 4 * 1024;
 /// Limit of the bytes of all names on one node. Every linked node keeps them, too.
 const NAMES_LIMIT: usize = 64 << 20;
 
-/// Bytes that a name takes besides its own.
+/// Bookkeeping overhead of each subscribed name, in bytes.
 const OVERHEAD: usize = 64;
 
 /// Error of subscribing to a topic. Earlier subscriptions are unchanged.

@@ -2,9 +2,9 @@
 //! that topic on all linked nodes.
 //!
 //! Delivery is best effort. The messages of one publisher come in their order, and nothing is kept
-//! for those who subscribe later. Every queue is bounded: the one to a peer drops messages when it
-//! is full, and a subscriber that does not read is cut off. Messages travel on a lane of their own,
-//! so that they never hold up replication.
+//! for later subscribers. Every queue is bounded: the one to a peer drops messages when it is full,
+//! and a subscriber that does not read is cut off. Messages travel on a lane of their own, so that
+//! they never hold up replication.
 //!
 //! Each node tells its peers how many subscribers it has for each topic. So a message goes only to
 //! nodes with subscribers, and the publisher learns how many there are.
@@ -79,7 +79,7 @@ impl Topics {
                 continue;
             }
             there += count;
-            // Encoded for the first peer with subscribers, and the same for all.
+            // Encode the packet once, for the first peer with subscribers, and reuse it.
             if packet.is_empty() {
                 tombolo_wire::packet(&mut packet, |out| {
                     tombolo_wire::encode_published(out, topic, message);
@@ -109,13 +109,13 @@ impl Topics {
                 }));
             }
         });
-        // Woken without the lock: a waker may run code of the program, which may subscribe.
+        // Wake after releasing the lock: a waker may run user code, which may subscribe.
         wakers.into_iter().for_each(Waker::wake);
         count
     }
 
-    /// Returns the topics or patterns that have subscribers on this node or a linked one, with the
-    /// number of these.
+    /// Returns the topics or patterns that have subscribers on this node or a linked one, each with
+    /// its number of subscribers.
     pub(crate) fn census(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
         let local = self.local.read();
         let here = local.all(patterns).iter();
@@ -193,7 +193,7 @@ impl Topics {
 
     /// Ends all subscribers, because the node has ended.
     pub(crate) fn end(&self) {
-        // Taken out, because a waker may run code of the program, which may use topics.
+        // Take the inboxes out of the lock first: a waker may run user code, which may use topics.
         let inboxes = std::mem::take(&mut *self.subscribers.lock());
         inboxes.values().for_each(|inbox| inbox.end());
     }
@@ -202,7 +202,7 @@ impl Topics {
     fn enter(&self, inbox: &Arc<Inbox>) -> u64 {
         let number = self.latest.fetch_add(1, Relaxed);
         self.subscribers.lock().insert(number, Arc::clone(inbox));
-        // The node may have ended all subscribers before.
+        // If the node has already stopped, nothing else will close this inbox.
         if self.mesh.has_ended() {
             inbox.end();
         }

@@ -1,4 +1,4 @@
-//! Subscriptions of a linked node, as far as it has told them.
+//! Subscriptions of a linked node, as it has reported them.
 
 use super::index::Index;
 use crate::mesh::link::Link;
@@ -12,11 +12,11 @@ use tombolo_wire::{Frame, Subscribers};
 /// A linked node.
 pub(crate) struct Peer {
     pub(super) link: Arc<Link>,
-    /// Number of its subscribers for each topic and pattern.
+    /// Number of the peer's subscribers for each topic and pattern.
     index: RwLock<Index<usize>>,
-    /// Number of the latest question if the peer knows this node's subscriptions.
+    /// Number of the latest ping that asks the peer to confirm this node's subscriptions.
     asked: AtomicU64,
-    /// Number of the latest question about subscribers that the peer has answered.
+    /// Number of the latest subscription ping that the peer has answered.
     answered: watch::Sender<u64>,
 }
 
@@ -51,8 +51,8 @@ impl Peer {
         self.link.topics.push_message(|out| tombolo_wire::encode_subscribers(out, subscribers));
     }
 
-    /// Takes in the number of the peer's subscribers. The limits are those of the peer itself, so
-    /// that only one that breaks the protocol exceeds them. Its names are ignored then.
+    /// Records the peer's subscriber count for a topic or pattern. The peer enforces the same
+    /// limits, so only a peer that breaks the protocol exceeds them. The excess names are ignored.
     fn on_subscribers(&self, told: Subscribers<'_>) {
         let mut index = self.index.write();
         if told.count == 0 {
@@ -84,7 +84,8 @@ impl Peer {
         true
     }
 
-    /// Asks the peer if it has taken in all that it was told so far. Returns the question's number.
+    /// Pings the peer, to confirm that it has processed all subscriptions sent so far. Returns the
+    /// ping's number.
     pub(super) fn ask(&self) -> u64 {
         let number = self.asked.fetch_add(1, Relaxed) + 1;
         self.link.topics.push_message(|out| tombolo_wire::encode_ping(out, number));
@@ -92,7 +93,7 @@ impl Peer {
         number
     }
 
-    /// Waits for the answer to a question, or for the end of the link.
+    /// Waits until the peer has answered the ping with this number, or the link closes.
     pub(super) async fn answered(&self, number: u64) {
         let mut answered = self.answered.subscribe();
         let answer = answered.wait_for(|latest| *latest >= number);

@@ -1,4 +1,4 @@
-//! Subscribers as a program has them.
+//! The subscriber handle that programs use.
 
 use super::{Inbox, Published, SubscribeError, Topics};
 use crate::model::debug_as;
@@ -15,9 +15,9 @@ const SETTLING: Duration = Duration::from_millis(500);
 
 /// Stream of the messages that are published to some topics, on this node and on linked ones.
 ///
-/// It has a bounded queue. If the program does not read, and the queue reaches its limit, all
-/// messages are dropped and the stream ends. [`is_cut_off`](Subscriber::is_cut_off) tells that from
-/// the end of the node. A subscriber does not keep the node running.
+/// The subscriber has a bounded queue. If the program does not read, and the queue reaches its
+/// limit, all messages are dropped and the stream ends. [`is_cut_off`](Subscriber::is_cut_off)
+/// distinguishes that from a stopped node. A subscriber does not keep the node running.
 pub struct Subscriber {
     topics: Arc<Topics>,
     inbox: Arc<Inbox>,
@@ -37,8 +37,9 @@ impl Subscriber {
 
     /// Subscribes to a topic. Returns false if it was subscribed to already.
     ///
-    /// Messages that are published on this node from now on arrive. Those from other nodes arrive
-    /// once these know of the subscription; [`settled`](Subscriber::settled) waits for that.
+    /// Messages that are published on this node arrive from now on. Messages from other nodes
+    /// arrive once those nodes know of the subscription; [`settled`](Subscriber::settled) waits for
+    /// that.
     ///
     /// # Errors
     ///
@@ -99,10 +100,11 @@ impl Subscriber {
         &self.names[1]
     }
 
-    /// Waits until all linked nodes know this subscriber's topics. Messages that are published
-    /// there later arrive. A node that does not answer is waited for at most half a second.
+    /// Waits until all linked nodes know this subscriber's topics. Messages that those nodes
+    /// publish afterwards are delivered. A node that does not answer is waited for at most half a
+    /// second.
     pub async fn settled(&self) {
-        // Cloned, because the lock must not be held during the wait.
+        // Clone the list of peers, because the lock must not be held during the wait.
         let peers = self.topics.peers.read().clone();
         let asked: Vec<_> = peers.iter().map(|peer| (peer, peer.ask())).collect();
         let answered = async {
@@ -110,7 +112,7 @@ impl Subscriber {
                 peer.answered(number).await;
             }
         };
-        // A peer that is so slow learns of the topics later.
+        // Ignore a timeout: a slow peer learns of the subscriptions later.
         let _ = tokio::time::timeout(SETTLING, answered).await;
     }
 
