@@ -14,13 +14,13 @@ use tombolo_core::{Edit, Expect, Expiry};
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateError {
-    /// The operation failed on the table of bytes. That error says whether it was executed.
+    /// The underlying atomic operation failed. The inner error says whether it was executed.
     #[error(transparent)]
     Atomic(#[from] AtomicError),
     /// Other writers changed the key before each attempt. Nothing was changed: try again.
     #[error("the key was changed by others again and again; nothing was changed, try again")]
     Contended,
-    /// The key or a value cannot be written as bytes; nothing was changed.
+    /// The key or a value cannot be encoded; nothing was changed.
     #[error(transparent)]
     Encode(#[from] EncodeError),
     /// The value of the key is of another type. [`Table::take`] has deleted it all the same; other
@@ -34,7 +34,7 @@ pub enum UpdateError {
 pub enum Compared<V> {
     /// The key held the expected value, and now holds the new one.
     Set(Acked),
-    /// The key holds this value instead, and was not changed.
+    /// The key holds the contained value instead of the expected one, and was not changed.
     Differs(Option<V>),
 }
 
@@ -114,7 +114,7 @@ where
         }
     }
 
-    /// Writes a record, whatever its key holds, in one order with all other atomic operations.
+    /// Writes a record unconditionally, serialized with all other atomic operations.
     ///
     /// # Errors
     ///
@@ -181,8 +181,8 @@ where
                 (acked, AtomicResult::Done(_)) => return Ok(Compared::Set(acked)),
                 (_, AtomicResult::Unmet(holds)) => holds,
             };
-            // The leader compares bytes. Another version of the program writes other bytes for the
-            // same value.
+            // The leader compares bytes, but another version of the program may encode an equal
+            // value differently.
             match holds {
                 Some(held) if wanted.as_ref().is_some_and(|value| is_value::<V>(&held, value)) => {
                     expect = Expect::Value(held[..].into());
@@ -289,8 +289,7 @@ where
         lazy: bool,
     ) -> Result<(Option<V>, bool), UpdateError> {
         let begun = Instant::now();
-        // The local copy is the first guess. If it is outdated, the leader returns the current
-        // value.
+        // Start from the local value. If that is outdated, the leader returns the current value.
         let mut holds: Option<Arc<[u8]>> =
             self.raw.read(&key, |record| record.map(|record| record.value.into()));
         loop {
@@ -306,7 +305,7 @@ where
             if same && lazy {
                 return Ok((new, false));
             }
-            // The leader writes only if the key still holds what `change` was given.
+            // The leader writes only if the key still holds the value that `change` was given.
             let expect = match &holds {
                 None => Expect::Absent,
                 Some(held) => Expect::Value(held[..].into()),

@@ -84,8 +84,8 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Adds an object. An object that is there is written again: a concurrent delete on another
-    /// node does not remove it, and its expiry is set anew.
+    /// Adds an object. An existing object is written again: a concurrent delete on another node
+    /// does not remove it, and its expiry is reset.
     pub fn insert<Q, W>(&self, key: &Q, object: &W) -> Insert
     where
         K: EncodesAs<Q>,
@@ -163,12 +163,13 @@ where
         )
     }
 
-    /// Waits until the nodes that `ack` asks for have an earlier write. [`Acked`] has the receipt
-    /// of a write.
+    /// Waits until an earlier write is acknowledged as `ack` requires. [`Acked`] has the receipt of
+    /// a write.
     ///
     /// # Errors
     ///
-    /// [`AckTimeout`] if the nodes do not have it in time. The write goes on replicating.
+    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write goes on
+    /// replicating.
     pub async fn wait(
         &self,
         receipt: Receipt,
@@ -337,7 +338,7 @@ impl<K> Iterator for BagKeys<K> {
         let key = match split(codec, &composite) {
             Ok((key, _)) => key,
             Err(error) => {
-                // Otherwise the next call would find the same record again.
+                // Skip the invalid record, or the next call would find it again.
                 self.from = Bound::Excluded(composite);
                 return Some(Err(error));
             }

@@ -21,7 +21,7 @@ pub enum BatchWriteError {
     /// The batch was written and goes on replicating, but not all nodes acknowledged it in time.
     #[error(transparent)]
     Timeout(#[from] AckTimeout),
-    /// A key or a value cannot be written as bytes; nothing was changed.
+    /// A key or a value cannot be encoded; nothing was changed.
     #[error(transparent)]
     Encode(#[from] EncodeError),
 }
@@ -45,8 +45,8 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Begins a batch: readers on every node see all of its writes or none. Its writing waits for
-    /// the table's [`Ack`], for at most the table's timeout.
+    /// Begins a batch: readers on every node see all of its writes or none. Writing the batch waits
+    /// for the table's [`Ack`], for at most the table's timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -78,7 +78,7 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Adds the writing of a record.
+    /// Adds an insert to the batch.
     ///
     /// # Errors
     ///
@@ -93,7 +93,7 @@ where
         self.put(key, value, None)
     }
 
-    /// Adds the writing of a record that expires at `expires`.
+    /// Adds an insert to the batch. The record expires at `expires`.
     ///
     /// # Errors
     ///
@@ -113,7 +113,7 @@ where
         self.put(key, value, Some(millis_at(expires)))
     }
 
-    /// Adds the deletion of a key. Nothing is sent for a key that holds nothing when the batch is
+    /// Adds a delete to the batch. Nothing is sent for a key that holds nothing when the batch is
     /// written.
     ///
     /// # Errors
@@ -140,7 +140,7 @@ where
     /// [`BatchWriteError`]; each variant says whether the batch was written.
     pub async fn write(self) -> Result<Acked, BatchWriteError> {
         let table = &self.raw.table();
-        // `in_turn` waits and tries again if the table is paused, so it must see that error.
+        // Pass write errors out to `in_turn`, which waits and retries if the table is paused.
         let written = table.in_turn(|| match self.raw.make() {
             Err(BatchError::Write(error)) => Err(error),
             done => Ok(done),

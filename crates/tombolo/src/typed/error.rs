@@ -17,7 +17,7 @@ pub enum InsertError {
     /// error.
     #[error(transparent)]
     Timeout(#[from] AckTimeout),
-    /// The key or the value cannot be written as bytes; nothing was changed.
+    /// The key or the value cannot be encoded; nothing was changed.
     #[error(transparent)]
     Encode(#[from] EncodeError),
 }
@@ -27,10 +27,10 @@ pub enum InsertError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RangeError {
-    /// The table's keys are in no order: declare it `kind=ordered_set`.
+    /// The table is not ordered: declare it `kind=ordered_set`.
     #[error(transparent)]
     NotOrdered(#[from] NotOrdered),
-    /// A bound cannot be written as bytes.
+    /// A bound of the range cannot be encoded.
     #[error(transparent)]
     Encode(#[from] EncodeError),
     /// The record that was found is of another type.

@@ -41,27 +41,29 @@ use std::time::Duration;
 /// type works that serde can write as JSON and read again: tagged and untagged enums, flattened and
 /// skipped fields, `serde_json::Value`. Maps may have keys of any type.
 ///
-/// A write refuses what could not be read again: always where serde has known gaps, otherwise with
-/// the first record after the table was opened, and with every record in debug builds.
+/// A write refuses a value that could not be decoded again. Known gaps of serde are always checked.
+/// A full round trip is checked for the first record after the table was opened, and for every
+/// record in debug builds.
 ///
 /// Programs of different versions can share a table. An added field needs `Option` or
 /// `#[serde(default)]`, and a removed or moved field needs nothing. Numbers may become wider.
-/// Renaming needs `#[serde(alias = "…")]`. A program that writes a value anew drops the fields that
-/// it does not know. A value that does not fit the type is a
-/// [`DecodeError`](crate::DecodeError), never another value.
+/// Renaming needs `#[serde(alias = "…")]`. A program that rewrites a value drops the fields that it
+/// does not know. A value that does not fit the type is a [`DecodeError`](crate::DecodeError),
+/// never another value.
 ///
 /// Each record contains the names of its fields. [`Compact`](crate::Compact) leaves them out, but
 /// then the fields cannot change in these ways.
 ///
-/// Keys are stored in the same way, or in an ordered table so that their bytes compare like the
-/// keys. These have no names: all fields are always there, in one order, and neither flattened nor
-/// tagged. In every table a key whose fields change is another key.
+/// Keys are encoded like values, except in ordered tables, where their bytes must sort like the
+/// keys. Ordered keys have no field names: all fields are always present, in a fixed order, and
+/// neither flattened nor tagged. In every table, changing the fields of a key makes it a different
+/// key.
 pub struct Table<K, V> {
     raw: RawTable,
     codec: Codec,
     ack: Ack,
     timeout: Duration,
-    // With a function type the table is `Send` and `Sync`, whatever its records are.
+    // The function type makes the table `Send` and `Sync` regardless of `K` and `V`.
     types: PhantomData<fn() -> (K, V)>,
 }
 
@@ -107,12 +109,12 @@ impl<K, V> Table<K, V> {
     ///
     /// # Errors
     ///
-    /// [`Stale`].
+    /// [`Stale`] if this node's copy may be older than `bound`.
     pub fn fresh_within(&self, bound: Duration) -> Result<(), Stale> {
         self.raw.fresh_within(bound)
     }
 
-    /// Returns the options of a write for which the caller sets none.
+    /// Returns the default options for writes to this table.
     fn options(&self) -> Options {
         Options::new(self.ack, self.timeout)
     }

@@ -13,7 +13,7 @@ use std::ops::{Bound, RangeBounds};
 /// Reads of tables that are declared `kind=ordered_set`. The order is that of the derived `Ord`:
 /// numbers by size, strings and lists by their items, the shorter one first, `None` before `Some`,
 /// tuples and structs field by field, enums by the order in which their variants are declared,
-/// floats as `total_cmp` has it. `std::cmp::Reverse` has no effect, because serde does not see it.
+/// floats by `total_cmp`. `std::cmp::Reverse` has no effect, because serde does not see it.
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,

@@ -21,15 +21,15 @@ use tombolo_store::Spot;
 pub(crate) struct Options {
     pub(crate) ack: Ack,
     pub(crate) timeout: Duration,
-    /// True if the timeout was set for this write. It then also limits the wait for the writer's
-    /// turn.
+    /// True if the caller set a timeout for this write. That timeout also covers the wait for a
+    /// paused or unfilled table.
     in_time: bool,
     expiry: Expiry,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Expiry {
-    /// The table's TTL, if it has any.
+    /// The table's default TTL applies, if there is one.
     Default,
     In(Duration),
     At(SystemTime),
@@ -41,7 +41,7 @@ impl Options {
     }
 
     /// Returns the expiry of a value that is written now, in milliseconds since the Unix epoch.
-    /// `None` leaves it to the table's TTL.
+    /// With `None` the table's TTL applies.
     fn expires(&self) -> Option<u64> {
         match self.expiry {
             Expiry::Default => None,
@@ -52,7 +52,8 @@ impl Options {
 }
 
 pin_project_lite::pin_project! {
-    /// A write before and after its start, in one allocation.
+    /// State of a write: a closure before the first poll, a future after it. Both share one
+    /// allocation.
     #[project = Stage]
     enum Making<P, F> {
         Planned { plan: Option<P> },
@@ -97,14 +98,15 @@ where
 /// The write owns its data, so it can be awaited in place, sent to another task, or joined with
 /// others.
 ///
-/// - Nothing happens before it is polled.
-/// - It first waits for a table that is being filled or is paused. Writers go in the order in which
-///   they came. If it is dropped or times out before its turn, nothing is changed.
+/// - Nothing happens until the write is polled.
+/// - The write first waits if the table is paused or still being filled. Waiting writers proceed in
+///   arrival order. If the write is dropped or times out before its turn, nothing is changed.
 /// - Then the whole write is applied here in one go and sent to the other nodes. If it is dropped
-///   after that, it stays made and goes on replicating.
+///   after that, it still takes effect and goes on replicating.
 ///
-/// The write waits as the table does ([`Table::with_ack`](crate::Table::with_ack)), unless
-/// [`Write::ack`] or [`Write::timeout`] says otherwise.
+/// The write uses the table's acknowledgement settings
+/// ([`Table::with_ack`](crate::Table::with_ack)), unless [`Write::ack`] or [`Write::timeout`] says
+/// otherwise.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -153,7 +155,7 @@ impl<T> Write<T> {
         self.with(|options| options.ack = ack)
     }
 
-    /// Sets the limit of the wait for a paused table and for acknowledgements together. The error
+    /// Sets one time limit for both waits: for a paused table, and for acknowledgements. The error
     /// of a timeout says whether the write was made, and which nodes have it; a write that was made
     /// stays. A timeout of 200 ms or more may be exceeded by up to 100 ms. This has no effect once
     /// the write was polled.
@@ -244,12 +246,12 @@ impl<T> Future for Insert<T> {
 
 /// Encoded data of a write.
 pub(super) trait Writes {
-    /// Prefetches the record when the write begins. Its place in the map was prefetched before.
+    /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
     fn arrive(&self, _raw: &RawTable) {}
 }
 
-/// Data of a write to one key. The key's place in the map is prefetched while the rest is encoded.
-/// Waiting for that memory would otherwise take a fourth of the time of preparing a write.
+/// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
+/// The cache miss would otherwise take a quarter of the time to prepare a write.
 pub(super) struct One<R> {
     pub(super) key: Vec<u8>,
     pub(super) rest: R,
@@ -347,5 +349,5 @@ pub(super) fn write_all(
 /// Receipt of a write; `None` if there was nothing to write.
 type Wrote = Result<Option<Receipt>, WriteError>;
 
-/// Receipts of the last writes, and a further result.
+/// Receipts of the last writes, together with the operation's own result.
 pub(super) type Applied<R> = Result<(LastWrites, R), WriteError>;

@@ -8,12 +8,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
 
-/// A type of keys that can begin with a `P`.
+/// A key type that supports prefixes of type `P`.
 ///
 /// Tuples begin with tuples of references to their first fields: `(String, u32)` with
 /// `(&str,)`. A `String` begins with a `str`.
 pub trait BeginsWith<P: ?Sized> {
-    /// Number of bytes at the end of an encoded prefix that keys with more behind it do not have.
+    /// Length of the terminator of an encoded prefix, in bytes. Longer keys lack it at that
+    /// position.
     #[doc(hidden)]
     const END: usize = 0;
 }
@@ -82,7 +83,7 @@ where
         Ok(Range::new(self.source(Codec::pair), Bound::Included(from), to))
     }
 
-    /// Returns the bytes with which all keys that have the prefix begin, and no others.
+    /// Returns the byte prefix shared by exactly those encoded keys that begin with `prefix`.
     pub(crate) fn encode_prefix<P>(&self, prefix: &P) -> Result<Vec<u8>, RangeError>
     where
         K: BeginsWith<P>,
@@ -92,8 +93,8 @@ where
             return Err(NotOrdered(self.raw.kind()).into());
         }
         let mut bytes = self.codec.part_of_key(prefix)?;
-        // An encoded text ends with a mark, where longer texts go on. Without it the prefix fits
-        // them all.
+        // Strip the terminator of an encoded string, so that the prefix also matches longer
+        // strings.
         bytes.truncate(bytes.len() - K::END);
         Ok(bytes)
     }

@@ -12,7 +12,7 @@ use tombolo_core::Kind;
 /// Number of records in the first page. Each page has twice as many as the one before it.
 const FIRST: usize = 64;
 
-/// Most records in a page.
+/// Maximum number of records in a page.
 const MOST: usize = 1024;
 
 /// Function that makes an item from a record's key and value.
@@ -66,7 +66,7 @@ impl<T> Iter<T> {
             Kind::Set => {
                 Walk::Scan(Scan { source, page: VecDeque::new(), cursor: Some(0), size: FIRST })
             }
-            // The objects of one key of a bag lie side by side.
+            // In key order, the objects of one key of a bag are adjacent.
             Kind::OrderedSet | Kind::Bag => {
                 Walk::Range(Range::new(source, Bound::Unbounded, Bound::Unbounded))
             }
@@ -114,12 +114,12 @@ pub struct Range<T> {
     /// Bounds of the keys that were not read yet: `from` and `to`.
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
-    /// Read from the front, ascending.
+    /// Records that were read from the front and not yet returned, in ascending order.
     front: VecDeque<Result<T, DecodeError>>,
-    /// Read from the back, descending.
+    /// Records that were read from the back and not yet returned, in descending order.
     back: VecDeque<Result<T, DecodeError>>,
     size: usize,
-    /// True once everything has been read.
+    /// True once the whole range has been read from the table.
     done: bool,
 }
 

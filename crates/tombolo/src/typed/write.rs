@@ -122,7 +122,8 @@ where
             self.one(key, value),
             |raw, One { key, rest: value, .. }, expires| {
                 let (receipt, held) = raw.decide(key, |held| {
-                    // Decoded only later, because the table's lock is held here.
+                    // Copy the old value and decode it later, because the table's lock is held
+                    // here.
                     let held = held.map(|held| held.value.to_vec());
                     (Change::Put { value: value.clone(), expires }, held)
                 })?;
@@ -252,9 +253,9 @@ where
         )
     }
 
-    /// Sets the time that the value of a key has left to `ttl`. If the key holds nothing, nothing
-    /// is sent, and [`Acked::receipt`] is `None`. With the policies `last_writer_wins` and
-    /// `newest`, a concurrent write or delete on another node wins.
+    /// Makes the value of a key expire after `ttl`. If the key holds nothing, nothing is sent, and
+    /// [`Acked::receipt`] is `None`. With the policies `last_writer_wins` and `newest`, a
+    /// concurrent write or delete on another node wins.
     ///
     /// # Errors
     ///
@@ -297,12 +298,13 @@ where
         Insert::new(touched).ttl(ttl).into_write()
     }
 
-    /// Waits until the nodes that `ack` asks for have an earlier write. [`Acked`] has the receipt
-    /// of a write.
+    /// Waits until an earlier write is acknowledged as `ack` requires. [`Acked`] has the receipt of
+    /// a write.
     ///
     /// # Errors
     ///
-    /// [`AckTimeout`] if the nodes do not have it in time. The write goes on replicating.
+    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write goes on
+    /// replicating.
     pub async fn wait(
         &self,
         receipt: Receipt,
@@ -317,8 +319,8 @@ where
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Replaced<V> {
-    /// Previous value of the key; `None` if it held nothing. An error means that the value was not
-    /// a `V`. The put was made all the same.
+    /// Previous value of the key; `None` if the key held nothing. An error means that the value was
+    /// not a `V`. The put was made all the same.
     pub previous: Result<Option<V>, DecodeError>,
     /// Nodes that acknowledged the put, and its receipt.
     pub acked: Acked,
