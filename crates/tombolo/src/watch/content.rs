@@ -10,11 +10,11 @@ use tombolo_store::Kept;
 /// Number of records that a step reads.
 const STEP: usize = 256;
 
-/// Bytes of keys and values at which a step ends early. The watch keeps copies of them until they
-/// are taken, which a client that does not read never does.
+/// Bytes of keys and values at which a step ends early. The watch keeps copies until the client
+/// takes them, and a stalled client never does.
 const STEP_BYTES: usize = 256 << 10;
 
-/// The amount that a step has read.
+/// Numbers of records and bytes that the current step has read.
 #[derive(Default)]
 struct Read {
     records: usize,
@@ -31,7 +31,7 @@ impl Read {
     }
 }
 
-/// Position up to which the content has been read.
+/// Position up to which a watch has read the table's content.
 #[derive(Default)]
 pub(super) struct Content {
     /// Index of the fragment.
@@ -43,22 +43,22 @@ pub(super) struct Content {
 enum At {
     #[default]
     Start,
-    /// After this key of an ordered part.
+    /// Continue after this key, in an ordered fragment.
     After(Vec<u8>),
-    /// At this cursor of a scan.
+    /// Continue at this scan cursor.
     Cursor(u64),
 }
 
 impl Content {
-    /// Calls `see` with the next records that lie in `span`. A step may show none after it has read
-    /// many. Returns true once everything has been read.
+    /// Calls `see` with the next records that lie in `span`. A step may read many records and pass
+    /// on none. Returns true once everything has been read.
     pub(super) fn step<'t>(
         &mut self,
         table: impl Fn(usize) -> Option<&'t SharedTable>,
         span: &Span,
         mut see: impl FnMut(&[u8], EntryRef<'_>),
     ) -> bool {
-        // Nothing is left behind the last fragment.
+        // All fragments have been read.
         let Some(table) = table(self.part) else { return true };
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
@@ -95,7 +95,7 @@ impl Content {
             if read.count(key, entry).is_continue() {
                 return ControlFlow::Continue(());
             }
-            // The next step continues behind this key, even if it is deleted by then.
+            // The next step continues after this key, even if it is deleted by then.
             last = Some(At::After(key.to_vec()));
             ControlFlow::Break(())
         });
@@ -109,7 +109,7 @@ impl Content {
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {
         let from = if let At::Cursor(cursor) = self.at { cursor } else { 0 };
-        // Neighbours in a scan have unrelated keys, so the whole table is read for any span.
+        // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
         let next = table.records.scan_while(from, now(), |key, entry| {
             if let Some((key, number)) = table.shown_as(key).filter(|_| span.has(key)) {
@@ -124,7 +124,7 @@ impl Content {
 /// Calls `see` with the members under `key`, if it holds a collection.
 fn show_members(table: &SharedTable, key: &[u8], mut see: impl FnMut(&[u8], EntryRef<'_>)) {
     let found = table.records.collections().get(key, now);
-    // The increments of a number are no members: readers see one value.
+    // The increments of a number are not members: readers see a single value.
     let Some(collection) = found.filter(|found| !found.is_number()) else { return };
     for (part, entry) in collection.entries() {
         see(&part.to_bytes(), entry);

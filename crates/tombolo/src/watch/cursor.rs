@@ -13,11 +13,12 @@ use tombolo_core::{Incarnation, TableId};
 pub struct Cursor {
     pub(super) process: Incarnation,
     pub(super) table: TableId,
-    /// Number of the last change in each fragment; empty before the whole content was told.
+    /// Number of the last change in each fragment; empty until the watch has emitted the whole
+    /// content.
     pub(super) numbers: Vec<u64>,
 }
 
-/// Error of parsing a [`Cursor`]: the text is none.
+/// Error of parsing a [`Cursor`]: the text is not a valid cursor.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is no cursor of a watch")]
 pub struct CursorError(String);

@@ -1,4 +1,4 @@
-//! Expiries of the values that a watch has told, so that it can tell their end on time.
+//! Expiry times of the values that a watch has emitted, so that it can emit their deletes on time.
 
 use super::WatchEvent;
 use crate::clock::{moment, now};
@@ -10,12 +10,12 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Longest sleep. Expiries go by the cluster's time, which may be corrected meanwhile.
+/// Longest sleep of the timer. Expiries use cluster time, which may be corrected meanwhile.
 const LONGEST: Duration = Duration::from_secs(1);
 
-/// The values with an expiry, by the keys of their records.
+/// Emitted values that have an expiry, by record key.
 pub(super) struct Deadlines {
-    /// The expiry of each record, and the event that tells it. No event is left once it was told.
+    /// Each record's expiry, and the delete event to emit then. The event is `None` once emitted.
     by_key: HashMap<Arc<[u8]>, (SystemTime, Option<WatchEvent>)>,
     by_time: BTreeSet<(SystemTime, Arc<[u8]>)>,
     timer: Pin<Box<Sleep>>,
@@ -34,8 +34,8 @@ impl Deadlines {
         self.by_time.clear();
     }
 
-    /// Notes an event of a record, and returns the event to tell. `None` for the delete of a value
-    /// whose end was told already.
+    /// Tracks an event of a record, and returns the event to emit. Returns `None` for the delete of
+    /// a value whose expiry was already emitted.
     pub(super) fn follow(&mut self, record: &[u8], event: WatchEvent) -> Option<WatchEvent> {
         let mut has_ended = false;
         if let Some((record, (at, end))) = self.by_key.remove_entry(record) {
@@ -61,8 +61,8 @@ impl Deadlines {
         }
     }
 
-    /// Returns the end of a value whose time is over. Otherwise has the task woken at the next one.
-    /// `shows` says if a record has a value now: the event of a renewal may still be on its way.
+    /// Returns the delete event of an expired value, or schedules a wake-up for the next expiry.
+    /// `shows` returns true if a record still has a value: the event of a renewal may be in flight.
     pub(super) fn next_due(
         &mut self,
         context: &mut Context<'_>,

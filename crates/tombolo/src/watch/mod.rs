@@ -33,13 +33,13 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
-    /// The key shows a new value in the place of another. Sometimes both are equal.
+    /// The key shows a new value instead of a previous one. The two values may be equal.
     Update {
         /// The key.
         key: K,
         /// The value.
         value: V,
-        /// Expiry, if it has any.
+        /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
     /// The key no longer has a value: it was deleted, or expired some seconds ago. This also comes
@@ -67,7 +67,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         key: K,
         /// The value.
         value: V,
-        /// Expiry, if it has any.
+        /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
     /// The key has siblings: another value was written concurrently, and differs. The policy
@@ -77,13 +77,13 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         key: K,
         /// Value that the key shows.
         value: V,
-        /// Expiry, if it has any.
+        /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
     /// The watch missed changes that are no longer kept. Drop the copy that earlier events built:
     /// the whole content follows, up to the next [`Current`](WatchEvent::Current).
     Reset,
-    /// The whole content was told. The next events are changes.
+    /// The whole content has been emitted. The following events are changes.
     Current,
 }
 
@@ -91,15 +91,15 @@ impl RawTable {
     /// Watches the table. The stream begins with the content, as [`WatchEvent::Insert`], and a
     /// [`WatchEvent::Current`]. The changes of all keys follow, on whichever node they are written.
     ///
-    /// The content is read without a lock, so a concurrent write may be told twice. None is left
-    /// out. The changes of one key come in their order.
+    /// The content is read without a lock, so a concurrent write may be emitted twice. No write is
+    /// missed. The changes of one key come in their order.
     ///
     /// A write to a watched table costs one entry in a buffer, however many watches there are. The
     /// buffer has the newest 4 MiB of changes, and exists from the first watch on.
     ///
-    /// A slow watch slows nobody down. It holds up to 1,024 changes (or 1 MiB), and reads those
-    /// beyond from the buffer. If they are no longer there, it tells [`WatchEvent::Reset`] and
-    /// begins anew.
+    /// A slow watch does not slow down writers or other watches. It holds up to 1,024 changes (or 1
+    /// MiB), and reads further ones from the buffer. If the buffer has dropped them, the watch
+    /// emits [`WatchEvent::Reset`] and starts over.
     ///
     /// Readers do not see a value after its expiry. Its [`WatchEvent::Delete`] comes some seconds
     /// later, when the value is swept, or [on time](Watch::with_prompt_expiry).
@@ -127,15 +127,15 @@ impl RawTable {
         Watch::new(self, filter, Start::Content)
     }
 
-    /// Continues a watch with the same filter at `cursor`, and tells the changes since. This needs
-    /// the process that the cursor is from, and changes that are still kept. Otherwise
+    /// Continues a watch with the same filter at `cursor`, and emits the changes since. The cursor
+    /// must be from this process, and the changes must still be buffered. Otherwise
     /// [`WatchEvent::Reset`] comes first, and then the same as from [`RawTable::watch`].
     pub fn watch_from(&self, filter: Filter, cursor: &Cursor) -> Watch {
         Watch::new(self, filter, Start::After(cursor))
     }
 
     /// Watches the changes from now on, without the content of the table. After a
-    /// [`WatchEvent::Reset`], which tells that changes were missed, the next changes follow.
+    /// [`WatchEvent::Reset`], which signals that changes were missed, the next changes follow.
     pub fn watch_changes(&self, filter: Filter) -> Watch {
         Watch::new(self, filter, Start::Now)
     }

@@ -1,4 +1,4 @@
-//! A single watch. It tells the content of the table, and then changes from its inbox or from the
+//! A single watch. It emits the content of the table, and then changes from its inbox or from the
 //! feed.
 
 use super::content::Content;
@@ -32,13 +32,13 @@ pub struct Watch {
     shape: Shape,
     process: Incarnation,
     table: TableId,
-    /// Events that are told next.
+    /// Events that are ready to be emitted.
     told: VecDeque<WatchEvent>,
-    /// True if the watch tells the table's content before the changes.
+    /// True if the watch emits the table's content before the changes.
     tells_content: bool,
     /// Position in the table's content; `None` once all of it has been read.
     content: Option<Content>,
-    /// Changes that are told after those events, each with the index of its place.
+    /// Changes to emit after the events in `told`, each with the index of its fragment.
     changes: VecDeque<(usize, Arc<KeyChange>)>,
     deadlines: Option<Deadlines>,
     runtime: tokio::runtime::Handle,
@@ -47,17 +47,17 @@ pub struct Watch {
 
 debug_as!(Watch, watch, span: watch.span);
 
-/// A watch in one fragment of the table.
+/// State of a watch in one fragment of the table.
 struct Place {
     table: Arc<SharedTable>,
     inbox: Arc<Inbox>,
     /// Number of the last change that was read from the inbox or the feed.
     read: u64,
-    /// Number of the last change that was told.
+    /// Number of the last change that was emitted.
     told: u64,
 }
 
-/// Meaning of the table's records.
+/// Layout of the table's records: plain values, or objects of a bag.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Values,
@@ -69,15 +69,15 @@ enum Shape {
 
 /// Position at which a watch begins.
 pub(super) enum Start<'c> {
-    /// The content of the table.
+    /// Begin with the current content of the table.
     Content,
-    /// The next change.
+    /// Begin with the next change.
     Now,
-    /// The change after a cursor.
+    /// Begin with the first change after a cursor.
     After(&'c Cursor),
 }
 
-/// Result of a look for changes.
+/// Result of checking for new changes.
 enum Looked {
     Progress,
     Idle,
@@ -115,15 +115,15 @@ impl Watch {
         match start {
             Start::Content | Start::Now => watch.begin(),
             Start::After(cursor) if watch.goes_on_from(cursor) => {}
-            // The program may still have a copy from before, and has to drop it.
+            // The cursor is unusable. A reset tells the program to drop its old copy.
             Start::After(_) => watch.reset(),
         }
         watch
     }
 
-    /// Has the watch tell [`WatchEvent::Delete`] at the moment at which a value expires, and not
-    /// seconds later. This covers the values that it tells from now on. The watch keeps a copy of
-    /// each one that has an expiry.
+    /// Makes the watch emit [`WatchEvent::Delete`] at the moment a value expires, instead of
+    /// seconds later. This covers the values that the watch emits from now on. The watch keeps a
+    /// copy of each one that has an expiry.
     #[must_use]
     pub fn with_prompt_expiry(mut self) -> Watch {
         self.deadlines.get_or_insert_with(|| Deadlines::new(&self.runtime));
@@ -136,14 +136,14 @@ impl Watch {
         std::future::poll_fn(|context| self.poll(context)).await
     }
 
-    /// Polls for the next event, and is pending only if all changes until now were told.
+    /// Polls for the next event, and is pending only if all changes until now were emitted.
     /// [`Watch::next`] gets a change a moment after its write, from another task.
     pub fn poll_latest(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
         if let Poll::Ready(event) = self.poll(context) {
             return Poll::Ready(event);
         }
         for place in &mut self.places {
-            // The feed may have dropped the changes that the filter left out.
+            // Skip the changes that the filter left out, because the feed may have dropped them.
             place.read = place.table.hub.reach(&place.inbox, place.read);
             place.inbox.fall_behind();
         }
@@ -152,7 +152,7 @@ impl Watch {
 
     /// Returns the position after the events that were taken so far, for [`RawTable::watch_from`].
     /// It also moves past changes that the filter leaves out. Before the first
-    /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there tells
+    /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there emits
     /// [`WatchEvent::Reset`] first.
     pub fn cursor(&self) -> Cursor {
         let mut numbers = Vec::new();
@@ -181,7 +181,7 @@ impl Watch {
             place.read = *number;
             place.told = *number;
         }
-        // Reads nothing. An error means that the feed has dropped changes after the cursor.
+        // A read of zero changes fails if the feed has dropped changes after the cursor.
         self.places.iter().all(|place| place.table.changes_since(place.read, 0).is_ok())
     }
 
@@ -191,7 +191,7 @@ impl Watch {
         self.deadlines.iter_mut().for_each(Deadlines::clear);
         for place in &mut self.places {
             place.inbox.give_up();
-            // Changes are numbered from before the content is read, so that none falls in between.
+            // Note the feed's position before reading the content, so that no change is missed.
             place.read = place.table.watch();
             place.told = place.read;
         }
@@ -230,7 +230,8 @@ impl Watch {
                 self.told.extend(follow(&mut self.deadlines, record, event));
                 continue;
             }
-            // The hub hands out nothing after the end. What it had not handed out is in the feed.
+            // The hub stops delivering when the node or table ends. The remaining changes are in
+            // the feed.
             let is_over = self.ended.as_mut().poll(context).is_ready();
             if is_over {
                 self.places.iter().for_each(|place| drop(place.inbox.fall_behind()));
@@ -327,7 +328,7 @@ fn follow(
     }
 }
 
-/// Returns the event that tells a change.
+/// Converts a change into the event that the watch emits.
 fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
     if let Some(event) = counted(table, change) {
         return event;
@@ -356,12 +357,12 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
     }
 }
 
-/// Returns the event that tells a change of a number with increments. `None` for other changes.
+/// Returns the event for a change of a number with increments. `None` for other changes.
 fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     let increments_of = counted_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
     let number = table.records.number(key, now);
-    // Records of increments also tell of a number that has gone.
+    // A change of an increment record yields an event even if the number no longer exists.
     if number.is_none() && increments_of.is_none() {
         return None;
     }

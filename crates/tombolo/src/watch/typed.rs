@@ -30,7 +30,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         TableWatch { watch, codec: raw.codec(), types: PhantomData }
     }
 
-    /// Has the watch tell the end of a value at the moment of its expiry; see
+    /// Makes the watch emit a delete at the moment a value expires; see
     /// [`Watch::with_prompt_expiry`].
     #[must_use]
     pub fn with_prompt_expiry(self) -> TableWatch<K, V> {
@@ -42,7 +42,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] if a record is not a `(K, V)`. The next events come all the same.
+    /// [`DecodeError`] if a record is not a `(K, V)`. The watch continues after the error.
     pub async fn next(&mut self) -> Option<Result<WatchEvent<K, V>, DecodeError>> {
         let event = self.watch.next().await?;
         Some(self.decode(event))
