@@ -1,4 +1,4 @@
-//! Backups: the visible records of tables in a file, which a restore writes anew.
+//! Backups: the visible records of tables in a file, which a restore applies as new writes.
 //!
 //! A backup has no dots and no stamps, so it can be restored into any cluster at any time. It uses
 //! the container of snapshots. The content is a header, and for each table its declaration and its
@@ -28,13 +28,14 @@ const RECORD: u8 = 2;
 /// Largest number of records in a piece of a backup.
 const RECORDS: usize = 512;
 
-/// Size in bytes from which on a piece of a backup ends.
+/// Size in bytes at which a piece of a backup ends.
 const PIECE: usize = 64 << 10;
 
 /// Bytes of records after which a restore waits for the acknowledgements of the peers.
 const WINDOW: usize = 2 << 20;
 
-/// Time limit for one of these waits. A slower peer gets the records by a sync.
+/// Time limit for each wait for acknowledgements during a restore. A slower peer gets the records
+/// by a sync.
 const WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
@@ -75,7 +76,7 @@ impl Backup {
         };
         if !self.declared {
             writer.raw().push(TABLE);
-            // A restore may create the table anew, and then it was never altered.
+            // Save no epochs: a table that a restore creates has never been altered.
             let declaration = table.declaration();
             let epochs = Epochs::default();
             let name = table.name().to_owned();
@@ -87,8 +88,8 @@ impl Backup {
         let mut records = 0;
         let mut bytes = 0;
         self.cursor = table.scan_while(self.cursor, |stored, found| {
-            // Increments that were saved beside their number would be added to it or taken away
-            // from it by a restore.
+            // Save a number with its increments folded in. Restoring them separately would change
+            // the number.
             table.part(stored).copied(stored, found, |key, record| {
                 write_record(writer.raw(), key, record);
                 writer.settle(out);
@@ -111,7 +112,7 @@ impl Backup {
 /// restore replaces the same object.
 fn write_record(out: &mut Vec<u8>, key: &[u8], RawRecord { value, expires }: RawRecord<'_>) {
     out.push(RECORD);
-    // 0 stands for no expiry: a record that ended in 1970 is not saved.
+    // 0 stands for no expiry: a record that expired in 1970 is not saved.
     out.extend_from_slice(&expires.unwrap_or(0).to_le_bytes());
     out.extend_from_slice(&(key.len() as u32).to_le_bytes());
     out.extend_from_slice(&(value.len() as u32).to_le_bytes());
@@ -149,7 +150,7 @@ pub struct RestoredTable {
     pub added: u64,
     /// Records that the table held with another value or expiry.
     pub changed: u64,
-    /// Records that were equal already.
+    /// Records that the table already held with the same value and expiry.
     pub same: u64,
     /// Records left out because they expired after the backup was made.
     pub expired: u64,
@@ -168,17 +169,17 @@ pub enum RestoreError {
     /// A table cannot be created.
     #[error("table {table:?} cannot be created: {error}")]
     Create {
-        /// The table.
+        /// Name of the table.
         table: String,
-        /// The cause.
+        /// Reason why the table could not be created.
         error: CreateError,
     },
     /// A table cannot be written.
     #[error("table {table:?} cannot be written: {error}")]
     Write {
-        /// The table.
+        /// Name of the table.
         table: String,
-        /// The cause.
+        /// Reason why the write failed.
         error: WriteError,
     },
 }
@@ -259,7 +260,7 @@ impl Restore {
     }
 
     async fn begin(&mut self, name: String, declaration: Declaration) -> Result<(), RestoreError> {
-        // The last records of the table before are still on their way.
+        // First wait for the acknowledgements of the previous table's last records.
         self.settle().await;
         self.wanted = self.only.as_ref().is_none_or(|only| *only == name);
         self.table = None;
@@ -313,7 +314,7 @@ impl Restore {
             Merged::Changed => report.changed += 1,
         }
         if done != Merged::Same {
-            // 64 stands for the other fields of an op.
+            // Allow 64 bytes for the other fields of an op.
             self.unsent += saved.key.len() + saved.value.len() + 64;
         }
         if self.unsent >= WINDOW {
@@ -357,7 +358,7 @@ fn merge(table: &RawTable, saved: &Saved<'_>, dry_run: bool) -> Result<Merged, W
         let done = match there {
             None => Merged::Added,
             Some(there) => {
-                // A record without an expiry of its own gets the table's.
+                // A record without an expiry of its own gets the table's TTL.
                 let expires = there.expires == saved.expires || saved.expires.is_none() && has_ttl;
                 let same = there.value == saved.value && expires;
                 if same { Merged::Same } else { Merged::Changed }

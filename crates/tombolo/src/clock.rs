@@ -1,11 +1,11 @@
-//! The only clocks in production.
+//! The clocks of the library. Production code reads the time only through this module.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tombolo_core::{ClusterClock, Millis};
 
-/// Lead of the cluster time over the steady clock, in milliseconds. All nodes of a process share
+/// Offset of cluster time from the monotonic clock, in milliseconds. All nodes of a process share
 /// it, because they share the machine's clock.
 static AHEAD: AtomicI64 = AtomicI64::new(0);
 
@@ -21,7 +21,7 @@ pub(crate) fn now() -> Millis {
     Millis(steady().0.saturating_add_signed(AHEAD.load(Ordering::Relaxed)))
 }
 
-/// Returns the time of this machine's clock, right or wrong.
+/// Returns the time of this machine's wall clock, without correction by cluster time.
 pub(crate) fn wall() -> Millis {
     Millis(since_epoch().as_millis() as u64)
 }
@@ -31,12 +31,12 @@ pub(crate) fn follow(clock: &ClusterClock) {
     AHEAD.store(clock.ahead(), Ordering::Relaxed);
 }
 
-/// Converts a moment to the format of a record's `expires`. Moments before 1970 become 0.
+/// Converts a `SystemTime` to the format of a record's `expires`. Times before 1970 become 0.
 pub(crate) fn millis_at(at: SystemTime) -> u64 {
     millis(at.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Converts the `expires` of a record to a moment.
+/// Converts the `expires` of a record to a `SystemTime`.
 pub(crate) fn moment(at: Millis) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(at.0)
 }
@@ -46,8 +46,8 @@ pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns a clock that is never set: the wall clock at the first call, and the time since then.
-/// Waits and timeouts use it.
+/// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
+/// and timeouts use it.
 pub(crate) fn steady() -> Millis {
     Millis(since_start().as_millis() as u64)
 }
@@ -59,7 +59,8 @@ pub(crate) fn steady_micros() -> u64 {
 
 fn since_start() -> Duration {
     static START: OnceLock<(Duration, Instant)> = OnceLock::new();
-    // An `Instant` has no date. With that of the wall clock these times can be shown in the status.
+    // An `Instant` has no date. Adding the wall clock at the start lets the status show these
+    // times.
     let (wall, instant) = START.get_or_init(|| (since_epoch(), Instant::now()));
     *wall + instant.elapsed()
 }

@@ -28,7 +28,7 @@ pub fn file(bytes: &[u8]) {
         }
         let _ = reader.end();
     }
-    // Random bytes hardly ever have a right checksum, so the content is also read directly.
+    // Random bytes hardly ever have a valid checksum, so the content is also read directly.
     replay(bytes);
     restore(bytes);
 }
@@ -90,8 +90,8 @@ pub fn field(value: &[u8]) {
     }
 }
 
-/// Answers a stranger who sends `input`, and dials one who does. Neither may link without the
-/// secret.
+/// Runs both sides of the handshake against a stranger that sends `input`. Neither side may link
+/// without the secret.
 pub fn handshake(input: &[u8]) {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
     let local = Local {
@@ -146,7 +146,7 @@ pub fn gossip(input: &[u8]) {
     };
     let (mut here, here_id) = swim("here", 1);
     let (mut there, there_id) = swim("there", 2);
-    // First the bytes as they are, then real packets in which some bytes are changed.
+    // First feed the raw input, then real packets in which some bytes are changed.
     _ = here.received(input);
     _ = here.announce_to(&there_id, "there");
     _ = there.announce_to(&here_id, "here");

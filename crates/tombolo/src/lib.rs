@@ -52,7 +52,7 @@ pub use typed::{
 };
 pub use watch::{Cursor, TableWatch, WatchEvent};
 
-/// Calls of an operator and their errors; see [`Node::admin`].
+/// Administrative operations and their errors; see [`Node::admin`].
 pub mod admin {
     pub use crate::node::admin::{Admin, DrillError};
     pub use tombolo_core::{AlterError, DropError, ForgetError, HoldError};
