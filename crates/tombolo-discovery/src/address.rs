@@ -40,7 +40,7 @@ pub fn check_address(address: &str) -> Result<(), AddressError> {
 
 fn check_bracketed(address: &str) -> Result<(), AddressError> {
     let owned = || address.to_owned();
-    // The caller has seen the bracket, so the first byte is a whole character.
+    // The caller has checked for the opening bracket, so slicing off one byte is safe.
     let Some((host, rest)) = address[1..].split_once(']') else {
         return Err(AddressError::WrongHost { address: owned(), host: owned() });
     };
@@ -72,7 +72,7 @@ fn is_ipv4(host: &str) -> bool {
 /// Returns true if `host` can be a name in the DNS or in a hosts file. Underscores are accepted,
 /// although no standard allows them in host names: container networks use such names.
 fn is_name(host: &str) -> bool {
-    // The dot at the end of a complete name is not a part of it.
+    // Ignore the trailing dot of a fully qualified name.
     let host = host.strip_suffix('.').unwrap_or(host);
     // A name whose last label has only digits is a mistyped IPv4 address, such as `10.0.0.256`.
     let last = host.rsplit('.').next().unwrap_or(host);
@@ -96,21 +96,21 @@ pub enum AddressError {
     /// The text has no colon, and so no port.
     #[error("`{address}` has no port. An address is HOST:PORT")]
     NoPort {
-        /// The text.
+        /// The invalid address.
         address: String,
     },
     /// An IPv6 address has no brackets, so its end cannot be told from the port.
     #[error("`{address}` has more than one colon. Put an IPv6 address in brackets: [::1]:7381")]
     NoBrackets {
-        /// The text.
+        /// The invalid address.
         address: String,
     },
     /// The port is not a number, or out of range.
     #[error("`{address}` has the port `{port}`. A port is a number from 1 to 65535")]
     WrongPort {
-        /// The text.
+        /// The invalid address.
         address: String,
-        /// The part in the place of the port.
+        /// The text that was given as the port.
         port: String,
     },
     /// The host is neither a name nor an IP address.
@@ -119,15 +119,15 @@ pub enum AddressError {
          or an IPv6 address in brackets"
     )]
     WrongHost {
-        /// The text.
+        /// The invalid address.
         address: String,
-        /// The part in the place of the host.
+        /// The text that was given as the host.
         host: String,
     },
     /// The text is not UTF-8.
     #[error("`{address}` is not UTF-8 text. An address is HOST:PORT")]
     NotText {
-        /// The text, with a replacement character for each invalid sequence.
+        /// The invalid address, with a replacement character for each invalid sequence.
         address: String,
     },
 }

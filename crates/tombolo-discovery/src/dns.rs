@@ -11,11 +11,11 @@ use crate::{Discovery, DiscoveryError, Found, Problem, srv};
 /// - A name without a port, such as `_tombolo._tcp.example.org`, is looked up as SRV records, which
 ///   name a host and a port for each node.
 ///
-/// The name is looked up anew at every call. A name without records is a problem and not an error:
+/// The name is looked up again at every call. A name without records is a problem and not an error:
 /// the first node may start before its record exists.
 ///
 /// [`Discovery::nodes`] must be called on a thread of a tokio runtime that may block, as a node
-/// does it.
+/// does.
 #[derive(Clone, Debug)]
 pub struct Dns {
     name: String,
@@ -30,7 +30,7 @@ impl Dns {
     fn addresses(&self, found: &mut Found) -> Result<(), DiscoveryError> {
         let addresses = self.name.to_socket_addrs().map_err(|error| self.failed(error))?;
         let mut addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
-        // Servers change the order with every answer, which must not look like a change.
+        // Sort, because DNS servers rotate their answers, which must not look like a change.
         addresses.sort_unstable();
         for address in addresses {
             self.add(&address, found);
@@ -47,7 +47,7 @@ impl Dns {
         }
         let mut nodes: Vec<String> =
             services.into_iter().map(|(host, port)| format!("{host}:{port}")).collect();
-        // Servers change the order with every answer, which must not look like a change.
+        // Sort, because DNS servers rotate their answers, which must not look like a change.
         nodes.sort_unstable();
         for node in nodes {
             self.add(&node, found);

@@ -11,7 +11,7 @@ pub enum DiscoveryError {
     /// [`Problem::NotThereYet`](crate::Problem::NotThereYet).
     #[error("cannot read {}: {source}. Check the path and its permissions", path.display())]
     Unreadable {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
         /// The error of the operating system.
         source: io::Error,

@@ -9,11 +9,11 @@ use crate::{AddressError, Discovery, DiscoveryError, Found, Problem};
 /// the cost of a wrong path.
 const LARGEST: u64 = 1024 * 1024;
 
-/// Age from which on a modification time is reliable. A younger file may change again without a new
+/// Age at which a modification time is reliable. A younger file may change again without a new
 /// time, because file systems count time in steps of up to two seconds (FAT).
 const SETTLING: Duration = Duration::from_secs(2);
 
-/// A file with one address a line.
+/// A file with one address per line.
 ///
 /// A `#` begins a comment, also after an address. Blank lines are ignored. A line that is not an
 /// address is skipped and reported with its number; the other lines count. The file may be missing
@@ -51,12 +51,12 @@ impl File {
     fn look(&mut self) -> Result<Found, DiscoveryError> {
         let path = &self.path;
         let unreadable = |source| DiscoveryError::Unreadable { path: path.clone(), source };
-        // Tested before the file is opened, because opening a pipe would wait for its writer.
+        // Check the file type before opening, because opening a pipe would wait for its writer.
         if !fs::metadata(path).map_err(unreadable)?.is_file() {
             return Err(DiscoveryError::NotAFile { path: path.clone() });
         }
         let file = fs::File::open(path).map_err(unreadable)?;
-        // Taken before the content is read, so that a later write changes the stamp.
+        // Take the stamp before reading the content, so that a later write changes the stamp.
         let stamp = Stamp::of(&file.metadata().map_err(unreadable)?);
         if let Some(last) = &self.last
             && last.stamp.still_holds(&stamp)
@@ -64,7 +64,8 @@ impl File {
             return Ok(last.found.clone());
         }
         let mut bytes = Vec::new();
-        // One byte more than allowed tells a file that is too large from one that just fits.
+        // Read one byte more than allowed, to tell a file that is too large from one that just
+        // fits.
         file.take(LARGEST + 1).read_to_end(&mut bytes).map_err(unreadable)?;
         if bytes.len() as u64 > LARGEST {
             return Err(DiscoveryError::TooLarge { path: path.clone(), limit: LARGEST });
@@ -82,7 +83,7 @@ impl Discovery for File {
 
     fn nodes(&mut self) -> Result<Found, DiscoveryError> {
         match self.look() {
-            // Deployments may start a node before they write the file, so this is no failure.
+            // Deployments may start a node before they write the file, so this is not an error.
             Err(DiscoveryError::Unreadable { path, source })
                 if source.kind() == io::ErrorKind::NotFound =>
             {
@@ -110,7 +111,7 @@ fn read_lines(path: &Path, bytes: &[u8]) -> Found {
 fn read_line(line: &[u8], found: &mut Found) -> Result<(), AddressError> {
     // Comments are removed first, so that they may have any encoding.
     let before_comment = line.split(|byte| *byte == b'#').next().unwrap_or(line);
-    // This also removes the carriage return of a Windows line end.
+    // Trimming also removes the carriage return of a Windows line end.
     let address = before_comment.trim_ascii();
     if address.is_empty() {
         return Ok(());
@@ -131,7 +132,7 @@ struct Stamp {
     /// `None` if the file system keeps no modification time. The file is then read every time.
     modified: Option<SystemTime>,
     inode: u64,
-    /// True if the file was old enough for any later change to get another time.
+    /// True if the file was old enough that any later change must alter its modification time.
     settled: bool,
 }
 
@@ -143,7 +144,8 @@ impl Stamp {
         Self {
             size: metadata.len(),
             modified,
-            // A file that was renamed over this one may have the same size and time.
+            // Compare the inode, because a file that was renamed over this one may have the same
+            // size and time.
             inode: inode(metadata),
             settled: age.is_some_and(|age| age >= SETTLING),
         }
@@ -160,7 +162,7 @@ fn inode(metadata: &Metadata) -> u64 {
     std::os::unix::fs::MetadataExt::ino(metadata)
 }
 
-/// Without inodes, size and time have to be enough.
+/// Returns 0 on systems without inodes, where size and time have to be enough.
 #[cfg(not(unix))]
 fn inode(_: &Metadata) -> u64 {
     0

@@ -21,7 +21,7 @@ impl Found {
     /// [`AddressError`] if `address` is not `HOST:PORT`. Nothing is added then.
     pub fn add(&mut self, address: &str) -> Result<(), AddressError> {
         crate::check_address(address)?;
-        // A list and not a set, because the order of the source is kept.
+        // Use a list instead of a set, to keep the order of the source.
         if !self.addresses.iter().any(|known| known == address) {
             self.addresses.push(address.to_owned());
         }
@@ -29,7 +29,7 @@ impl Found {
     }
 }
 
-/// The node that a back-end works for, as it registers itself with a back-end that keeps a list.
+/// Identity of the local node, for back-ends with which nodes register themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registration {
     /// Name of the node, unique in its cluster.

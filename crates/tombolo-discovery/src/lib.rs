@@ -13,7 +13,7 @@
 //! | phase | [`Discovery::nodes`] is called |
 //! |---|---|
 //! | start-up | every second, until an answer holds another node's address |
-//! | regular | every 5 seconds, and at once when a node is heard or is not heard any more |
+//! | regular | every 5 seconds, and at once when a node comes up or goes down |
 //! | after an error | every second, until an answer comes |
 //! | after a panic | after 1, 2, 4 and at most 32 seconds, beginning with `init` |
 //!
@@ -26,7 +26,7 @@
 //! # Back-ends
 //!
 //! - [`Static`]: a list that never changes.
-//! - [`File`]: a file with one address a line, which may change, and may be created later.
+//! - [`File`]: a file with one address per line, which may change, and may be created later.
 //! - `Dns`: a name in the DNS that stands for all nodes (feature `dns`).
 //! - `Postgres`: a table in a PostgreSQL database, where the nodes register themselves (feature
 //!   `postgres`).

@@ -33,13 +33,12 @@ const REGISTER: &str = "INSERT INTO tombolo_nodes (cluster, name, address, heard
 VALUES ($1, $2, $3, now())
 ON CONFLICT (cluster, name) DO UPDATE SET address = excluded.address, heard = excluded.heard";
 
-/// Rows that nobody has renewed for a day are of nodes that do not come back.
+/// Deletes rows that were not renewed for a day. Their nodes are assumed to be gone.
 const CLEAN: &str = "DELETE FROM tombolo_nodes WHERE heard < now() - interval '1 day'";
 
-/// Finds the nodes that were heard within 30 seconds before the newest sign of life of any other
-/// node. Compared with the present time instead, all nodes would be missing for a moment whenever
-/// the database comes back after an outage, and a node that starts then would begin a cluster of
-/// its own.
+/// Finds the nodes whose last heartbeat is at most 30 seconds older than the newest of any other
+/// node. Comparing with the current time would briefly hide all nodes after a database outage. A
+/// node that starts then would begin a cluster of its own.
 const FIND: &str = "SELECT address FROM tombolo_nodes
 WHERE cluster = ANY($1) AND heard > (
     SELECT max(heard) - interval '30 seconds' FROM tombolo_nodes
@@ -49,13 +48,13 @@ ORDER BY name, cluster";
 /// A table in a PostgreSQL database where the nodes register themselves.
 ///
 /// Each node renews its row in the table `tombolo_nodes` whenever it asks for the others. The table
-/// is created when it is missing. The database may be away at the start, and go and come back: the
-/// nodes keep the addresses that they have.
+/// is created when it is missing. The database may be unavailable at any time: the nodes keep the
+/// addresses that they have.
 ///
 /// The connection is encrypted if the database offers it. `sslmode` in the URL can demand that.
 ///
 /// [`Discovery::nodes`] must be called on a thread of a tokio runtime that may block, as a node
-/// does it.
+/// does.
 pub struct Postgres {
     config: Config,
     check: Check,
@@ -69,7 +68,7 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// The reason why `url` is not valid. It does not contain the password.
+    /// Returns the reason why `url` is not valid. The reason does not contain the password.
     pub fn new(url: &str) -> Result<Self, String> {
         let (url, check) = encryption::divide(url)?;
         let mut config: Config = url.parse().map_err(|error| describe(&error))?;
@@ -78,7 +77,7 @@ impl Postgres {
     }
 
     async fn ask(&mut self) -> Result<Found, DiscoveryError> {
-        // Taken out, so that a connection that failed or hangs is not used again.
+        // Take the client out, so that a connection that fails or hangs is not used again.
         let client = match self.client.take() {
             Some(client) => client,
             None => {
@@ -94,7 +93,7 @@ impl Postgres {
 
     async fn connect(&self, tls: Tls) -> Result<Client, tokio_postgres::Error> {
         let (client, connection) = self.config.connect(tls).await?;
-        // The task ends when the client is dropped. Its error is that of the next query.
+        // The task ends when the client is dropped. A connection error surfaces in the next query.
         tokio::spawn(async move { drop(connection.await) });
         // Without this check, a user who may not create tables could not use one that exists.
         let known =
@@ -108,8 +107,8 @@ impl Postgres {
     /// Registers this node and finds the others.
     async fn exchange(&self, client: &Client) -> Result<Found, tokio_postgres::Error> {
         let Registration { clusters, name, address } = &self.node;
-        // A node registers under its preferred name only, but finds nodes of all names that it
-        // accepts.
+        // A node registers only under its preferred cluster name, but finds the nodes of all names
+        // that it accepts.
         if let Some(cluster) = clusters.first() {
             client.execute(REGISTER, &[cluster, name, address]).await?;
             client.execute(CLEAN, &[]).await?;
@@ -129,7 +128,8 @@ impl Postgres {
     }
 }
 
-/// Returns the text of an error with its cause. Alone it would often be only "db error".
+/// Returns the text of an error with its cause. Without the cause the text is often just "db
+/// error".
 fn describe(error: &tokio_postgres::Error) -> String {
     let Some(cause) = error.source() else { return error.to_string() };
     let advice = encryption::advice(cause).unwrap_or_default();

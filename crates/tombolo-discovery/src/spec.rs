@@ -22,8 +22,8 @@ pub fn parse(spec: &str) -> Result<Box<dyn Discovery>, SpecError> {
         Some(("file", path)) => Ok(Box::new(File::new(Path::new(path)))),
         #[cfg(feature = "dns")]
         Some(("dns", name)) => {
-            // A service has no port, and is otherwise checked like a host.
-            // The check wants a port, so a service gets one.
+            // A service name has no port. Add a dummy one, so that `check_address` can validate the
+            // name.
             let host = if name.contains(':') { name.to_owned() } else { format!("{name}:1") };
             crate::check_address(&host)
                 .map_err(|_| SpecError::WrongName { name: name.to_owned() })?;
@@ -67,7 +67,7 @@ pub enum SpecError {
              postgres://…/DATABASE?sslmode=verify-full to check the database's certificate"
     )]
     WrongUrl {
-        /// The part that is wrong.
+        /// Description of what is wrong with the URL.
         reason: String,
     },
 }

@@ -12,22 +12,23 @@ use tokio::time::timeout;
 
 /// File of the system that names the DNS servers.
 const SERVERS: &str = "/etc/resolv.conf";
-/// Limit of the servers that are asked, the same as that of the C library.
+/// Maximum number of servers that are asked, the same as in the C library.
 const MOST: usize = 3;
-/// Time limit for one server. A lost question is not repeated: nodes soon look the name up again.
+/// Time limit for one server. A lost query is not repeated: nodes soon look the name up again.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Longest answer over UDP to a question without extensions.
+/// Maximum size of a UDP answer to a query without extensions, in bytes.
 const DATAGRAM: usize = 512;
 
 /// Returns the host and port of each SRV record of `name`. There may be none.
 ///
 /// # Errors
 ///
-/// The reason of the last server, if none gave an answer.
+/// Returns the error of the last server if no server answered.
 pub(crate) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     let id = rand::random();
     let question = question(id, name).map_err(invalid)?;
-    // Read each time, because the servers change when a machine moves to another network.
+    // Read the configuration each time, because the servers change when a machine moves to another
+    // network.
     let system = resolv_conf::Config::parse(std::fs::read(SERVERS)?).map_err(invalid)?;
     let mut failure = io::Error::other(format!("{SERVERS} names no server"));
     for server in system.get_nameservers_or_local().iter().take(MOST) {
@@ -63,7 +64,7 @@ async fn ask(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Vec<u8>
     let mut answer = vec![0; DATAGRAM];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // Anybody can send a datagram in the server's name, but only the server knows the number.
+        // Anybody can send a datagram in the server's name, but only the server knows the query id.
         if header_buffer::id(&answer[..length]) == Ok(id) {
             answer.truncate(length);
             break;
@@ -87,7 +88,7 @@ async fn ask_for_all(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>>
 
 fn services(answer: &[u8]) -> Result<Vec<(String, u16)>, String> {
     let packet = Packet::parse(answer).map_err(|error| error.to_string())?;
-    // A name that does not exist yet has no records, like one that does.
+    // Treat a name that does not exist yet like a name without records.
     if !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError) {
         return Err(format!("the server refuses the question ({:?})", packet.rcode()));
     }

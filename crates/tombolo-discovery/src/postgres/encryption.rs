@@ -29,7 +29,8 @@ pub enum Check {
     Full(Option<PathBuf>),
 }
 
-/// Divides a URL into one that `tokio_postgres` can parse, and the check that it does not know.
+/// Splits a URL into one that `tokio_postgres` can parse, and the certificate check that it does
+/// not support.
 pub fn divide(url: &str) -> Result<(String, Check), String> {
     let host = url.find('@').unwrap_or(0);
     let Some(length) = url[host..].find('?') else {
@@ -55,7 +56,7 @@ pub fn divide(url: &str) -> Result<(String, Check), String> {
     if authority.is_some() && !is_full {
         return Err("sslrootcert has an effect only with sslmode=verify-full".into());
     }
-    // PostgreSQL's own programs call the authorities of the system so.
+    // As in PostgreSQL's own programs, `system` means the system's trusted authorities.
     let authority = authority.filter(|file| *file != "system");
     let authority =
         authority.map(|file| percent_decode_str(file).decode_utf8_lossy().as_ref().into());
@@ -96,8 +97,8 @@ fn authorities(file: Option<&Path>) -> Result<RootCertStore, DiscoveryError> {
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
-    // Systems also have old certificates that rustls cannot read. If the authority of the database
-    // is not left, the handshake says so.
+    // Skip old certificates that rustls cannot parse. If the database's authority is among them,
+    // the handshake reports that.
     roots.add_parsable_certificates(certificates);
     Ok(roots)
 }
@@ -110,7 +111,7 @@ pub fn advice(cause: &(dyn Error + 'static)) -> Option<&'static str> {
         .then_some(". Name the file of the authority that issued it: sslrootcert=FILE")
 }
 
-/// Accepts every certificate whose key the database has.
+/// Verifier that accepts any certificate, as long as the database holds its private key.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

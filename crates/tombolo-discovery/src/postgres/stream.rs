@@ -1,7 +1,7 @@
 //! TLS by rustls for `tokio_postgres`.
 //!
 //! The crate `tokio-postgres-rustls` does the same, and also binds passwords to the certificate.
-//! For that it brings seven packages.
+//! That would add seven dependencies.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,10 +14,10 @@ use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream}
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// Maker of encrypted connections to databases.
+/// Factory for encrypted connections to databases.
 pub struct Tls(pub TlsConnector);
 
-/// Maker of one encrypted connection, to the host of this name.
+/// Connector for one encrypted connection to a given host.
 pub struct ToHost {
     connector: TlsConnector,
     host: String,
