@@ -1,6 +1,6 @@
-%% CETS: writes to a table that three nodes keep in memory. Where CETS was built is in CETS_EBIN.
-%% Arguments: loads, each WAY:WRITERS or WAY:3xWRITERS (so many on each node), where WAY is insert,
-%% insert_many (100 records a call) or insert_new (on a node that does not lead).
+%% CETS: writes to a table that three nodes keep in memory. CETS_EBIN names the CETS build.
+%% Arguments: loads, each WAY:WRITERS or WAY:3xWRITERS (that many on each node), where WAY is
+%% insert, insert_many (100 records per call) or insert_new (on a node that is not the leader).
 -module(peer_cets).
 -export([start/1, open/0, fill/0, clear/0, size/0, load/2]).
 -define(KEYS, 1000000).
@@ -25,7 +25,8 @@ run(Nodes, Load) ->
     [Way, Writers] = string:split(Load, ":"),
     Leader = node(call(hd(Nodes), cets, get_leader, [table])),
     {Leading, Others} = lists:partition(fun({_, Name}) -> Name =:= Leader end, Nodes),
-    %% Overwrites find a full table, as everywhere else; new keys find an empty one.
+    %% Overwrites start with a full table, as in the other benchmarks; inserts of new keys with an
+    %% empty one.
     on_all(Nodes, case Way of "insert_new" -> clear; _ -> fill end, []),
     Result = peer_nodes:measure(Others ++ Leading, ?MODULE, [Way, Writers]),
     [Size, Size, Size] = on_all(Nodes, size, []),

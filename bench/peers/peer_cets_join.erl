@@ -1,6 +1,6 @@
-%% CETS: what it takes to join two tables that each have a million records, while both are written.
-%% Where CETS was built is in CETS_EBIN. Arguments: disjoint (no key is in both) or healed (the same
-%% records but for a thousand, of which a function chooses).
+%% CETS: cost of joining two tables of a million records each, while both are written. CETS_EBIN
+%% names the CETS build. Arguments: disjoint (no key is in both) or healed (the same records except
+%% for a thousand conflicts, which a function resolves).
 -module(peer_cets_join).
 -export([start/1, open/1, fill/2, write/0, choose/2, digest/0]).
 -define(RECORDS, 1000000).
@@ -46,7 +46,7 @@ record(I, "healed", right) when I rem (?RECORDS div ?DIFFERENCES) =:= 0 ->
     {peer_load:key(I), peer_load:value(I + 1)};
 record(I, _, _) -> {peer_load:key(I), peer_load:value(I)}.
 
-%% A writer that goes from one write to the next until it is asked for its longest gap.
+%% Spawns a writer that writes continuously until it is asked for its longest gap between writes.
 write() -> spawn(fun() -> write(0, 0) end).
 
 write(I, Longest) ->
@@ -62,7 +62,7 @@ digest() ->
     Sum = fun(Record, Sum) -> (Sum + erlang:phash2(Record)) band 16#ffffffffffff end,
     {ets:info(table, size), ets:foldl(Sum, 0, table)}.
 
-%% What went over the loopback device, in bytes.
+%% Returns the number of bytes that have passed over the loopback device.
 loopback() ->
     {ok, Text} = file:read_file("/proc/net/dev"),
     {match, [Bytes]} = re:run(Text, "lo:\\s*(\\d+)", [{capture, [1], list}]),

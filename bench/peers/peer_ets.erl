@@ -19,8 +19,8 @@ start([What, Type | Switches]) ->
     end,
     halt().
 
-%% Making the key is part of every lookup, as it is on our side; `bare_loop` shows how fast all
-%% the rest of the loop is.
+%% Building the key is part of every lookup, as in Tombolo's benchmark. `bare_loop` measures the
+%% loop without the lookup.
 lookups(Type, Table) ->
     report(Type, bare_loop, peer_load:rate(1, fun peer_load:key/1)),
     Look = fun(I) -> [_] = ets:lookup(Table, peer_load:key(I)) end,
@@ -39,7 +39,7 @@ fill(Table, I) ->
     ets:insert(Table, {peer_load:key(I), peer_load:value(I)}),
     fill(Table, I + 1).
 
-%% As fast as it can.
+%% Overwrites random records in a tight loop.
 overwrite(Table, Random) ->
     I = rand:mwc59_value32(Random) rem ?KEYS,
     ets:insert(Table, {peer_load:key(I), peer_load:value(I)}),

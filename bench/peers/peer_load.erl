@@ -1,4 +1,4 @@
-%% What the programs here have in common: records, loads that last a while, histograms, output.
+%% Shared code of the Erlang benchmarks: records, timed loads, histograms, output.
 -module(peer_load).
 -export([key/1, value/1, rate/2, latencies/2, report/2, report/3, rss/0]).
 -define(KEYS, 1000000).
@@ -8,14 +8,15 @@
 -define(FINE, 200000).
 -define(COARSE, 60000).
 
-%% 16 bytes; consecutive numbers are far apart in the order of the keys.
+%% Returns a key of 16 bytes. Consecutive numbers are far apart in key order.
 key(I) -> <<(erlang:phash2(I)):32, I:96>>.
 
-%% 100 bytes that were not there before. Binaries of this size lie outside of the tables.
+%% Returns a newly allocated value of 100 bytes. Binaries of this size are stored outside the
+%% tables.
 value(I) -> <<I:64, 0:736>>.
 
-%% How often a second Processes processes together can call Fun(I), each with random numbers of
-%% records.
+%% Returns the calls of Fun(I) per second that Processes processes achieve together, each with
+%% random record numbers.
 rate(Processes, Fun) ->
     Count = counters:new(Processes, [write_concurrency]),
     Loops = [spawn_link(fun() -> call(Fun, Count, Id, rand:mwc59_seed(Id)) end)
@@ -42,8 +43,8 @@ call_some(Fun, Random, Left) ->
 
 total(Count, Processes) -> lists:sum([counters:get(Count, I) || I <- lists:seq(1, Processes)]).
 
-%% Lets Writers processes call Fun(Id, Round), each one call after the other, and tells how long
-%% the calls took that began after the warm-up.
+%% Runs Writers processes that each call Fun(Id, Round) in a loop. Returns the latencies of the
+%% calls that began after the warm-up.
 latencies(Writers, Fun) ->
     Counts = counters:new(?FINE + ?COARSE, []),
     Longest = atomics:new(1, []),
@@ -84,7 +85,7 @@ now_ns() -> erlang:monotonic_time(nanosecond).
 report(Item, Values) -> maps:foreach(fun(Metric, Value) -> report(Item, Metric, Value) end, Values).
 report(Item, Metric, Value) -> io:format("RES ~s.~s ~.3f~n", [Item, Metric, float(Value)]).
 
-%% What the system counts as memory of this process, in bytes.
+%% Returns the resident memory of this process, in bytes.
 rss() ->
     {ok, Status} = file:read_file("/proc/self/status"),
     {match, [KiB]} = re:run(Status, "VmRSS:\\s*(\\d+)", [{capture, [1], list}]),

@@ -24,7 +24,7 @@ boot() ->
     application:set_env(mnesia, schema_location, ram),
     mnesia:start().
 
-%% Every node fills its own copy, which `ets` writes without the others.
+%% Every node fills its own copy: the `ets` context writes without replication.
 fill() -> mnesia:ets(fun() -> [mnesia:write(record(I)) || I <- lists:seq(0, ?KEYS - 1)], ok end).
 
 run(Nodes, Load) ->
@@ -53,7 +53,7 @@ all(Records) -> lists:foreach(fun mnesia:write/1, Records).
 
 record(I) -> {table, peer_load:key(I), peer_load:value(I)}.
 
-%% Writes that nobody waited for must not fall into the next load's time.
+%% Waits for asynchronous writes to finish, so that they do not count towards the next load's time.
 drain(Nodes) ->
     case lists:sum(on_all(Nodes, backlog, [])) of
         0 -> ok;

@@ -1,5 +1,5 @@
-%% Three nodes, each of its own process, and calls to them. This program itself is no node: it
-%% steers them over their stdio, and they end when it does.
+%% Starts three nodes, each in its own process, and calls them. This program is not a node itself:
+%% it controls them over their stdio, and they end when it does.
 -module(peer_nodes).
 -export([start/0, stop/1, call/4, on_all/4, measure/3]).
 
@@ -13,7 +13,7 @@ start_node(Name) ->
                             "-kernel", "logger_level", "error"]}),
     {Peer, Node}.
 
-%% CETS is none of ours: where it was built is told from outside.
+%% CETS is an external project, so the path of its build comes from the environment.
 paths() -> lists:append([["-pa", Path] || Path <- [os:getenv("PEERS_OUT"), os:getenv("CETS_EBIN")],
                                           Path =/= false]).
 
@@ -32,14 +32,14 @@ on_all(Nodes, Module, Function, Arguments) ->
              end || Node <- Nodes],
     [receive {Ref, Result} -> Result end || Ref <- Calls].
 
-%% Runs `load` of a module: Writers on one node, or "3x" so many on each.
+%% Runs `load` of a module with Writers writers on one node, or on each node with the prefix "3x".
 measure([Node | _] = Nodes, Module, [Mode, Writers]) ->
     case Writers of
         "3x" ++ Each -> total(on_all(Nodes, Module, load, [Mode, list_to_integer(Each)]));
         _ -> call(Node, Module, load, [Mode, list_to_integer(Writers)])
     end.
 
-%% Rates add up; of the latencies the worst node's count.
+%% Combines the nodes' results: rates are summed, and each latency is that of the worst node.
 total(Results) ->
     maps:map(fun(per_second, _) -> lists:sum([maps:get(per_second, R) || R <- Results]);
                 (Metric, _) -> lists:max([maps:get(Metric, R) || R <- Results])
