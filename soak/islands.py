@@ -67,7 +67,7 @@ class Islands:
         joined, self.groups = self.groups[:count], self.groups[count:]
         members = [node for group, _ in joined for node in group]
         for node in members:
-            # The others still refuse this node until it has cut itself off from them again.
+            # The others keep refusing this node while it restores its own cuts from them.
             self.nodes.heal(node)
             self.cut_from_others(node, members)
         self.groups.append((members, Island.joined([island for _, island in joined])))
@@ -112,7 +112,7 @@ class Islands:
         words = [words for words, _, _ in wanted]
         expected = [reply for _, reply, _ in wanted]
         replies = self.send(node, words)
-        # No writer waits for peers whose links keep breaking, and here they do.
+        # Wait explicitly: writers do not wait for peers whose links keep breaking, as they do here.
         self.clients[node].wait(len(group) - 1, 5000)
         self.commands += count
         for (words, reply, keys), found in zip(wanted, replies):
@@ -140,7 +140,7 @@ class Islands:
                     return pipeline.execute()
                 return client.eval(SCRIPT, 0, json.dumps(commands))
             except (TryAgainError, BusyLoadingError) as error:
-                # Nothing was done: the island has no leader yet.
+                # The command was not executed, because the island has no leader yet.
                 if time.monotonic() > deadline:
                     raise Wrong(f"n{node + 1} does not execute {commands}: {error}")
                 time.sleep(0.02)
@@ -191,7 +191,7 @@ class Islands:
         try:
             return self.read_content(node)
         except redis.ResponseError:
-            # A string may expire between two questions, and show the members that it hid.
+            # Retry: a string may expire between two reads, and reveal the members that it hid.
             return self.read_content(node)
 
     def read_content(self, node):

@@ -7,11 +7,11 @@ an entry stays unless one of them has seen it and holds it no more.
 import dataclasses
 import itertools
 
-# Of several types under one key readers see the first. A number is a string.
+# Types in order of precedence: if a key has several, readers see the first. A number is a string.
 TYPES = ["string", "hash", "zset", "set", "list"]
 # Two writes that are closer than this, in seconds, may be in either order.
 CLOSE = 0.1
-# Nobody knows what readers see so close to the end of a key, in seconds.
+# Within this many seconds of a key's expiry, the result of a read is undefined.
 DOUBT = 1.5
 
 unique = itertools.count(1)
@@ -54,9 +54,9 @@ class Island:
         self.now = 0
         self.held = {}
         self.seen = set()
-        # The strings that were deleted. Their renewals on other islands go as well.
+        # The strings that were deleted. Their renewals on other islands are deleted too.
         self.deleted = set()
-        # The orders that the elements of a list had in each island that it comes from.
+        # For each list, the order of its elements in each of the islands that were merged.
         self.orders = {}
 
     def copy(self):
@@ -82,7 +82,7 @@ class Island:
                         for key in whole.held}
         return whole
 
-    # What readers see.
+    # Reads.
 
     def cutoff(self, key):
         """Members that were written before this time are over."""
@@ -141,7 +141,7 @@ class Island:
         written = written or self.lifetimes(key)
         return {entry.expires for entry in latest_of(written)} or {None}
 
-    # What writers do.
+    # Writes.
 
     def add(self, key, entry, at=None):
         held = self.held.setdefault(key, [])
@@ -179,8 +179,8 @@ class Island:
     def increase(self, key, type, member, by, time):
         if type == "string" and not self.has_increments(key):
             expires = next(iter(self.expiries(key)))
-            # Without an expiry there is nothing to renew. That of another island covers the number,
-            # as it covers members that arrive late.
+            # Without an expiry there is nothing to renew. Another island's expiry then applies to
+            # the number, as it does to members that arrive late.
             if expires or self.lifetimes(key):
                 self.live_until(key, expires, time)
         self.begin(key, time)
@@ -222,7 +222,7 @@ class Island:
         if expires:
             self.live_until(target, expires, time)
 
-    # What the rules leave open, as the nodes have decided it.
+    # Outcomes that the rules leave open, adopted from the nodes.
 
     def choose(self, key, type, member, shown):
         """Of several values that were written at the same time the nodes show this one."""

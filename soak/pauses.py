@@ -15,7 +15,7 @@ import urllib.request
 
 BASE = int(os.environ.get("PORTS", "8460"))
 REDIS = BASE + 9
-# How much longer than Redis a PING may wait, in seconds.
+# Time by which a PING may be slower than on Redis, in seconds.
 ALLOWED = 0.020
 
 

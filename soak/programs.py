@@ -34,7 +34,7 @@ LANGUAGES = {
     "PHP": [["php", "php.php"]],
     "Ruby": [["ruby", "ruby.rb"]],
 }
-# A program that takes longer is ended.
+# Time limit for one program, in seconds.
 PATIENCE = 30
 
 

@@ -51,7 +51,7 @@ class Storm:
             try:
                 act(clients[random.choice(alive)])
             except (TryAgainError, BusyLoadingError):
-                # Nothing was done.
+                # The command was not executed.
                 time.sleep(0.01)
             except Wrong as problem:
                 self.problem = problem

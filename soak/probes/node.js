@@ -58,7 +58,7 @@ async function nodeRedis() {
 function keyv() {
   const { Keyv } = require("keyv");
   const KeyvRedis = require("@keyv/redis").default;
-  // Otherwise a broken connection is a miss, which cannot be told from a lost write.
+  // Throw on errors, or a broken connection would look like a cache miss, and so like a lost write.
   const options = { throwOnErrors: true };
   const cache = new Keyv(new KeyvRedis(url, options), options);
   cache.on("error", () => {});
@@ -203,7 +203,7 @@ programs.unstorage = async () => {
   await show("clear", () => storage.clear());
 };
 
-// Called as Next.js calls it for the data of `fetch`.
+// Calls the cache handler the way Next.js does for the data of `fetch`.
 programs["Next.js cache handler"] = async () => {
   const { CacheHandler } = require("@fortedigital/nextjs-cache-handler");
   const redisStrings = require("@fortedigital/nextjs-cache-handler/redis-strings").default;
@@ -217,7 +217,7 @@ programs["Next.js cache handler"] = async () => {
   await put("rome", ["places"]);
   await show("get", () => get("ada", "rome"));
   await pause();
-  // The handler answers with a miss, without a question, until its client is ready again.
+  // Until its client is ready again, the handler reports a miss without asking the server.
   await show("ping", () => client.ping());
   if (!client.isReady) await once(client, "ready");
   await show("get", () => get("ada", "rome"));
