@@ -49,7 +49,7 @@ pub(crate) struct Mesh {
     wake: Notify,
     /// The writers and requests that wait for the peers.
     pub(crate) batching: Batching,
-    /// Wakes the pump: a queue has room again, or a link may resume.
+    /// Wakes the task that drives syncs: a queue has room again, or a link may resume.
     pub(crate) room: Notify,
     /// Wakes writers that were too fast for every peer.
     pub(crate) drained: Notify,
@@ -131,11 +131,12 @@ impl Mesh {
         let links = self.links();
         let crowded = || links.iter().all(|link| link.data.is_crowded());
         if !links.is_empty() && crowded() {
-            // Created before the flush, so that room which the flush makes is not missed.
+            // Register for the notification before the flush, so that room freed by the flush is
+            // not missed.
             let drained = self.drained.notified();
             self.flush();
             if crowded() {
-                // A writer that waited in vain goes on: a sync brings what the queues drop.
+                // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
                 let _ = tokio::time::timeout(PACE, drained).await;
             }
         }
