@@ -199,9 +199,11 @@ impl Collection {
     /// A number that changes with each write to the members, and is the same on nodes that have the
     /// same.
     pub fn fingerprint(&self) -> u64 {
-        let mark = |(_, entry): (PartKey<'_>, EntryRef<'_>)| {
+        let mark = |(part, entry): (PartKey<'_>, EntryRef<'_>)| {
             let Dot { origin, seq } = entry.dot;
-            xxh3_64([origin.0.to_be_bytes(), seq.to_be_bytes()].as_flattened())
+            // A sum that is joined from siblings has the dot of the newest one only.
+            let sum = entry.value.filter(|_| part.role.is_sum()).map_or(0, xxh3_64);
+            xxh3_64([origin.0, seq, sum].map(u64::to_be_bytes).as_flattened())
         };
         let lifetime = self.lifetime().map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()));
         self.entries().map(mark).fold(lifetime, |all, one| all ^ one)

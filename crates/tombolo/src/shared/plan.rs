@@ -76,13 +76,24 @@ impl Plan {
     /// # Errors
     ///
     /// [`WriteError::Paused`]: call it again after the pause. [`WriteError::MemoryFull`], only from
-    /// the first step: nothing is written.
+    /// the first step: nothing is written. [`WriteError::Withdrawn`], [`WriteError::Stopped`]: the
+    /// earlier steps stay written.
     pub fn step(&mut self) -> Result<Option<Receipt>, WriteError> {
         let table = Arc::clone(&self.table);
+        if table.is_withdrawn() {
+            return Err(WriteError::Withdrawn);
+        }
+        if table.mesh.has_ended() {
+            return Err(WriteError::Stopped);
+        }
         let mut machine = table.lock_to_write()?;
         let time = now();
-        if self.bytes > 0 && !table.make_room(&mut machine, time, self.bytes) {
-            return Err(WriteError::MemoryFull);
+        if self.bytes > 0 && !table.has_room(self.bytes) {
+            // Evicting a collection that the plan extends would leave only its new members.
+            machine.evictor.spare(self.writes.as_slice().iter().map(|(record, _)| &record[..]));
+            if !table.make_room(&mut machine, time, self.bytes) {
+                return Err(WriteError::MemoryFull);
+            }
         }
         self.bytes = 0;
         let mut writes: Vec<(Vec<u8>, NewValue)> = self.writes.by_ref().take(STEP).collect();

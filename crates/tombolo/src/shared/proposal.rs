@@ -7,8 +7,8 @@ use super::transaction::{Access, Transaction, TransactionError};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Instant;
-use tombolo_core::{Dot, Incarnation, Millis};
-use tombolo_store::Collection;
+use tombolo_core::{EntryRef, Incarnation, Millis, fingerprint_of};
+use tombolo_store::{Collection, Kept};
 
 /// First byte of a call of the program's procedure.
 pub(crate) const PROCEDURE: u8 = 0;
@@ -17,14 +17,11 @@ pub(crate) const PROPOSAL: u8 = 1;
 /// The leader's answer to a proposal that it has committed.
 pub(crate) const ACCEPTED: &[u8] = b"1";
 
-/// The origin and the sequence number of a dot.
-type DotName = (u64, u64);
-
 /// The reads and writes of a transaction, on their way to the leader.
 #[derive(Serialize, Deserialize)]
 struct Proposal {
-    /// The records that were read, each with the dot of its entry.
-    records: Vec<(Vec<u8>, Option<DotName>)>,
+    /// The records that were read, each with the fingerprint of its entry.
+    records: Vec<(Vec<u8>, Option<u64>)>,
     /// The collections that were read, each with its fingerprint.
     collections: Vec<(Vec<u8>, u64)>,
     writes: Vec<Write>,
@@ -42,20 +39,25 @@ struct Write {
 }
 
 impl SharedTable {
-    /// Calls `run` without the lock. Returns the call that proposes its writes to the leader.
+    /// Calls `run` without the lock. Returns its result, and the call that proposes its writes to
+    /// the leader. The call of a run that failed has no writes, and only validates the reads.
     pub(crate) fn propose<R, E>(
         self: &Arc<Self>,
         until: Instant,
         run: impl FnOnce(&mut Transaction) -> Result<R, E>,
-    ) -> Result<(Vec<u8>, R), E> {
+    ) -> (Vec<u8>, Result<R, E>) {
         let time = self.peek(|table| latest(table));
         let mut transaction = Transaction::new(self, time, until, Access::Shared);
         // Use a separate adder id, because the leader writes these increments. Sharing the sum that
         // this process updates directly could lose one of two concurrent increments.
         transaction.adder = Incarnation(!self.me.0);
-        let result = run(&mut transaction)?;
-        let reads = transaction.reads.iter();
-        let records = reads.map(|(key, seen)| (key, seen.as_ref().map(|it| name(it.entry().dot))));
+        let result = run(&mut transaction);
+        if result.is_err() {
+            transaction.writes.clear();
+        }
+        let records = transaction.reads.iter().map(|(key, seen)| {
+            (key.clone(), entry_fingerprint(key, seen.as_ref().map(Kept::entry)))
+        });
         let collections = transaction.collections.read.iter();
         let writes = transaction.writes.iter().map(|(key, new)| Write {
             key: key.clone(),
@@ -65,12 +67,12 @@ impl SharedTable {
             renews: new.owner.is_some(),
         });
         let proposal = Proposal {
-            records: records.map(|(key, seen)| (key.clone(), seen)).collect(),
+            records: records.collect(),
             collections: collections.map(|(key, seen)| (key.clone(), fingerprint(seen))).collect(),
             writes: writes.collect(),
         };
         let call = postcard::to_extend(&proposal, vec![PROPOSAL]).expect("a vector takes any size");
-        Ok((call, result))
+        (call, result)
     }
 }
 
@@ -89,7 +91,7 @@ pub(crate) fn decide(transaction: &mut Transaction, proposal: &[u8]) -> &'static
 /// Applies the writes of a proposal. Returns false if anything that it read differs on this node.
 fn accept(transaction: &mut Transaction, proposal: Proposal) -> Result<bool, TransactionError> {
     for (key, seen) in proposal.records {
-        if transaction.last_write(&key)?.map(|receipt| name(receipt.dot())) != seen {
+        if transaction.stored(&key, |entry| entry_fingerprint(&key, entry))? != seen {
             return Ok(false);
         }
     }
@@ -109,8 +111,10 @@ fn accept(transaction: &mut Transaction, proposal: Proposal) -> Result<bool, Tra
     Ok(true)
 }
 
-fn name(dot: Dot) -> DotName {
-    (dot.origin.0, dot.seq)
+/// Hashes the dot and the value. The dot alone would not do: a value that a policy merges from
+/// siblings has the dot of the newest one, whichever older siblings a node has.
+fn entry_fingerprint(key: &[u8], entry: Option<EntryRef<'_>>) -> Option<u64> {
+    fingerprint_of(key, &entry?)
 }
 
 fn fingerprint(collection: &Option<Arc<Collection>>) -> u64 {

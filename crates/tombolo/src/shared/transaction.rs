@@ -373,7 +373,7 @@ impl Transaction {
     }
 
     /// Calls `look` with the stored entry of a key, and records the read for validation.
-    fn stored<R>(
+    pub(super) fn stored<R>(
         &mut self,
         key: &[u8],
         look: impl FnOnce(Option<EntryRef<'_>>) -> R,

@@ -51,7 +51,8 @@ impl Waiters {
         // the stack in groups, which needs no allocation.
         loop {
             let mut due: [Option<Waker>; 64] = [const { None }; 64];
-            let waiting = &mut self.line.lock().waiting;
+            let mut line = self.line.lock();
+            let waiting = &mut line.waiting;
             let mut count = 0;
             while count < due.len() && waiting.front().is_some_and(|first| first.seq <= seq) {
                 due[count] = waiting.pop_front().map(|first| first.waker);
@@ -61,6 +62,7 @@ impl Waiters {
             if waiting.is_empty() && waiting.capacity() > 4_096 {
                 *waiting = VecDeque::new();
             }
+            drop(line);
             woken += count;
             if count < due.len() {
                 // Store the count before waking the last group, because those writers read it at
@@ -145,7 +147,22 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_from_one_nudge_to_the_next_is_woken_by_it_if_it_has_no_timer() {
+    fn a_waker_runs_without_the_lock() {
+        struct Inline(Waiters);
+
+        impl Wake for Inline {
+            fn wake(self: Arc<Self>) {
+                assert!(!self.0.line.is_locked());
+            }
+        }
+
+        let inline = Arc::new(Inline(Waiters::default()));
+        inline.0.register(1, &Waker::from(Arc::clone(&inline)), false);
+        inline.0.release(1);
+    }
+
+    #[test]
+    fn a_nudge_wakes_a_writer_without_a_timer_that_waited_at_the_last_nudge() {
         let waiters = Waiters::default();
         let count = Arc::new(Count(AtomicUsize::new(0)));
         let waker = Waker::from(Arc::clone(&count));

@@ -114,9 +114,9 @@ impl RawTable {
     ///
     /// `run` reads this node's copy, without a lock. The leader applies the writes as one batch if
     /// every key that `run` read is unchanged on the leader. Otherwise `run` is called again, so it
-    /// must have no other effects. Only a run that the leader accepts is guaranteed to have seen a
-    /// consistent state. Each run costs a round trip to the leader, and a pass over all members of
-    /// the collections that it read.
+    /// must have no other effects. The run whose result or error is returned saw a consistent
+    /// state; earlier runs may not have. Each run costs a round trip to the leader, and a pass over
+    /// all members of the collections that it read.
     ///
     /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
     /// will do. [`Database::transaction`](crate::Database::transaction) has an example.
@@ -135,10 +135,10 @@ impl RawTable {
         let deadline = Instant::now() + timeout.min(LONGEST);
         self.check(0).map_err(AtomicError::from)?;
         loop {
-            let (call, result) = self.part(key).propose(deadline.into_std(), &mut run)?;
+            let (call, result) = self.part(key).propose(deadline.into_std(), &mut run);
             let (acked, answer) = self.ask_to_call(key, call, ack, deadline).await?;
             if *answer == *ACCEPTED {
-                return Ok((acked, result));
+                return Ok((acked, result?));
             }
             // Give the conflicting write time to reach this node before retrying.
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -231,3 +231,20 @@ async fn a_transaction_that_fails_writes_nothing() {
     assert!(matches!(database.transaction(fails).await, Err(DatabaseError::OtherType)));
     assert_eq!(database.transaction(draw).await.unwrap(), 1);
 }
+
+#[tokio::test]
+async fn a_transaction_that_fails_on_outdated_data_runs_again() {
+    let (nodes, _) = cluster(1).await;
+    let database = nodes[0].database("shop").await.unwrap();
+    let raw = nodes[0].raw_table("shop").unwrap();
+    let withdraw = |at: &mut Transaction| {
+        let is_covered = at.read(b"funds", |found| found.is_some())?;
+        if !is_covered {
+            // The deposit arrives just after the read.
+            raw.put(b"funds", b"100", None).unwrap();
+            return Err(DatabaseError::OtherType);
+        }
+        Ok(at.delete(b"funds")?)
+    };
+    assert!(database.transaction(withdraw).await.unwrap());
+}

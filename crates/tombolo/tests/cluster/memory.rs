@@ -169,6 +169,27 @@ async fn the_eviction_of_a_large_collection_goes_on_without_further_writes() {
 }
 
 #[tokio::test]
+async fn a_plan_does_not_evict_the_collection_that_it_extends() {
+    let node = start("n1", &[]).await;
+    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let table = node.create_table("large", newest.clone()).await.unwrap();
+    let add = |numbers: std::ops::Range<u32>| {
+        let fill = |at: &mut Transaction| {
+            numbers.map(u32::to_be_bytes).try_for_each(|name| {
+                at.put_part(PartKey::member(CollectionType::Set, b"set", &name), b"", None)
+            })
+        };
+        table.plan(b"set", fill).unwrap().0.step()
+    };
+    add(0..200).unwrap();
+    let max_memory = Some(table.info().bytes as u64);
+    let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
+    node.admin().alter("large", evicts).unwrap();
+    assert_eq!(add(200..210), Err(WriteError::MemoryFull));
+    assert_eq!(node.memory().evicted, 0);
+}
+
+#[tokio::test]
 async fn only_records_that_expire_are_evicted_if_that_is_declared() {
     let far = tombolo::raw::unix_millis() + 10_000_000;
     let expires = |number: u32| (!number.is_multiple_of(4)).then_some(far + u64::from(number));
