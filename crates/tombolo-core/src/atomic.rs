@@ -5,9 +5,9 @@
 //! executes it. A node that has the op knows that the request was executed, and does not execute it
 //! again.
 //!
-//! Ids are forgotten early: every request names the number below which its asker has all replies
-//! (after RIFL: Lee, Park, Kejriwal, Matsushita and Ousterhout,
-//! "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015).
+//! Ids are forgotten early: every request names its *floor*, the number below which its asker has
+//! all replies (after RIFL: Lee, Park, Kejriwal, Matsushita and Ousterhout, "Implementing
+//! Linearizability at Large Scale and Low Latency", SOSP 2015).
 
 use crate::clock::Dot;
 use crate::entry::EntryRef;
@@ -18,77 +18,77 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// One request of one process.
+/// The id of an atomic request, unique in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId {
-    /// The process that asks.
+    /// The process that made the request.
     pub origin: Incarnation,
-    /// Its number among the requests of the asker, over all tables.
+    /// Sequence number of the request among those of its asker, over all tables.
     pub number: u64,
 }
 
 /// The state that a key must have for an operation to be executed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expect {
-    /// Anything or nothing.
+    /// No condition: the key may or may not have a value.
     Anything,
-    /// Nothing.
+    /// The key must have no value.
     Absent,
-    /// Some value.
+    /// The key must have a value.
     Present,
-    /// This very value.
+    /// The key must have exactly this value.
     Value(Box<[u8]>),
 }
 
 /// The expiry of a written value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expiry {
-    /// By the table's default.
+    /// The table's default time to live applies.
     Default,
     /// The new value keeps the expiry of the old one. Without an old value, the table's default
     /// applies.
     Keep,
-    /// At this moment.
+    /// The value expires at this time.
     At(Millis),
 }
 
 /// The change that an operation makes to a key.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Edit {
-    /// It holds this value from now on.
+    /// Sets the key to a new value.
     Put {
         /// The value.
         value: Box<[u8]>,
         /// The expiry of the new value.
         expiry: Expiry,
     },
-    /// It holds nothing from now on.
+    /// Deletes the key.
     Delete,
     /// Appends these bytes to the value.
     Append(Box<[u8]>),
-    /// Adds this to the value, which is a 64-bit number in decimal digits. A missing value counts
-    /// as 0.
+    /// Adds this amount to the value, a 64-bit integer in decimal digits. A missing value counts as
+    /// 0.
     Add(i64),
-    /// Adds this to the value, which is a number in decimal digits. A missing value counts as 0.
+    /// Adds this amount to the value, a float in decimal digits. A missing value counts as 0.
     AddFloat(f64),
 }
 
 /// A request to the leader of a table.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Request {
-    /// Its name.
+    /// The id of the request.
     pub id: RequestId,
-    /// The asker waits for no request below this number any more.
+    /// Lowest request number for which the asker may still be waiting.
     pub floor: u64,
-    /// Number of earlier attempts. The answer that nothing was done counts only for the last one:
-    /// an earlier attempt may still be on its way.
+    /// Number of the attempt. A reply that nothing was done counts only for the latest attempt,
+    /// because an earlier attempt may still be in flight.
     pub attempt: u32,
     /// The operation to execute.
     pub operation: Operation,
-    /// Number of nodes that must have the write before the answer, the leader included. If none is
-    /// given, every node that is linked with the leader.
+    /// Number of nodes that must have the write before the reply, the leader included. `None` means
+    /// every node that is linked with the leader.
     pub copies: Option<u32>,
-    /// For how many milliseconds the leader may wait for that.
+    /// Time limit of the leader's wait for acknowledgements, in milliseconds.
     pub patience: u32,
 }
 
@@ -102,12 +102,12 @@ pub enum Operation {
     Call(Box<[u8]>),
 }
 
-/// A change of one key, on a condition.
+/// A conditional change of one key.
 #[derive(Clone, PartialEq, Debug)]
 pub struct KeyOperation {
     /// The key.
     pub key: Box<[u8]>,
-    /// On what condition.
+    /// The condition that the key must meet.
     pub expect: Expect,
     /// The change to make.
     pub edit: Edit,
@@ -118,28 +118,28 @@ pub struct KeyOperation {
 /// The part of a request that travels with the op that executes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestRef<'a> {
-    /// The request.
+    /// The id of the request.
     pub id: RequestId,
-    /// The asker waits for no request below this number any more.
+    /// Lowest request number for which the asker may still be waiting.
     pub floor: u64,
-    /// The result for the asker, besides the fact that it was executed.
+    /// The result to return to the asker, if the operation has one.
     pub told: Option<&'a [u8]>,
-    /// True if that result is too large to be remembered: more than [`TOLD_BYTES`].
+    /// True if the result is too large to be remembered: more than [`TOLD_BYTES`].
     pub lost: bool,
 }
 
-/// A request that was carried out.
+/// An executed request, remembered so that no leader executes it again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Remembered {
-    /// The request.
+    /// The id of the request.
     pub id: RequestId,
-    /// The asker waits for no request below this number any more.
+    /// Lowest request number for which the asker may still be waiting.
     pub floor: u64,
-    /// The write that carried it out.
+    /// The write that executed the request.
     pub dot: Dot,
-    /// The result for the asker, besides the fact that it was executed.
+    /// The result to return to the asker, if the operation has one.
     pub told: Option<Arc<[u8]>>,
-    /// True if that result was too large to be remembered.
+    /// True if the result was too large to be remembered.
     pub lost: bool,
     /// True if the sender will soon forget the request.
     pub old: bool,
@@ -148,20 +148,23 @@ pub struct Remembered {
 /// The answer of a leader to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// It is done.
+    /// The request was executed.
     Done(Done),
-    /// The key does not have the expected value, but this one. Nothing was done.
+    /// The key does not meet the condition, so nothing was changed. Carries the key's current
+    /// value.
     Unmet(Option<Arc<[u8]>>),
     /// The request cannot be executed by any node. Nothing was done.
     Refused(Refused),
-    /// It was carried out by a leader that is gone, and nobody in this island is known to have what
-    /// it wrote. It may be lost, or come when another island joins; it is not carried out again.
+    /// The outcome is unknown: a leader that is gone may have executed the request, and no node of
+    /// this island is known to have the write. The write may be lost, or may arrive when another
+    /// island joins. The request is not executed again.
     Uncertain,
-    /// The node that was asked is not the leader, or not ready yet. It did nothing. Ask again.
+    /// The node is not the leader, or is not ready yet. Nothing was done, and the asker should
+    /// retry.
     Again,
 }
 
-/// A request that was carried out, as its asker is told.
+/// The reply to a request that was executed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Done {
     /// The write that executed the request. `None` if there was nothing to change.
@@ -170,12 +173,13 @@ pub struct Done {
     /// it. For [`Edit::Add`] and [`Edit::AddFloat`] the new number, for [`Edit::Append`] the new
     /// length in decimal digits.
     pub told: Option<Arc<[u8]>>,
-    /// True if that result is lost. It had more than [`TOLD_BYTES`], and the leader that executed
-    /// the request ended before it could answer, or its answer was dropped from a full queue.
+    /// True if the result is lost. The result had more than [`TOLD_BYTES`], and the leader that
+    /// executed the request ended before it could reply, or its reply was dropped from a full
+    /// queue.
     pub lost: bool,
-    /// The nodes that have it, besides the leader.
+    /// Names of the nodes that are known to have the write, besides the leader.
     pub by: Arc<[String]>,
-    /// The nodes that were waited for in vain.
+    /// Names of the nodes that the leader waited for, but that did not acknowledge the write.
     pub missing: Vec<String>,
 }
 
@@ -183,14 +187,14 @@ pub struct Done {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// The key holds something else than a number of that kind.
+    /// The key's value is not a number of the type that the operation needs.
     #[error("the value is not {0}")]
     NotANumber(&'static str),
-    /// The result does not fit into a number of that kind.
+    /// The result of the addition is out of range for its number type.
     #[error("the result would be out of range")]
     OutOfRange,
-    /// Key and value together would be larger than a record may be, or the answer of a procedure
-    /// larger than a message.
+    /// Key and value together would exceed the size limit of a record, or a procedure's result that
+    /// of a message.
     #[error("the value would be too large")]
     TooLarge,
     /// The leader's program has no procedure that could be called.
@@ -215,36 +219,37 @@ pub enum Refused {
     },
 }
 
-/// Limit of bytes up to which a result travels with the op, for a leader that is asked again.
+/// Size limit in bytes of a result that travels with its op, so that a later leader can repeat the
+/// reply.
 pub const TOLD_BYTES: usize = 4_096;
 
-/// The name of the numbers of [`Edit::Add`] in errors.
+/// The description of an integer in the errors of [`Edit::Add`].
 pub const INTEGER: &str = "an integer or out of range";
-/// The name of the numbers of [`Edit::AddFloat`] in errors.
+/// The description of a float in the errors of [`Edit::AddFloat`].
 pub const FLOAT: &str = "a valid float";
 
 /// Limits of the value that an operation writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Room {
-    /// Its largest size in bytes.
+    /// Maximum size of the value, in bytes.
     pub most: usize,
-    /// False if it must not be longer than the value that it replaces, because the memory is full.
+    /// False if memory is full, so that the new value must not be longer than the old one.
     pub may_grow: bool,
 }
 
 /// The decision on an operation, given the value that the key shows.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Decision {
-    /// To be written.
+    /// Write a value.
     Put {
         /// The value.
         value: Box<[u8]>,
-        /// The time from which it counts as deleted; by the table's default if none is given.
+        /// Expiry time of the value. `None` means the table's default.
         expires: Option<Millis>,
         /// The result for the asker.
         told: Option<Arc<[u8]>>,
     },
-    /// To be deleted.
+    /// Delete the key.
     Delete {
         /// The result for the asker.
         told: Option<Arc<[u8]>>,
@@ -253,12 +258,13 @@ pub enum Decision {
     Nothing,
     /// The condition is not met.
     Unmet(Option<Arc<[u8]>>),
-    /// It cannot be done.
+    /// The operation is refused.
     Refused(Refused),
 }
 
 impl Reply {
-    /// Returns true if the operation changed something. Then the answer counts for every attempt.
+    /// Returns true if the operation made a write. Such a reply counts for every attempt of the
+    /// request.
     pub fn is_done(&self) -> bool {
         matches!(self, Reply::Done(Done { dot: Some(_), .. }))
     }
@@ -344,6 +350,7 @@ fn number(digits: String, expires: Option<Millis>) -> Decision {
 fn sum(value: Option<&[u8]>, by: i64) -> Result<i64, Refused> {
     let Some(value) = value else { return Ok(by) };
     let text = core::str::from_utf8(value).ok();
+    // Accept only the canonical form: `parse` alone would also take "+1" and "01".
     let known = text.and_then(|text| text.parse::<i64>().ok().filter(|n| n.to_string() == text));
     known.ok_or(Refused::NotANumber(INTEGER))?.checked_add(by).ok_or(Refused::OutOfRange)
 }

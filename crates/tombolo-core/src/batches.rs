@@ -1,8 +1,8 @@
 //! Batches: writes that readers of the table see together or not at all, on every node.
 //!
-//! The store shows all writes of a batch in one step, on every node. A sync keeps them together as
-//! well. So every node remembers the keys of a batch until the batch is stable (rule 6), and sends
-//! their content in one chunk to a peer that lacks it.
+//! The store shows all writes of a batch in one step, on every node. A sync keeps a batch together
+//! as well. So every node remembers the keys of a batch until the batch is stable (rule 6), and
+//! sends their content in one chunk to a peer that lacks it.
 
 use crate::clock::Dot;
 use crate::id::Incarnation;
@@ -12,8 +12,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Limit of the bytes that remembered batches take. The oldest are forgotten first. A node that was
-/// away at that time receives their records one by one.
+/// Memory limit of the remembered batches, in bytes. The oldest batches are forgotten first. A node
+/// that still lacks a forgotten batch receives its records one by one.
 const REMEMBERED: usize = 4 << 20;
 
 /// Memory in bytes of a remembered batch, and of each of its keys, without the bytes of the key
@@ -23,18 +23,18 @@ const OVERHEAD: usize = 64;
 /// A key that a batch wrote, with the dots that it replaced there.
 type KeyWrite = (Arc<[u8]>, Box<[Dot]>);
 
-/// A batch that is not known to be everywhere.
+/// A batch of writes that is not stable yet.
 pub struct Batch {
     /// The first write of the batch. The dots of the others follow it without a gap.
     pub first: Dot,
-    /// Number of its writes.
+    /// Number of writes in the batch.
     pub count: u64,
     /// The keys that the batch wrote, each once, with the dots that it replaced there.
     pub keys: Box<[KeyWrite]>,
 }
 
 impl Batch {
-    /// Its last write.
+    /// The dot of the batch's last write.
     pub fn last(&self) -> Dot {
         Dot { seq: self.first.seq.saturating_add(self.count.saturating_sub(1)), ..self.first }
     }
@@ -46,10 +46,10 @@ impl Batch {
     }
 }
 
-/// The batches that are not known to be everywhere.
+/// The batches that are not stable yet.
 #[derive(Default)]
 pub struct Batches {
-    /// In the order in which they came.
+    /// The batches, in the order in which they arrived.
     by_age: BTreeMap<u64, Batch>,
     by_first: BTreeMap<Dot, u64>,
     by_key: BTreeMap<Arc<[u8]>, BTreeSet<u64>>,
@@ -81,7 +81,8 @@ impl Batches {
             // A batch may write a key several times.
             keys.entry(key).or_default().extend(replaces);
         }
-        // A single key is replicated as a whole anyway. A known batch comes again with each sync.
+        // A single key is replicated atomically anyway. Syncs may repeat a batch that is known
+        // already.
         if keys.len() < 2 || self.by_first.contains_key(&first) {
             return;
         }
@@ -114,11 +115,10 @@ impl Batches {
         }
     }
 
-    /// Forgets batches that every member has, until they have `most` keys together. Returns true if
-    /// there may be more. `stable` returns the sequence number up to which the dots of an origin
-    /// are stable.
+    /// Forgets stable batches, and stops after about `most` keys. Returns true if more may be left.
+    /// `stable` returns the sequence number up to which the dots of an origin are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64, most: usize) -> bool {
-        // Stability takes a look at every member, so it is computed once for each origin.
+        // Computing stability visits every member, so the result is cached for each origin.
         let mut reach: BTreeMap<Incarnation, u64> = BTreeMap::new();
         let mut found: Vec<u64> = Vec::new();
         let mut keys = 0;

@@ -1,4 +1,4 @@
-//! The content of a table: its replica, and all that has to change together with it.
+//! The content of a table: its replica, and all state that must change together with the replica.
 //!
 //! Every change of a key goes through this type. So no change can miss the conflict ledger or the
 //! change feed.
@@ -22,8 +22,8 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// The replica of a table, with the parts that follow its changes, and what peers learn besides the
-/// records.
+/// The replica of a table, with its conflicts, change feed, batches, renewals and executed
+/// requests.
 pub struct Content<S> {
     replica: Replica<S>,
     conflicts: Conflicts,
@@ -42,7 +42,7 @@ impl<S: Store> Content<S> {
         Content { replica, conflicts, feed, batches, renewals, executed }
     }
 
-    /// The replica, to read.
+    /// Read access to the replica.
     pub fn replica(&self) -> &Replica<S> {
         &self.replica
     }
@@ -62,24 +62,23 @@ impl<S: Store> Content<S> {
         &self.feed
     }
 
-    /// The change feed, to take what is new.
+    /// Mutable access to the change feed.
     pub fn feed_mut(&mut self) -> &mut Feed {
         &mut self.feed
     }
 
-    /// The batches that are not known to be everywhere.
+    /// The batches that are not stable yet.
     pub fn batches(&self) -> &Batches {
         &self.batches
     }
 
-    /// The batches, to remember more.
+    /// Mutable access to the remembered batches.
     pub fn batches_mut(&mut self) -> &mut Batches {
         &mut self.batches
     }
 
-    /// Forgets the deletes that every member has, and such batches with some `most` keys. Returns
-    /// true if there may be more. `stable` returns the sequence number up to which the dots of an
-    /// origin are stable.
+    /// Forgets stable deletes, and stable batches up to about `most` keys. Returns true if more may
+    /// be left. `stable` returns the sequence number up to which the dots of an origin are stable.
     pub fn forget_stable(
         &mut self,
         stable: impl Fn(Incarnation, &Replica<S>) -> u64,
@@ -89,12 +88,12 @@ impl<S: Store> Content<S> {
         self.batches.forget_stable(|origin| stable(origin, &self.replica), most)
     }
 
-    /// The deletes that renewals are compared with.
+    /// The recent deletes that renewals are checked against.
     pub fn renewals(&self) -> &Renewals {
         &self.renewals
     }
 
-    /// The deletes that renewals are compared with, to forget them.
+    /// Mutable access to the recent deletes that renewals are checked against.
     pub fn renewals_mut(&mut self) -> &mut Renewals {
         &mut self.renewals
     }
@@ -104,17 +103,17 @@ impl<S: Store> Content<S> {
         &self.executed
     }
 
-    /// The executed atomic operations, to learn of more.
+    /// Mutable access to the executed atomic operations.
     pub fn executed_mut(&mut self) -> &mut Executed {
         &mut self.executed
     }
 
-    /// Keeps changes for watchers from now on. Returns the number of the last one so far.
+    /// Starts recording changes for watchers. Returns the number of the latest change.
     pub fn watch(&mut self) -> u64 {
         self.feed.watch(&mut self.replica)
     }
 
-    /// Publishes changes of records whose owners came or went. See [`Feed::publish_turned`].
+    /// Publishes changes of records whose owners went up or down. See [`Feed::publish_turned`].
     pub fn publish_turned(&mut self, most: usize) -> bool {
         self.feed.publish_turned(&self.replica, most)
     }
@@ -146,14 +145,14 @@ impl<S: Store> Content<S> {
         self.conflicts.note_discarded(key, discarded, now);
     }
 
-    /// Applies an altered declaration. The conflicts that it decides stay until
+    /// Applies an altered declaration. Siblings that lose under the new policy stay until
     /// [`Content::judge_anew`].
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.replica.adopt(declaration, epochs);
         self.conflicts.adopt(declaration, self.replica.time());
     }
 
-    /// Removes the siblings that the rules do not keep any more.
+    /// Removes the siblings that lose under the current policy.
     pub fn judge_anew(&mut self) {
         for key in self.conflicts.keys() {
             self.replica.judge_anew(&key);
@@ -192,8 +191,7 @@ impl<S: Store> Content<S> {
         Some(self.replica.written(&event))
     }
 
-    /// Remembers that the write `dot` executed a request, which has an id and a floor, with the
-    /// answer `told`.
+    /// Remembers that the write `dot` executed the request `id`, with the result `told`.
     pub fn executed_by(
         &mut self,
         dot: Dot,
@@ -205,7 +203,7 @@ impl<S: Store> Content<S> {
         self.executed.learn(Remembered { id, floor, dot, told, lost, old: false });
     }
 
-    /// Merges an op that a peer sent, just as its writer made it (rule 3).
+    /// Merges an op from a peer, with the exact causal context of its writer (rule 3).
     #[inline]
     pub fn merge_op(&mut self, op: &OpRef<'_>) {
         // The request counts as executed even if the write is overwritten already.
@@ -215,8 +213,7 @@ impl<S: Store> Content<S> {
         self.follow_event(op.key, &op.entry);
     }
 
-    /// Removes `dots` from `key`, and adds `new`, which some writer made with or without having
-    /// seen them.
+    /// Removes `dots` from `key` and adds `new`, whose writer may or may not have seen those dots.
     pub fn merge(&mut self, key: &[u8], dots: &[Dot], new: Option<EntryRef<'_>>) {
         self.replica.merge(key, dots, new, false);
         match &new {
@@ -231,9 +228,9 @@ impl<S: Store> Content<S> {
         self.follow(key);
     }
 
-    /// Ends expired values and removes records of superseded owners, in one step of a sweep that
-    /// begins at `from`. Returns the start of the next step, none at the end of the store, and the
-    /// number of records that were looked at.
+    /// Removes expired values and records of superseded owners, in one step of a sweep that begins
+    /// at `from`. Returns the start of the next step (`None` at the end of the store), and the
+    /// number of records examined.
     pub fn sweep(
         &mut self,
         from: u64,
@@ -258,7 +255,7 @@ impl<S: Store> Content<S> {
         self.follow(key);
     }
 
-    /// Writes an outcome in the place of `dots`, which `key` holds or another island wrote.
+    /// Writes an outcome that replaces `dots`, which `key` holds or another island wrote.
     pub fn write_outcome(
         &mut self,
         now: Millis,
@@ -284,14 +281,15 @@ impl<S: Store> Content<S> {
         Some((key, self.replica.written(&event)))
     }
 
-    /// Hands the last change of the replica, which `event` made, to the parts that follow it.
+    /// Passes the replica's last change, caused by `event`, to the conflicts, the feed and the
+    /// renewals.
     #[inline]
     fn follow_event(&mut self, key: &[u8], event: &EntryRef<'_>) {
         self.follow(key);
         self.renewals.on_event(key, event, &self.replica);
     }
 
-    /// Hands the last change of the replica to the parts that follow it.
+    /// Passes the replica's last change to the conflicts and the feed.
     #[inline]
     fn follow(&mut self, key: &[u8]) {
         self.conflicts.on_change(key, &mut self.replica);

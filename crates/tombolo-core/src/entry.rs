@@ -9,26 +9,27 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Properties of a write that travel with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Mark {
-    /// The epoch of the table's declaration when it was written. The rules of that epoch judge the
-    /// event on every node, whenever it arrives there.
+    /// The epoch of the table's declaration at the time of the write. The rules of that epoch apply
+    /// to the event on every node, whenever the event arrives there.
     pub epoch: u8,
-    /// True if it is the outcome of a conflict. Siblings that are all outcomes are not resolved
-    /// again (rule 8).
+    /// True if the write is the outcome of a conflict. Siblings that are all outcomes are not
+    /// resolved again (rule 8).
     pub outcome: bool,
     /// The process that the record belongs to (rule 10), if that is not the origin of its dot: the
     /// leader writes for the process that asked.
     pub owner: Option<Incarnation>,
-    /// The write that made the value, in a renewal (rule 9). In a table without tombstones a delete
-    /// has it, too: that of the value which it removed.
+    /// In a renewal, the write that created the value (rule 9). In a table without tombstones, a
+    /// delete also names the write that created the deleted value.
     pub original: Option<Original>,
 }
 
-/// The write that made a value. Another process may have given out the same stamp.
+/// The write that created a value. The stamp alone is not unique, because another process may have
+/// issued the same one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Original {
-    /// Its stamp.
+    /// The stamp of the write.
     pub stamp: Stamp,
-    /// The origin of its dot.
+    /// The process that made the write.
     pub origin: Incarnation,
 }
 
@@ -37,11 +38,11 @@ pub struct Original {
 pub struct EntryRef<'a> {
     /// Id of the write.
     pub dot: Dot,
-    /// Its place among concurrent writes.
+    /// Hybrid logical clock stamp, which orders concurrent writes.
     pub stamp: Stamp,
-    /// Epoch and owner of the write, and true for an outcome.
+    /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
-    /// From when on it counts as deleted, by each node's own clock (rule 9).
+    /// Expiry time of the value, in cluster time (rule 9).
     pub expires: Option<Millis>,
     /// The value; none in a tombstone.
     pub value: Option<&'a [u8]>,
@@ -53,19 +54,19 @@ impl EntryRef<'_> {
         self.mark.owner.unwrap_or(self.dot.origin)
     }
 
-    /// Returns true if a reader sees it at `now`.
+    /// Returns true if the entry has a value that has not expired at `now`.
     pub fn is_visible(&self, now: Millis) -> bool {
         self.value.is_some() && self.expires.is_none_or(|at| now < at)
     }
 
-    /// The order of rule 7: the higher stamp wins, the origin decides between equal stamps. What
-    /// was written after an alteration comes after what was not, so that the order and the rules
-    /// of the epochs agree on every node.
+    /// Returns true if this event ranks above `other` (rule 7). The higher stamp wins, and the
+    /// origin breaks ties. An event of a later epoch always ranks higher, so that the order agrees
+    /// with the rules of the epochs on every node.
     pub fn wins_over(&self, other: &EntryRef<'_>) -> bool {
         self.rank() > other.rank()
     }
 
-    /// The write that made the value: this one, unless it is a renewal.
+    /// The write that created the value: this event itself, unless the event is a renewal.
     pub fn original(&self) -> Original {
         self.mark.original.unwrap_or(Original { stamp: self.stamp, origin: self.dot.origin })
     }
@@ -75,7 +76,7 @@ impl EntryRef<'_> {
         Rank(self.mark.epoch, self.original(), self.stamp, self.dot)
     }
 
-    /// A copy that owns its value.
+    /// A copy of the entry that owns its value.
     pub fn to_entry(&self) -> Entry {
         Entry {
             dot: self.dot,
@@ -109,11 +110,11 @@ pub struct Rank(pub u8, pub Original, pub Stamp, pub Dot);
 pub struct Entry {
     /// Id of the write.
     pub dot: Dot,
-    /// Its place among concurrent writes.
+    /// Hybrid logical clock stamp, which orders concurrent writes.
     pub stamp: Stamp,
-    /// Epoch and owner of the write, and true for an outcome.
+    /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
-    /// From when on it counts as deleted.
+    /// Expiry time of the value.
     pub expires: Option<Millis>,
     /// The value; none in a tombstone.
     pub value: Option<Arc<[u8]>>,
@@ -135,13 +136,13 @@ impl Entry {
 /// A change that a local caller makes to a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change<'a> {
-    /// The key holds `value` from now on, until `expires` if that is given.
+    /// Sets the key to `value`, with an optional expiry.
     Put {
         /// The new value.
         value: &'a [u8],
-        /// The time from which the value counts as deleted.
+        /// Expiry time of the value.
         expires: Option<Millis>,
-        /// The process that the record is to belong to; this one if none is given.
+        /// The owner of the record; `None` means this process.
         owner: Option<Incarnation>,
     },
     /// The key keeps its value with another expiry. A renewal ranks below every write
@@ -149,12 +150,12 @@ pub enum Change<'a> {
     Renew {
         /// The value that the key shows.
         value: &'a [u8],
-        /// The new time from which the value counts as deleted.
+        /// The new expiry time of the value.
         expires: Option<Millis>,
         /// The process that the record belongs to.
         owner: Incarnation,
     },
-    /// The key holds nothing from now on.
+    /// Deletes the key.
     Delete,
 }
 

@@ -1,11 +1,11 @@
-//! Rejections of the core; each says what state it leaves.
+//! Errors of the core. Each error says what state it leaves.
 
 use crate::declaration::{Declaration, DeclarationError, Kind};
 use alloc::boxed::Box;
 use alloc::string::String;
 
-/// A table is declared differently on another node, or was on this one. The declaration that was
-/// asked for was not made.
+/// A table is already declared differently, on this node or another. The requested declaration was
+/// not made.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "table {table:?} is declared {theirs} on {peer} and {ours} here; {}",
@@ -35,16 +35,16 @@ impl DeclarationMismatch {
 /// Error of declaring a table. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DeclareError {
-    /// It cannot be kept.
+    /// The declaration is invalid.
     #[error(transparent)]
     Invalid(#[from] DeclarationError),
     /// The table is declared differently.
     #[error(transparent)]
     Mismatch(Box<DeclarationMismatch>),
-    /// It is to be restored, and was dropped since.
+    /// The table was dropped after the snapshot from which it is being restored.
     #[error("the table {0:?} was dropped")]
     Dropped(String),
-    /// The node has as many tables as it may have.
+    /// The node has reached its limit of tables.
     #[error(
         "there is no room for the table {0:?}: a cluster has at most {most} tables, and each \
          fragment counts as one; drop a table, or keep the records in one that is there",
@@ -54,7 +54,7 @@ pub enum DeclareError {
 }
 
 impl DeclareError {
-    /// Number of tables that can be declared. A table with fragments counts as so many.
+    /// Maximum number of tables that can be declared. Each fragment counts as one table.
     pub const MOST: usize = 16_384;
 }
 
@@ -65,7 +65,8 @@ pub enum DropError {
     /// There is no such table.
     #[error("there is no table {0:?}")]
     Unknown(String),
-    /// Every name whose table was dropped is remembered.
+    /// The limit of dropped names is reached. The name of every dropped table is remembered for
+    /// ever.
     #[error(
         "tables of {most} names were dropped, and no more are remembered; delete the records of \
          {0:?} instead, and use the same names again",
@@ -75,8 +76,8 @@ pub enum DropError {
 }
 
 impl DropError {
-    /// Number of names that can be dropped. All of them take some 10 MB on every node, and as much
-    /// on every new link.
+    /// Maximum number of dropped table names. A full list takes about 10 MB on every node, and is
+    /// sent on every new link.
     pub const MOST: usize = 100_000;
 }
 
@@ -87,7 +88,7 @@ pub enum AlterError {
     /// There is no such table.
     #[error("there is no table {0:?}; create it")]
     Unknown(String),
-    /// The new declaration cannot be kept.
+    /// The new declaration is invalid.
     #[error(transparent)]
     Invalid(#[from] DeclarationError),
     /// The kind of the records cannot be altered.
@@ -98,18 +99,20 @@ pub enum AlterError {
     Kind {
         /// The table.
         table: String,
-        /// The kind that it has.
+        /// The table's current kind.
         ours: Kind,
-        /// The kind that it was to get.
+        /// The requested kind.
         wanted: Kind,
     },
-    /// The objects of a bag are told apart by what the policy named when they were written.
+    /// The second key of a bag cannot be altered, because the bag's objects are stored under that
+    /// key.
     #[error(
         "the second key of the bag {0:?} cannot be altered, because its objects are kept by it; \
          create another table and move the records"
     )]
     Per(String),
-    /// Every key would have to move to another fragment.
+    /// The number of fragments cannot be altered, because keys would have to move between
+    /// fragments.
     #[error(
         "table {table:?} has fragments={ours}, which cannot be altered; \
          create another table with fragments={wanted} and move the records"
@@ -117,9 +120,9 @@ pub enum AlterError {
     Fragments {
         /// The table.
         table: String,
-        /// The number that it has.
+        /// The current number of fragments.
         ours: u16,
-        /// The number that it was to get.
+        /// The requested number of fragments.
         wanted: u16,
     },
     /// The policy names a field that cannot exist. The node machine does not know fields, so its
@@ -132,7 +135,7 @@ pub enum AlterError {
          without ttl or owner_down=hide; delete them first, or create another table"
     )]
     Collections(String),
-    /// Every alteration is remembered, and there is room for 255.
+    /// The table has reached the limit of 255 alterations.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),
 }

@@ -1,8 +1,7 @@
 //! The atomic operations that are known to be executed (rule 12).
 //!
-//! Each node remembers executed requests. So the next leader does not execute a request again whose
-//! answer was lost. The requests travel with the ops that they caused, and in the responses of
-//! syncs.
+//! Each node remembers executed requests. So the next leader does not repeat a request whose reply
+//! was lost. The requests travel with the ops that they caused, and in the responses of syncs.
 
 use crate::atomic::{Remembered, RequestId, RequestRef};
 use crate::clock::Dot;
@@ -13,12 +12,12 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Milliseconds for which a request is remembered whose asker has not confirmed the answer: at
-/// least so long, and at most three times. Requests give up after half of it.
+/// Minimum time in milliseconds for which a request is remembered while its asker has not confirmed
+/// the reply. The maximum is three times as long. Askers give up after half of the minimum.
 const REMEMBERED: u64 = 600_000;
 
-/// Number of changes of the span after which a request is forgotten. The first can come at once,
-/// because a table learns the time only at its next tick. So can the second, at the end of a span.
+/// Number of span changes after which a request is forgotten. Two changes can come at once: one
+/// because a table learns the time only at its next tick, and one at the end of a span.
 const SPANS: u64 = 3;
 
 /// The executed requests of one table.
@@ -37,7 +36,7 @@ pub struct Executed {
 /// The requests of one process.
 #[derive(Default, Debug)]
 struct Asker {
-    /// All requests below this number have their answers.
+    /// The asker has the replies to all requests below this number.
     floor: u64,
     done: BTreeMap<u64, Execution>,
 }
@@ -47,16 +46,16 @@ struct Asker {
 pub struct Execution {
     /// The write that executed the request.
     pub dot: Dot,
-    /// The answer to the asker.
+    /// The result to return to the asker.
     pub told: Option<Arc<[u8]>>,
-    /// True if the answer was too large to be remembered.
+    /// True if the result was too large to be remembered.
     pub lost: bool,
     learned: u64,
     span: u64,
 }
 
 impl Executed {
-    /// The number below which all requests of `asker` have their answers.
+    /// The number below which `asker` has the replies to all its requests.
     pub fn floor(&self, asker: Incarnation) -> u64 {
         self.askers.get(&asker).map_or(0, |asker| asker.floor)
     }
@@ -76,7 +75,7 @@ impl Executed {
         self.learned.len()
     }
 
-    /// Learns that the op of a peer executed a request.
+    /// Records the request that a peer's op executed, if there is one.
     pub fn on_op(&mut self, op: &OpRef<'_>) {
         if let Some(RequestRef { id, floor, told, lost }) = op.request {
             let told = told.map(Arc::from);
@@ -84,12 +83,12 @@ impl Executed {
         }
     }
 
-    /// Adds executed requests that a peer has told of.
+    /// Records executed requests that a peer has sent.
     pub fn learn_all(&mut self, requests: &[Remembered]) {
         requests.iter().for_each(|request| self.learn(request.clone()));
     }
 
-    /// Learns of an executed request.
+    /// Records an executed request.
     pub fn learn(&mut self, remembered: Remembered) {
         let Remembered { id, floor, dot, told, lost, old } = remembered;
         let asker = self.askers.entry(id.origin).or_default();
@@ -100,7 +99,8 @@ impl Executed {
         }
         let is_known = id.number < asker.floor || asker.done.contains_key(&id.number);
         if !is_known {
-            // A request that is old at the peer must not be young here, and be told back later.
+            // Keep an old request old. Otherwise two nodes could refresh each other's copy with
+            // every sync.
             let span = self.span.saturating_sub(old.into());
             asker.done.insert(id.number, Execution { dot, told, lost, learned: self.next, span });
             self.learned.insert(self.next, id);
@@ -108,11 +108,11 @@ impl Executed {
         }
     }
 
-    /// Forgets the requests that were learned of [`SPANS`] spans ago.
+    /// Forgets the requests that were recorded [`SPANS`] spans ago.
     pub fn tick(&mut self, now: Millis) {
         let period = now.0 / REMEMBERED;
-        // Counted, not taken from the clock: the first tick of a new table would otherwise forget
-        // the requests before it.
+        // Spans are counted, not read from the clock. Otherwise the first tick of a new table would
+        // forget all earlier requests.
         self.span += u64::from(period != self.period);
         self.period = period;
         // The oldest come first, so the first request that is young enough ends the search.
@@ -134,12 +134,12 @@ impl Executed {
         }
     }
 
-    /// Returns the remembered requests from the number `after` on, up to some `most` bytes, and the
-    /// number to go on with.
+    /// Returns the remembered requests starting at position `after`, up to about `most` bytes, and
+    /// the position at which to continue.
     pub fn after(&self, after: u64, most: usize) -> (Vec<Remembered>, u64) {
         let mut found = Vec::new();
         let mut bytes = 0;
-        // In the order of learning, so that requests which are learned during a sync still come.
+        // Requests are ordered by arrival, so those recorded during a sync are still sent.
         for (number, id) in self.learned.range(after..) {
             if bytes >= most {
                 return (found, *number);

@@ -1,9 +1,9 @@
 //! The change feed: numbered changes of each key, for watchers of the table.
 //!
-//! A watcher that applies the changes of a key in their order, beginning with what the key showed
-//! before them, ends with what it shows now. A change may be published twice, and so may the delete
-//! of a key that held nothing; none is left out. Readers stop seeing an expired value at once, and
-//! its delete is published when the sweep ends it.
+//! A watcher that starts from a key's value and applies the key's changes in order ends with the
+//! current value. No change is left out, but a change may be published twice, and a delete may be
+//! published for a key that held nothing. Readers stop seeing an expired value at once, and its
+//! delete is published when the sweep removes the value.
 
 use crate::entry::Entry;
 use crate::id::Incarnation;
@@ -21,15 +21,15 @@ const OVERHEAD: usize = 128;
 /// The kind of a change, as a reader of the key sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ChangeKind {
-    /// The key shows a value, and showed none.
+    /// The key has a visible value, and had none before.
     Insert,
-    /// The key shows a value in the place of another.
+    /// The key's visible value was replaced by another.
     Update,
-    /// The key shows nothing any more.
+    /// The key no longer has a visible value.
     Delete,
-    /// The key shows nothing any more, because the owner of its value is down (rule 10).
+    /// The key no longer has a visible value, because the owner of its value is down (rule 10).
     Hidden,
-    /// The key shows a value because its owner is up, or another because an owner is down.
+    /// A value became visible because its owner is up, or because the owner of a sibling is down.
     Shown,
     /// The key holds more concurrent values than before, and they differ (rule 8).
     Conflict,
@@ -44,29 +44,30 @@ pub struct KeyChange {
     pub key: Arc<[u8]>,
     /// The kind of the change.
     pub kind: ChangeKind,
-    /// The value that the key shows, the newest of several. For a [`Delete`](ChangeKind::Delete)
-    /// and for [`Hidden`](ChangeKind::Hidden) the value that it showed or held until then.
+    /// The newest visible value of the key. For [`Delete`](ChangeKind::Delete) and
+    /// [`Hidden`](ChangeKind::Hidden), the value that the key had until then.
     pub value: Arc<[u8]>,
-    /// The time from which that value counts as deleted.
+    /// Expiry time of the value.
     pub expires: Option<Millis>,
-    /// True if the key holds several values that differ. The policy of the table says which one it
-    /// shows, and must be asked when the change is read, outside of every lock.
+    /// True if the key holds several differing values. The table's policy picks the visible value,
+    /// and must be called when the change is read, outside of every lock.
     pub contested: bool,
 }
 
-/// The changes after a number are not kept any more, or the number was never given.
+/// Error: the changes after the requested number are no longer kept, or the number was never
+/// issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooOld;
 
 /// The change feed of one table. It keeps nothing until somebody watches the table.
 #[derive(Debug)]
 pub struct Feed {
-    /// Limit of bytes that the kept changes take.
+    /// Memory limit of the kept changes, in bytes.
     limit: usize,
     open: Option<Box<Open>>,
 }
 
-/// The feed of a table that is watched, or was once.
+/// The feed of a table that has had at least one watcher.
 #[derive(Default, Debug)]
 struct Open {
     /// The newest changes.
@@ -74,13 +75,14 @@ struct Open {
     bytes: usize,
     /// The number of the last change.
     head: u64,
-    /// The head when [`Feed::take_changed`] was called last.
+    /// The value of `head` at the last call of [`Feed::take_changed`].
     taken: u64,
-    /// Owners that came or went, and whose records are being walked.
+    /// Owners that went up or down, and whose records are being scanned.
     turned: BTreeSet<Incarnation>,
-    /// The start of the next step of that walk; none when the walk is over.
+    /// Start of the next step of the scan for those owners' records; `None` when the scan is
+    /// complete.
     next: Option<u64>,
-    /// Keys that the walk found and whose change is still to be published.
+    /// Keys that the scan found and whose change is still to be published.
     due: Vec<Box<[u8]>>,
 }
 
@@ -90,7 +92,7 @@ impl Feed {
         Feed { limit, open: None }
     }
 
-    /// Keeps changes from now on. Returns the number of the last one so far.
+    /// Starts recording changes. Returns the number of the latest change.
     pub fn watch<S: Store>(&mut self, replica: &mut Replica<S>) -> u64 {
         replica.delta_mut().start_recording();
         self.open.get_or_insert_default().head
@@ -100,12 +102,12 @@ impl Feed {
     ///
     /// # Errors
     ///
-    /// If they are not kept any more.
+    /// If those changes are no longer kept.
     pub fn since(&self, number: u64, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
         let Open { changes, head, .. } = self.open.as_deref().ok_or(TooOld)?;
-        // Numbers have no gaps, so those of the kept changes follow from the last one.
+        // Change numbers have no gaps, so the first kept number follows from the last one.
         let missed = head - changes.len() as u64;
-        // A number above the head is that of an earlier process, and says nothing here.
+        // A number above the head comes from an earlier process, and is meaningless here.
         let known = number.checked_sub(missed).filter(|_| number <= *head);
         let skip = known.ok_or(TooOld)? as usize;
         Ok(changes.iter().skip(skip).take(most).cloned().collect())
@@ -117,7 +119,7 @@ impl Feed {
         core::mem::replace(&mut open.taken, open.head) != open.head
     }
 
-    /// Follows the last change of the replica, which was made to `key`.
+    /// Publishes the replica's last change, which was made to `key`.
     #[inline]
     pub fn on_change<S: Store>(&mut self, key: &[u8], replica: &Replica<S>) {
         if self.open.is_some()
@@ -137,25 +139,25 @@ impl Feed {
         }
     }
 
-    /// Begins a walk over the records of owners that became hidden or visible.
+    /// Starts a scan for the records of owners that became hidden or visible.
     pub fn on_owners(&mut self, turned: BTreeSet<Incarnation>) {
         if let Some(open) = self.open.as_mut().filter(|_| !turned.is_empty()) {
             open.turned.extend(turned);
-            // A walk under way may have passed records of these owners already.
+            // Restart the scan: a scan under way may already have passed records of these owners.
             open.next = Some(0);
         }
     }
 
-    /// Returns true if changes of records whose owners came or went are still to be published.
+    /// Returns true if changes of records whose owners went up or down are still to be published.
     pub fn is_turning(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.next.is_some() || !open.due.is_empty())
     }
 
-    /// Publishes some of those changes: does one step of the walk, or publishes some `most` bytes
-    /// of what it found. Returns false if there was nothing to do.
+    /// Publishes changes caused by owners that went up or down: scans one step if no keys are
+    /// pending, then publishes about `most` bytes. Returns false if there was nothing to do.
     pub fn publish_turned<S: Store>(&mut self, replica: &Replica<S>, most: usize) -> bool {
         let Some(open) = &mut self.open else { return false };
-        // Publish what a step found before the next step, so that `due` stays small.
+        // Publish the pending keys before scanning further, so that `due` stays small.
         if open.due.is_empty() {
             let Some(from) = open.next else { return false };
             open.find_due(from, replica);
@@ -187,13 +189,13 @@ impl Feed {
 }
 
 impl Open {
-    /// Does the step of the walk that begins at `from`.
+    /// Scans one step of the store, starting at `from`, for records of owners that went up or down.
     fn find_due<S: Store>(&mut self, from: u64, replica: &Replica<S>) {
         // Only keys are collected here. Their values are read when the change is published, and may
         // be newer by then.
         let Open { turned, due, .. } = self;
         self.next = replica.store().walk(from, &mut |key, entry| {
-            // The entries of one key are neighbours in the list.
+            // The entries of one key are visited one after the other.
             let is_new = due.last().is_none_or(|last| **last != *key);
             if is_new && entry.value.is_some() && turned.contains(&entry.owner()) {
                 due.push(key.into());
@@ -209,7 +211,7 @@ fn size(change: &KeyChange) -> usize {
     change.key.len() + change.value.len() + OVERHEAD
 }
 
-/// The change of `key` for its readers, if its values were `before` and are `after` now.
+/// The change that readers see when the values of `key` go from `before` to `after`.
 fn change_between<S: Store>(
     key: &[u8],
     before: &[Entry],
@@ -231,7 +233,8 @@ fn change_between<S: Store>(
     change(key, kind, of, contested)
 }
 
-/// The state of `key` as a change: of the kind `shows` if readers see a value, else `shows_none`.
+/// The current state of `key` as a change: of kind `shows` if a value is visible, else
+/// `shows_none`.
 fn standing<S: Store>(
     key: &[u8],
     shows: ChangeKind,

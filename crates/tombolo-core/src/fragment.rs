@@ -1,32 +1,32 @@
-//! The names of tables between nodes. Below the node machine, each fragment is a table of its own.
-//! So is each generation: the table that is created again after a drop (rule 14). Fragment 0 of
-//! generation 0 has the same name as the table.
+//! The internal names of tables, as nodes exchange them. Below the node machine, each fragment is a
+//! table of its own. So is each generation: the table that is created again after a drop (rule 14).
+//! Fragment 0 of generation 0 has the same name as the table.
 
 use crate::id::{TableId, mix};
 use alloc::format;
 use alloc::string::String;
 
-/// Stands between the name of a table and the number of a fragment. Users' names have no control
-/// characters, so that no table of theirs is called like a fragment.
+/// Separator between a table name and a fragment number. User-chosen names have no control
+/// characters, so they cannot collide with the name of a fragment.
 const FRAGMENT: char = '\u{1}';
 
-/// Stands between the name of a table and the number of its generation.
+/// Separator between a table name and a generation number.
 const GENERATION: char = '\u{2}';
 
 /// Longest name of a table, in bytes.
 const LONGEST: usize = 255;
 
-/// Returns true if users can call a table so.
+/// Returns true if `name` is a valid table name for users.
 pub fn is_table_name(name: &str) -> bool {
     (1..=LONGEST).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
-/// Returns true if a table, or a fragment of one, can be called so between nodes.
+/// Returns true if `name` is a valid internal name of a table or fragment.
 pub fn is_full_name(name: &str) -> bool {
     is_table_name(split(name).0)
 }
 
-/// The name between nodes of a fragment of the table that users call `base`.
+/// The internal name of a fragment of the table that users call `base`.
 pub fn full_name(base: &str, generation: u32, fragment: u16) -> String {
     let mut name = String::from(base);
     if generation > 0 {
@@ -38,7 +38,7 @@ pub fn full_name(base: &str, generation: u32, fragment: u16) -> String {
     name
 }
 
-/// The users' name, the generation and the fragment that [`full_name`] made `name` of.
+/// Splits an internal name into table name, generation and fragment: the inverse of [`full_name`].
 pub(crate) fn split(name: &str) -> (&str, u32, u16) {
     let (rest, fragment) = match name.rsplit_once(FRAGMENT) {
         Some((rest, number)) => (rest, number.parse().unwrap_or(0)),
@@ -48,7 +48,7 @@ pub(crate) fn split(name: &str) -> (&str, u32, u16) {
         Some((base, number)) => (base, number.parse().unwrap_or(0)),
         None => (rest, 0),
     };
-    // Of the ways to write a number only one is a name.
+    // Accept only the canonical spelling of the numbers, so that each fragment has one name.
     if full_name(base, generation, fragment) == name {
         (base, generation, fragment)
     } else {
@@ -56,7 +56,7 @@ pub(crate) fn split(name: &str) -> (&str, u32, u16) {
     }
 }
 
-/// The fragment of `of` that a key lies in, the same on every node.
+/// The fragment that holds `key` in a table with `of` fragments, the same on every node.
 ///
 /// The result is independent of [`part_of`](crate::part_of). So the keys of one fragment spread
 /// over all parts, like the keys of a whole table.
@@ -67,8 +67,8 @@ pub fn fragment_of(key: &[u8], of: u16) -> u16 {
         word[..chunk.len()].copy_from_slice(chunk);
         mix(hash ^ u64::from_le_bytes(word))
     });
-    // The upper half of the product lies in `0..of`. This is faster than a division, and every
-    // access needs it.
+    // The upper half of the product lies in `0..of`. This is faster than a division, which matters
+    // because every access computes the fragment.
     ((u128::from(hash) * u128::from(of)) >> 64) as u16
 }
 

@@ -16,10 +16,10 @@ pub struct NodeId {
 }
 
 impl NodeId {
-    /// The short name of this incarnation in dots and version vectors.
+    /// The hash that identifies this incarnation in dots and version vectors.
     pub fn incarnation(&self) -> Incarnation {
         // FNV-1a, written out because the result must never change: version vectors on disk and on
-        // all nodes name origins by it.
+        // all nodes identify origins by this hash.
         let mut hash = 0xcbf2_9ce4_8422_2325u64;
         for byte in self.name.bytes() {
             hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -35,7 +35,7 @@ impl NodeId {
 }
 
 impl Incarnation {
-    /// The number of no process. It stands for the asker of a record that is kept for later.
+    /// An id that no process has. This id stands in for the asker when a snapshot is recorded.
     pub const NOBODY: Incarnation = Incarnation(0);
 }
 
@@ -47,9 +47,8 @@ impl fmt::Display for NodeId {
 
 /// A 64-bit hash of a [`NodeId`]: the origin of a dot.
 ///
-/// Sixty-four bits name an origin everywhere, in memory and on the wire, so that no node has to
-/// translate another's numbering. Two incarnations of one cluster that collide are as likely as
-/// 2⁻⁶⁴ a pair.
+/// The hash identifies an origin everywhere, in memory and on the wire, so that no node has to
+/// translate another's numbering. Any two incarnations collide with a probability of 2⁻⁶⁴.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u64);
 

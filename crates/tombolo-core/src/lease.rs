@@ -30,32 +30,34 @@ pub enum Served<'a> {
         written: Written<'a>,
         /// The value that was written; none for a delete.
         value: Option<Box<[u8]>>,
-        /// The answer to the asker.
+        /// The result to return to the asker.
         told: Option<Arc<[u8]>>,
     },
-    /// The request was executed before, by a write that must be waited for.
+    /// The request was executed earlier. The reply must wait until that write is acknowledged.
     Known {
         /// The write.
         dot: Dot,
-        /// The answer to the asker.
+        /// The result to return to the asker.
         told: Option<Arc<[u8]>>,
-        /// True if the answer was too large to be remembered.
+        /// True if the result was too large to be remembered.
         lost: bool,
     },
-    /// The answer can go out at once.
+    /// Nothing was written, so the reply can be sent at once.
     Reply(Reply),
-    /// Nobody waits for the request any more.
+    /// The asker no longer waits for the request.
     Stale,
 }
 
-/// The result of a procedure's run, when its changes were to be written.
+/// The result of committing the changes of a procedure.
 #[derive(Debug)]
 pub enum Committed {
-    /// The changes were written. This is the last write, which must be waited for.
+    /// The changes were written. Carries the last write, whose acknowledgement the reply must wait
+    /// for.
     Wrote(Dot),
     /// Nothing was to be written, so the answer can go out at once.
     Unwritten,
-    /// A key that the procedure read has changed since. Nothing was written: run it again.
+    /// A key that the procedure read has changed since. Nothing was written: run the procedure
+    /// again.
     Changed,
     /// The request has an answer already, or must not be executed here.
     Served(Served<'static>),
@@ -77,7 +79,7 @@ impl Lease {
         self.held
     }
 
-    /// Notes that this node holds the leases of all members of its island, or no longer does.
+    /// Sets the flag that this node holds the leases of all members of its island.
     pub fn set_held(&mut self, held: bool) {
         self.held = held;
     }
@@ -86,7 +88,7 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// If it has fewer.
+    /// If the island has fewer members than the quorum.
     pub fn check_quorum(&self, peers: &Peers) -> Result<(), Refused> {
         let members = peers.len() as u32 + 1;
         if members < self.quorum {
@@ -96,7 +98,7 @@ impl Lease {
     }
 
     /// Returns the result of a request that was executed before, or must not be executed. `None` if
-    /// it is to be executed now.
+    /// the request is to be executed now.
     pub fn early_result<S: Store>(
         &self,
         id: RequestId,
@@ -105,13 +107,13 @@ impl Lease {
     ) -> Option<Served<'static>> {
         let asker = id.origin;
         let executed = content.executed();
-        // No write of a replaced process is let in where records go with their owner.
+        // Tables with `owner_down=hide` accept no write for a superseded process.
         if id.number < executed.floor(asker) || content.replica().refuses_owner(asker) {
             return Some(Served::Stale);
         }
         if let Some(Execution { dot, told, lost, .. }) = executed.find(id) {
-            // Every event of the island came here with the leases. If the write did not, another
-            // island may have it, or nobody.
+            // The syncs for the leases brought every event of this island. A missing write is on
+            // another island, or lost.
             if !peers.has_taken_in(*dot, content.replica()) {
                 return Some(Served::Reply(Reply::Uncertain));
             }

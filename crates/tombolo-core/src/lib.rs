@@ -1,13 +1,14 @@
 //! The replication rules of Tombolo as pure state machines.
 //!
-//! Two machines live here. A [`Table`] is one replicated table: local writes, ops of peers,
-//! anti-entropy, acknowledgements, stability. It is small and total, and in production whichever
-//! thread has the data runs it under the table's short lock. A [`Node`] is everything slower:
-//! members, links, declarations, which sync to start and when; one driver owns it.
+//! The crate has two state machines. A [`Table`] is one replicated table: local writes, ops of
+//! peers, anti-entropy, acknowledgements, stability. Its steps are short and never fail. In
+//! production, the thread that has the data runs them under the table's lock. A [`Node`] is
+//! everything slower: members, links, declarations, which sync to start and when; one driver owns
+//! it.
 //!
-//! This crate refuses to know wall time, wire bytes, sockets, threads, tasks and randomness. Time
+//! This crate knows nothing of wall time, wire bytes, sockets, threads, tasks and randomness. Time
 //! comes in as [`Millis`], choices come in as events, and what must happen outside goes out as
-//! [`Effect`]s. So a simulator can drive the very code that ships.
+//! [`Effect`]s. So a simulator can drive the same code that ships.
 //!
 //! The rules that the code cites by number ("rule 4") are those of `docs/replication.md`.
 

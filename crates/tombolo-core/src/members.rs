@@ -1,9 +1,9 @@
 //! The members of the cluster, as told by handshakes, reports and the membership protocol (rule 1).
 //!
 //! All nodes forget a member that is gone. [`Member::forgotten`] counts how often, and the larger
-//! number wins wherever two nodes compare what they know. A process that hears that it was
-//! forgotten objects with the next number, as in SWIM. So only a living process can return; the
-//! outdated word of a node that was away brings back no dead one.
+//! count wins whenever two nodes compare their lists. A process that learns that it was forgotten
+//! refutes this with the next count, as in SWIM. So only a live process can return; stale gossip
+//! from a node that was away cannot revive a dead one.
 
 mod former;
 mod known;
@@ -17,7 +17,7 @@ use alloc::vec::Vec;
 use former::{Former, Judged};
 pub use known::Known;
 
-/// Number of members that said goodbye and are still shown, the newest ones.
+/// Number of departed members that are still listed; the most recent ones are kept.
 const LEFT_SHOWN: usize = 16;
 
 /// A member as nodes describe it to each other.
@@ -25,11 +25,12 @@ const LEFT_SHOWN: usize = 16;
 pub struct Member {
     /// The process.
     pub id: NodeId,
-    /// The address where it can be dialled, by its own word.
+    /// The address that the member advertises for dialling.
     pub address: String,
-    /// True if it said goodbye.
+    /// True if the member said goodbye.
     pub left: bool,
-    /// Counts how often it was forgotten and came back: an odd number while it is forgotten.
+    /// Incremented each time the member is forgotten or comes back: odd while the member is
+    /// forgotten.
     pub forgotten: u32,
     /// Processes that the member was linked with, by its last report.
     pub linked_to: Vec<Incarnation>,
@@ -38,8 +39,8 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns true while the member is forgotten. It ends that by an objection, which it sends
-    /// when it hears of it.
+    /// Returns true while the member is forgotten. A live member refutes this as soon as it finds
+    /// out.
     pub fn is_forgotten(&self) -> bool {
         self.forgotten % 2 == 1
     }
@@ -48,11 +49,12 @@ impl Member {
 /// The state of a member, as this node judges it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MemberState {
-    /// A link to it is up, or the membership protocol hears it.
+    /// A link to the member is up, or the membership protocol reports the member as alive.
     Up,
-    /// The member has no link to this node, and the membership protocol does not hear it.
+    /// The member has no link to this node, and the membership protocol does not report it as
+    /// alive.
     Down,
-    /// It said goodbye.
+    /// The member said goodbye.
     Left,
 }
 
@@ -62,7 +64,7 @@ words!(MemberState, "state of a member", "up, down or left",
 /// Cause of a member being down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DownCause {
-    /// It said goodbye.
+    /// The member said goodbye.
     Left,
     /// The link was lost, and no node hears the member.
     Silent,
@@ -70,19 +72,19 @@ pub enum DownCause {
     Superseded,
 }
 
-/// The last evidence of whether a process that is not linked still runs.
+/// The latest evidence on whether a process that is not linked is still running.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Evidence {
     /// There is no evidence: the process is linked, or never was.
     None,
-    /// Its link was lost in silence: it may be alive on the other side of a split.
+    /// The link timed out: the process may be alive on the other side of a network split.
     Silence,
-    /// The process closed its connections. The system does that when a process ends.
+    /// The process closed its connections. The operating system does that when a process ends.
     Closed,
     /// Nobody listens at the member's address, or another node does.
     Refused,
-    /// A process answers at its address, and there is no link all the same.
+    /// A process answers at the member's address, but no link comes up.
     Answered,
 }
 
@@ -92,7 +94,7 @@ words!(Evidence, "kind of evidence", "none, silence, closed, refused or answered
 
 /// The members of the cluster: the newest incarnation of each name.
 ///
-/// A member that is down stays one until it is superseded, says goodbye, or is forgotten.
+/// A member that is down remains a member until it is superseded, says goodbye, or is forgotten.
 #[derive(Debug)]
 pub struct Members {
     me: Known,
@@ -121,23 +123,24 @@ pub enum ForgetError {
         /// The other members, at most twenty.
         known: Vec<String>,
     },
-    /// It is the node that was asked.
+    /// The name is this node's own.
     #[error("{0:?} is this node; stop it, and it leaves the cluster")]
     OneSelf(String),
-    /// It is up, and would be a member again at once.
+    /// The member is up, and would be a member again at once.
     #[error("{0:?} is up; stop it, and it leaves the cluster")]
     Up(String),
 }
 
-/// No clock shows a later start, in microseconds since the Unix epoch: it is the year 292,000.
+/// Latest plausible start time of a process, in microseconds since the Unix epoch: about the year
+/// 292,000.
 pub const LATEST_START: u64 = u64::MAX / 2;
 
-/// Number of members up to which a node adds those that others report. Beyond it, a member is added
-/// only by a link.
+/// Limit of the members that a node accepts from gossip. Beyond the limit, only a direct link adds
+/// a member.
 const HEARSAY: usize = 2_000;
 
 impl Members {
-    /// Just this node.
+    /// Creates a member list that contains only this node.
     pub fn new(id: NodeId, address: String, now: Millis) -> Members {
         let member = Member {
             id,
@@ -167,12 +170,12 @@ impl Members {
         self.others.values()
     }
 
-    /// Grows whenever there is something new to tell.
+    /// Version of the member list, which grows with every change that peers must learn.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The members as other nodes are told of them, this node included, and the former members.
+    /// The member list as sent to other nodes, including this node and the former members.
     pub fn to_tell(&self) -> Vec<Member> {
         let all = core::iter::once(&self.me).chain(self.others.values());
         all.map(|known| known.member.clone()).chain(self.former.to_tell()).collect()
@@ -201,7 +204,7 @@ impl Members {
         up.map(|known| known.member.id.incarnation()).collect()
     }
 
-    /// The name and start of an incarnation, if it is the newest of its name.
+    /// The member with this incarnation, unless the incarnation is superseded.
     pub fn find(&self, incarnation: Incarnation) -> Option<&Known> {
         let mut all = core::iter::once(&self.me).chain(self.others.values());
         all.find(|known| known.member.id.incarnation() == incarnation)
@@ -218,15 +221,15 @@ impl Members {
         member || self.former.find(&id.name).as_ref() == Some(id)
     }
 
-    /// The process that took the place of `id`, if one is known.
+    /// The newer process that superseded `id`, if one is known.
     pub fn successor(&self, id: &NodeId) -> Option<NodeId> {
         let member = self.others.get(&id.name).map(|known| known.member.id.clone());
         member.or_else(|| self.former.find(&id.name)).filter(|newest| newest.supersedes(id))
     }
 
-    /// The newer process that has replaced this one. It counts only if most peers of this node are
-    /// linked with it. A report by a single peer may be wrong, or speak of a process that started
-    /// while the clock was ahead, and that ended long ago.
+    /// The newer process that has superseded this one, provided that most peers are linked with the
+    /// newer process. A single peer's report may be wrong, or may refer to a process that started
+    /// while its clock was ahead and ended long ago.
     pub fn superseded_by(&self) -> Option<&NodeId> {
         let rival = self.rival.as_ref()?;
         let peers = self.others.values().filter(|known| known.linked);
@@ -235,11 +238,11 @@ impl Members {
         (meet.len() > others.len()).then_some(rival)
     }
 
-    /// Takes in the report of another node about `member`. Returns true if it brings news.
+    /// Merges another node's report about `member`. Returns true if the report had new information.
     ///
-    /// If the member is linked, only two facts count, because others may be wrong about it: that it
-    /// was forgotten, to which this node objects, and that it said goodbye, which counts once the
-    /// link is gone.
+    /// Others may be wrong about a linked member, so only two facts count: that the member was
+    /// forgotten, which this node refutes, and that it said goodbye, which applies once the link is
+    /// gone.
     pub fn learn_from_others(&mut self, member: &Member, now: Millis) -> bool {
         let linked = self.others.get_mut(&member.id.name);
         let linked = linked.filter(|known| known.linked && known.member.id == member.id);
@@ -254,10 +257,11 @@ impl Members {
         self.learn(&told, now)
     }
 
-    /// Takes in the report of a process about itself, or that of another node about a process that
-    /// is not linked. Returns true if it brings news.
+    /// Merges a process's report about itself, or another node's report about a process that is not
+    /// linked. Returns true if the report had new information.
     pub fn learn(&mut self, member: &Member, now: Millis) -> bool {
-        // A start in the far future would make the process replace all later ones of its name.
+        // A start time in the far future would make the process supersede all later processes of
+        // its name.
         let news = member.id.started <= LATEST_START
             && self.is_believed(member, now)
             && self.learn_of(member, now);
@@ -265,9 +269,9 @@ impl Members {
         news
     }
 
-    /// Returns false for a successor of a linked process: a link is better evidence than the word
-    /// of another node, which may be made up. So the word is kept until the link is gone: nobody
-    /// tells it again. Also returns false if there is no room for another member.
+    /// Returns false for a reported successor of a linked process: a link is better evidence than
+    /// gossip, which may be false. The report is kept until the link is gone, because no node
+    /// repeats it. Also returns false if the member list is full.
     fn is_believed(&mut self, member: &Member, now: Millis) -> bool {
         let Some(known) = self.others.get_mut(&member.id.name) else {
             return self.others.len() < HEARSAY || member.id.name == self.me.member.id.name;
@@ -288,8 +292,8 @@ impl Members {
                 self.superseded.insert(member.id.incarnation());
                 return false;
             }
-            // The same process as the former member: only a higher count of forgetting brings it
-            // back.
+            // The report is about the former member itself: only a higher `forgotten` count brings
+            // it back.
             if newest == member.id {
                 match self.former.judge(member) {
                     Judged::Former => return false,
@@ -299,8 +303,8 @@ impl Members {
             } else {
                 self.superseded.insert(newest.incarnation());
             }
-            // The membership protocol tells only changes, so its last word moves along with the
-            // entry.
+            // The membership protocol reports only changes, so its last verdict is carried over to
+            // the new entry.
             let heard = self.former.remove(&member.id.name);
             self.meet(member, now);
             self.heard(&member.id, heard && newest == member.id, now);
@@ -314,8 +318,7 @@ impl Members {
             self.others.remove(&member.id.name);
             return self.meet(member, now);
         }
-        // An outdated word still names a process that is gone for good, which this node may not
-        // have known.
+        // A stale report still names a superseded process, which this node may not have known.
         if known.member.id.supersedes(&member.id) {
             self.superseded.insert(member.id.incarnation());
         }
@@ -332,7 +335,8 @@ impl Members {
     fn learn_of_own_name(&mut self, member: &Member) -> bool {
         let me = &mut self.me.member;
         if member.id == me.id && member.forgotten > me.forgotten {
-            // This process lives, and objects with the next even number, which is that of a member.
+            // This process is alive, so it refutes the report with the next even count, which means
+            // "member".
             me.forgotten = member.forgotten.checked_next_multiple_of(2).unwrap_or(u32::MAX - 1);
             return true;
         }
@@ -340,15 +344,15 @@ impl Members {
             self.superseded.insert(member.id.incarnation());
         }
         let newest = self.rival.as_ref().unwrap_or(&me.id);
-        // A successor that has ended again is no reason to stop.
+        // A successor that has left or was forgotten is no reason for this process to stop.
         if member.id.supersedes(newest) && !member.left && !member.is_forgotten() {
             self.rival = Some(member.id.clone());
         }
         false
     }
 
-    /// Adds a process that was unknown. Always returns true, because the process is news for
-    /// others, too.
+    /// Adds an unknown process. Always returns true, because other nodes must learn of the process
+    /// too.
     fn meet(&mut self, member: &Member, now: Millis) -> bool {
         if member.left || member.is_forgotten() {
             self.former.add(member);
@@ -359,7 +363,7 @@ impl Members {
         true
     }
 
-    /// Moves a member to the former ones.
+    /// Moves a member to the list of former members.
     fn retire(&mut self, name: &str) {
         if let Some(known) = self.others.remove(name) {
             self.former.add(&known.member);
@@ -367,22 +371,24 @@ impl Members {
         }
     }
 
-    /// Notes that a link to a process came up. So the process lives, whatever others reported.
+    /// Notes that a link to a process came up. The link proves that the process is alive, whatever
+    /// others reported.
     pub fn linked(&mut self, member: &Member, now: Millis) {
         // The member may be unknown, because a node adds only a limited number of members from
         // reports.
         self.learn_of(member, now);
         if let Some(returned) = self.former.revive(&member.id) {
-            // Of two counts the larger one holds on every node, so the return needs it.
+            // The larger `forgotten` count wins on every node, so the returning member needs the
+            // larger one.
             let member = Member { forgotten: returned.max(member.forgotten), ..member.clone() };
             self.meet(&member, now);
         }
         let id = &member.id;
-        // The newest known process of the name may be another than the linked one.
+        // The newest known process of this name may differ from the linked process.
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
             known.linked = true;
             known.heard = true;
-            // Others may have made up its goodbye.
+            // Trust the member itself: a goodbye that others reported may be false.
             known.member.left = member.left;
             known.evidence = Evidence::None;
             known.become_state(MemberState::Up, now);
@@ -390,9 +396,9 @@ impl Members {
         self.update_my_links();
     }
 
-    /// The link to `id` went down, because the peer `closed` its end or in silence. Whether the
-    /// process ended is for the membership protocol to say, or for its port. Returns true if a
-    /// newer process has its place now.
+    /// Notes that the link to `id` went down: `closed` by the peer, or else given up here. The
+    /// membership protocol or a refused connection decides later if the process has ended. Returns
+    /// true if deferred reports, such as that of a successor, changed the member list.
     pub fn unlinked(&mut self, id: &NodeId, closed: bool, now: Millis) -> bool {
         let mut succeeded = false;
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
@@ -410,7 +416,7 @@ impl Members {
         succeeded
     }
 
-    /// An attempt to dial `address` ended without a link to the member that should be there.
+    /// Records the evidence from a dial of `address` that did not reach the member expected there.
     pub fn probed(&mut self, address: &str, evidence: Evidence) {
         let others = self.others.values_mut();
         for known in others.filter(|known| !known.linked && known.member.address == address) {
@@ -418,7 +424,7 @@ impl Members {
         }
     }
 
-    /// A node answered at `address`: nobody else is there any more.
+    /// Notes that the node `by` answered at `address`, so no other member listens there any more.
     pub fn occupied(&mut self, address: &str, by: &NodeId) {
         let others = self.others.values_mut().filter(|known| known.member.id != *by);
         for known in others.filter(|known| !known.linked && known.member.address == address) {
@@ -426,7 +432,8 @@ impl Members {
         }
     }
 
-    /// The membership protocol heard `id`, or has given it up. A link that is up knows better.
+    /// Records that the membership protocol reports `id` as up or down. A live link overrules
+    /// "down".
     pub fn heard(&mut self, id: &NodeId, up: bool, now: Millis) {
         let Some(known) = self.others.get_mut(&id.name) else {
             self.former.heard(id, up);
@@ -436,8 +443,8 @@ impl Members {
         if known.member.left {
             return;
         }
-        // Also noted while the link is up: the protocol tells only changes, and its last word
-        // counts once the link is gone.
+        // Recorded even while the link is up: the protocol reports only changes, and its last
+        // verdict applies once the link is gone.
         known.heard = up;
         // A link that is up is better evidence than a suspicion.
         if up || !known.linked {
@@ -446,11 +453,11 @@ impl Members {
         }
     }
 
-    /// Declares members down if their port refuses and no living member is linked with them,
-    /// without waiting for the membership protocol. True if the state of any member changed.
+    /// Declares members down if their port refuses connections and no live member is linked with
+    /// them, without waiting for the membership protocol. True if the state of any member changed.
     pub fn judge(&mut self, now: Millis) -> bool {
         let refused = |known: &Known| known.evidence == Evidence::Refused;
-        // Members that the protocol has given up are down already, and need no evidence.
+        // Members that the protocol has declared down need no further evidence.
         let open = |known: &Known| {
             let doubtful = refused(known) || known.state == MemberState::Down;
             known.heard && !known.member.left && doubtful
@@ -470,8 +477,8 @@ impl Members {
         changed
     }
 
-    /// Returns true if a process is known to have ended: it said goodbye, a newer one has its name,
-    /// or its port refuses and no living member is linked with it.
+    /// Returns true if a process is known to have ended: it said goodbye, is superseded, or its
+    /// port refuses connections and no live member is linked with it.
     pub fn has_ended(&self, process: Incarnation) -> bool {
         self.find(process).is_none_or(|known| {
             let refused = known.evidence == Evidence::Refused;
@@ -494,7 +501,7 @@ impl Members {
         reached
     }
 
-    /// This node says goodbye.
+    /// Marks this node as having left the cluster.
     pub fn leave(&mut self) {
         self.me.member.left = true;
         self.version += 1;
@@ -513,7 +520,7 @@ impl Members {
         if known.state == MemberState::Up {
             return Err(ForgetError::Up(name.into()));
         }
-        // A goodbye is final and needs no count.
+        // A goodbye is final, so the `forgotten` count need not change.
         if !known.member.left {
             known.member.forgotten = known.member.forgotten.saturating_add(1);
         }
@@ -521,8 +528,8 @@ impl Members {
         Ok(())
     }
 
-    /// Forgets members that have been down for `forget_after` milliseconds, and those that said
-    /// goodbye so long ago or before many others. Returns true if there were any.
+    /// Forgets members that went down or said goodbye at least `forget_after` milliseconds ago, and
+    /// the oldest departed members beyond the limit. Returns true if any member was forgotten.
     pub fn forget_old(&mut self, forget_after: u64, now: Millis) -> bool {
         let gone = self.others.values().filter(|known| known.state != MemberState::Up);
         let mut old: Vec<(Millis, String, bool)> = gone
@@ -530,7 +537,7 @@ impl Members {
             .map(|known| (known.since, known.member.id.name.clone(), known.member.left))
             .collect();
         let mut left = old.iter().filter(|(.., left)| *left).count();
-        // By time, so that of too many goodbyes the oldest go.
+        // Sort by time, so that the oldest departed members are forgotten first.
         old.sort();
         old.retain(|(since, _, has_left)| {
             let crowded = *has_left && left > LEFT_SHOWN;

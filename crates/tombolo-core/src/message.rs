@@ -11,10 +11,10 @@
 //! after the writes that its asker made before, and a reply after the op; everything else overtakes
 //! ops that wait.
 //!
-//! When two nodes link, each declares its tables. A node that hears its own declaration of a table
-//! attaches the table: it first says where its new ops of the table start, then sends these on that
-//! link, and asks for what it lacks. A response is `Begin`, any number of `Chunk`s, `Done`. Ops are
-//! acknowledged by one cumulative number a batch.
+//! When two nodes link, each declares its tables. A node that receives a matching declaration
+//! attaches the table: it announces where its new ops start, sends those ops on the link, and
+//! requests a sync. A response is `Begin`, any number of `Chunk`s, `Done`. Each batch of ops is
+//! acknowledged by one cumulative sequence number.
 
 mod text;
 
@@ -62,7 +62,7 @@ pub enum Message {
         name: String,
         /// The declaration of the table at the sender.
         declaration: Declaration,
-        /// The earlier declarations.
+        /// The earlier declarations of the table.
         epochs: Epochs,
     },
     /// These tables were dropped (rule 14). Sent on a new link before the tables are declared, and
@@ -88,21 +88,21 @@ pub enum Message {
     Sync {
         /// The table.
         table: TableId,
-        /// The asker's number for this exchange; what belongs to an older one is ignored.
+        /// The asker's session number for this sync. Messages of older sessions are ignored.
         session: u64,
-        /// The step.
+        /// The request, or a part of the response.
         body: SyncBody,
     },
     /// The changes of the `seen` of `about` since the last report about it on this link (rule 6).
     Report {
         /// The table.
         table: TableId,
-        /// The process that has seen these events: the sender, or a member whose report the sender
-        /// passes on.
+        /// The process that has the reported `seen`: the sender, or a member whose report the
+        /// sender passes on.
         about: Incarnation,
         /// The components of `seen` that changed.
         seen: VersionVector,
-        /// The fingerprint that went with the whole `seen`.
+        /// The table's fingerprint at the reported `seen`.
         fingerprint: u64,
     },
     /// The sender holds its table apart from the receiver's, because both were written
@@ -111,12 +111,12 @@ pub enum Message {
     Apart {
         /// The table.
         table: TableId,
-        /// Number of nodes in its island.
+        /// Number of nodes in the sender's island.
         members: u32,
-        /// The lowest name among them.
+        /// The lowest node name in the sender's island.
         lowest: String,
-        /// True if that is a rehearsal. Then the receiver, which may have joined already, must wait
-        /// as well.
+        /// True if the hold is a rehearsal. The receiver must then hold its table too, even if it
+        /// has merged already.
         rehearsal: bool,
     },
     /// A message about the atomic operations on the table (rule 12).
@@ -126,21 +126,21 @@ pub enum Message {
         /// The message.
         body: AtomicMessage,
     },
-    /// The sender's way into its cluster (rule 1). Sent on a new link after all tables are
-    /// declared, and at every change.
+    /// The sender's progress in joining its cluster (rule 1). Sent on a new link after all tables
+    /// are declared, and at every change.
     Join(JoinState),
     /// The members that the sender knows (rule 1).
     Members(Vec<Member>),
-    /// The sender wants to know what the receiver's wall clock shows.
+    /// A request for the receiver's wall clock time.
     AskClock {
         /// The sender's steady clock, to be sent back.
         asked: Millis,
     },
     /// The answer to [`Message::AskClock`].
     Clock {
-        /// The time in the question.
+        /// The sender's steady clock from the request, echoed back.
         asked: Millis,
-        /// The wall clock.
+        /// The wall clock of the node that answers.
         wall: Millis,
     },
     /// A packet of the membership protocol, which the core does not read.
@@ -148,21 +148,21 @@ pub enum Message {
 }
 
 impl Message {
-    /// Returns true if it keeps its place among the ops of the data lane. Like them it is dropped
-    /// when too many wait. Nothing is lost by that, because the asker asks again.
+    /// Returns true if the message is queued in order with the ops of the data lane. Like ops, such
+    /// a message is dropped when the queue overflows. Nothing is lost, because the asker retries.
     pub fn goes_with_ops(&self) -> bool {
         use AtomicMessage::{Reply, Request};
         matches!(self, Message::Atomic { body: Request(_) | Reply { .. }, .. })
     }
 }
 
-/// The way of a process into its cluster.
+/// The progress of a process in joining its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum JoinState {
     /// The node is linked with no node that has joined.
     #[default]
     Searching,
-    /// It is linked with a node that has joined, and is being filled.
+    /// The node is linked with a node that has joined, and its tables are being filled.
     Joining,
     /// The node has every table of the cluster, or has begun the cluster. It stays in this state
     /// during a split.
@@ -172,23 +172,23 @@ pub enum JoinState {
 /// The steps of one sync.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SyncBody {
-    /// 4a: send me what I lack.
+    /// Rule 4a: the request for the entries that the asker lacks.
     Ask(Ask),
-    /// The responder knows other events of some origins that the question left out. The asker must
-    /// ask again, and name all origins of these parts.
+    /// The digest differs for some origins that the request omitted. The asker must ask again, and
+    /// name all origins of these digest parts.
     AskMore {
-        /// The parts.
+        /// The parts of the digest that must be named in full.
         parts: Vec<u8>,
     },
-    /// 4b: the answerer's `seen` at the capture.
+    /// Rule 4b: the start of the response, with the responder's `seen` at the capture.
     Begin(Begin),
-    /// 4c: a piece of the walk.
+    /// Rule 4c: one chunk of the entries that the asker lacks.
     Chunk(Chunk),
-    /// 4d: the walk is over.
+    /// Rule 4d: the end of the response.
     Done {
-        /// The live dots at the capture, for the origins whose `seen` or sum differed.
+        /// The live dots at the capture, for the origins whose `seen` or checksum differed.
         live: Vec<LiveSet>,
-        /// The answerer's `removed_ahead` at the capture.
+        /// The responder's removed-ahead dots at the capture.
         removed_ahead: Vec<Dot>,
     },
 }
@@ -196,9 +196,9 @@ pub enum SyncBody {
 /// A message between nodes about atomic operations (rule 12).
 #[derive(Clone, PartialEq, Debug)]
 pub enum AtomicMessage {
-    /// The sender's copy is open, so it may lead.
+    /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
-    /// The sender leads, and requests the receiver's lease.
+    /// The sender is the leader, and requests the receiver's lease.
     RequestLease {
         /// The sender's number for the lease.
         lease: u64,
@@ -218,15 +218,15 @@ pub enum AtomicMessage {
         /// The sender's number for the lease.
         lease: u64,
     },
-    /// The receiver leads, and should execute this request.
+    /// An atomic request for the receiver to execute as leader.
     Request(Request),
     /// The answer to a request of the receiver.
     Reply {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
         /// The number of the attempt that is answered.
         attempt: u32,
-        /// The answer.
+        /// The leader's reply.
         reply: Reply,
     },
 }
@@ -236,62 +236,62 @@ pub enum AtomicMessage {
 pub struct Ask {
     /// The asker's `seen`.
     pub seen: VersionVector,
-    /// The origins that `seen` and `sums` leave out; none if they name all.
+    /// The digest of the origins that `seen` and `sums` omit; `None` if no origin is omitted.
     pub rest: Option<Rest>,
     /// The asker's live dots that its `seen` does not cover.
     pub live_beyond: Dots,
-    /// The sums over the asker's live values, by origin; an absent origin has sum 0.
+    /// The checksums of the asker's live values, by origin; an absent origin has checksum 0.
     pub sums: BTreeMap<Incarnation, u64>,
     /// The purpose of the response.
     pub purpose: Purpose,
 }
 
-/// Checksums over the origins that a question does not name, because they are gone for good. A
-/// table keeps thousands of them (rule 5), and two nodes nearly always agree about them.
+/// Checksums over the origins that a sync request omits because they are gone for good. A table
+/// keeps thousands of such origins (rule 5), and two nodes nearly always agree about them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rest {
-    /// The parts of which every origin is named.
+    /// The parts of the digest whose origins are all named in the request.
     pub whole: Vec<u8>,
-    /// One sum for each of the 256 parts.
+    /// One checksum for each of the 256 parts of the digest.
     pub sums: Vec<u64>,
 }
 
-/// The beginning of an answer.
+/// The first message of a sync response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Begin {
-    /// S of rule 4b, as the components in which it differs from the `seen` of the question. A
-    /// component may also be lower than there.
+    /// The responder's `seen` at the capture (S of rule 4b), as the components that differ from the
+    /// `seen` of the request. A component may also be lower than in the request.
     pub seen: BTreeMap<Incarnation, u64>,
-    /// The answerer's clock. What `seen` covers may be a delete that the answerer has dropped
-    /// since, so that its stamp comes with no entry: the asker's next write must be newer all the
-    /// same.
+    /// The responder's hybrid logical clock. `seen` may cover a delete whose tombstone is gone, so
+    /// that no entry carries its stamp. The asker's next write must still be newer than that
+    /// delete.
     pub clock: Stamp,
-    /// The fingerprint that went with S: the two are a report of the answerer's.
+    /// The responder's fingerprint at the capture. Together with `seen` it serves as a report.
     pub fingerprint: u64,
-    /// Number of entries that the asker lacks. The asker measures its progress by it.
+    /// Number of entries that the asker lacks, for showing the progress of the sync.
     pub lacking: u64,
 }
 
 /// The purpose of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Purpose {
-    /// To join what the two have. From an island that is held apart it says that the asker no
-    /// longer holds.
+    /// Merges the responder's table into the asker's. From an asker that held its table apart, the
+    /// request also ends the hold.
     #[default]
     Join,
     /// Fills an empty table from several peers at once. This peer sends the part `index` of `of`,
-    /// by [`part_of`]. At its end nothing is claimed.
+    /// by [`part_of`]. The asker's `seen` does not advance at the end.
     Fill {
         /// Number of the part, from 0.
         index: u32,
-        /// Of how many.
+        /// Total number of parts.
         of: u32,
     },
-    /// To see what a join would do.
+    /// Previews a join, without merging anything.
     Look,
 }
 
-/// The part of `of` that a key lies in, the same on every node.
+/// The part that `key` falls into when the keys are split into `of` parts, the same on every node.
 pub fn part_of(key: &[u8], of: u32) -> u32 {
     // Not the hash of `fragment_of`: all keys of one fragment would fall into few parts.
     let hash = key.iter().fold(0, |hash, byte| mix(hash ^ u64::from(*byte)));
@@ -303,32 +303,32 @@ pub fn part_of(key: &[u8], of: u32) -> u32 {
 pub struct LiveSet {
     /// The origin.
     pub origin: Incarnation,
-    /// Its live dots.
+    /// The live dots of the origin.
     pub live: DotSet,
 }
 
-/// Keys that the asker lacks something of.
+/// One chunk of a sync response: keys with entries that the asker lacks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Chunk {
-    /// The answerer's `seen` when it read these keys, as far as it is beyond that of the capture.
+    /// The components of the responder's `seen` that advanced between the capture and the reading
+    /// of this chunk.
     pub seen_since: VersionVector,
     /// The keys.
     pub keys: Vec<ChunkKey>,
-    /// Requests that the answerer knows to be carried out. They come before what carried them out,
-    /// in chunks of their own: a broken sync must not leave an effect behind whose request is not
-    /// known.
+    /// Requests that the responder knows to be executed. They are sent before their writes, in
+    /// separate chunks: an interrupted sync must not leave a write whose request is unknown.
     pub requests: Vec<Remembered>,
     /// The batches that connect these keys. Readers at the asker see the keys change together. The
     /// asker remembers the batches, so that it can pass them on whole.
     pub batches: Vec<ChunkBatch>,
 }
 
-/// A batch that the keys of a chunk were written by.
+/// A batch that wrote keys of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkBatch {
-    /// Its first write.
+    /// The first write of the batch.
     pub first: Dot,
-    /// Number of writes in the batch. Their dots follow each other.
+    /// Number of writes in the batch. Their dots are consecutive.
     pub count: u64,
     /// The keys that the batch wrote, as positions in the chunk, each with the dots that the batch
     /// replaced. The asker must not show these beside the batch, even if they arrive later from
@@ -349,7 +349,7 @@ pub struct ChunkKey {
 }
 
 impl ChunkKey {
-    /// Returns true if `dot`, which is of the key, is live at the responder.
+    /// Returns true if the responder lists `dot` as live under this key.
     pub fn lists(&self, dot: Dot) -> bool {
         self.entries.iter().any(|entry| entry.dot == dot) || self.others.contains(&dot)
     }

@@ -11,7 +11,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 pub struct Peers {
     /// The peers that our ops go to.
     attached: BTreeMap<Incarnation, Progress>,
-    /// Peers that told where their ops start before ours went to them.
+    /// Peers that have attached to this node before this node attached to them.
     early: BTreeMap<Incarnation, Progress>,
     /// Peers that no writer waits for, because links to them keep breaking.
     doubted: BTreeSet<Incarnation>,
@@ -20,8 +20,8 @@ pub struct Peers {
 impl Peers {
     /// Sends our ops after `base` to `peer` from now on.
     pub fn attach(&mut self, peer: Incarnation, base: u64) {
-        // The peer may have attached first. Without that number its first op would look like one
-        // after a gap.
+        // The peer may have attached first. Keep its start number, or its first op would look like
+        // a gap.
         let early = self.early.remove(&peer);
         self.attached.insert(peer, early.unwrap_or_default().starting_at(base));
     }
@@ -37,7 +37,7 @@ impl Peers {
         self.attached.get(&peer)
     }
 
-    /// The progress of `peer`, to be changed.
+    /// Mutable access to the progress of `peer`.
     pub fn get_mut(&mut self, peer: Incarnation) -> Option<&mut Progress> {
         self.attached.get_mut(&peer)
     }
@@ -52,8 +52,8 @@ impl Peers {
         self.attached.len()
     }
 
-    /// Notes that the op `seq` of `peer` came in. Returns true if it is new, and none if our ops do
-    /// not go to the peer.
+    /// Notes the arrival of the op `seq` from `peer`. Returns true if the op is new, and `None` if
+    /// the peer is not attached.
     pub fn on_op<S: Store>(
         &mut self,
         peer: Incarnation,
@@ -61,14 +61,14 @@ impl Peers {
         replica: &Replica<S>,
     ) -> Option<bool> {
         let progress = self.attached.get_mut(&peer)?;
-        // Asked before the op is noted, because afterwards every op is known.
+        // Check before recording the op, because afterwards the op always counts as known.
         let is_known = seq <= replica.origins().seen(peer) || progress.has_applied(seq);
         progress.on_op(seq);
         Some(!is_known)
     }
 
-    /// Notes that the ops of `peer` on this link go on after `seq`. Returns true if some of them
-    /// were dropped and a sync must bring them.
+    /// Notes that the ops of `peer` on this link continue after `seq`. Returns true if ops were
+    /// dropped and a sync must bring them.
     pub fn on_attach<S: Store>(
         &mut self,
         peer: Incarnation,
@@ -76,7 +76,7 @@ impl Peers {
         replica: &mut Replica<S>,
     ) -> bool {
         let Some(progress) = self.attached.get_mut(&peer) else {
-            // Kept until our own ops go to the peer.
+            // Keep the peer's start number until this node attaches too.
             self.early.entry(peer).or_default().on_attach(seq);
             return false;
         };
@@ -86,7 +86,8 @@ impl Peers {
         dropped && replica.origins().seen(peer) < seq
     }
 
-    /// Advances `seen` by the ops that came in on the link to `peer`. Returns the new reach.
+    /// Advances `seen` by the ops that arrived on the link to `peer`. Returns the peer's new
+    /// component of `seen`.
     pub fn join_arrivals<S: Store>(&mut self, peer: Incarnation, replica: &mut Replica<S>) -> u64 {
         let seen = replica.origins().seen(peer);
         let reach = self.attached.get_mut(&peer).map_or(seen, |known| known.join_prefix(seen));
@@ -127,44 +128,45 @@ impl Peers {
     }
 }
 
-/// Replication progress of one peer: the ops of ours that it acknowledged, and the ops of its own
-/// that came in. It lives as long as the link.
+/// Replication progress of one peer: our ops that the peer acknowledged, and its ops that arrived
+/// here. The state lasts as long as the link.
 #[derive(Clone, Default, Debug)]
 pub struct Progress {
-    /// Our last op before the link carried the table: the peer need not acknowledge up to here.
+    /// Our last op before the peer was attached. The peer need not acknowledge ops up to this one.
     base: u64,
     /// The last op of ours that the peer acknowledged (rule 6).
     acked: u64,
-    /// The last op of ours that the peer has seen without a hole, by its reports.
+    /// Our last op that the peer's reported `seen` covers.
     held: u64,
     /// Our last op at the last call of [`Progress::has_caught_up`].
     mark: u64,
-    /// The peer's ops that arrived on this link. `None` until the peer has said with which op they
-    /// begin.
+    /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
+    /// start.
     arrivals: Option<Arrivals>,
 }
 
-/// The peer's ops that came in on this link: one interval (`applied` of the rules).
+/// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
 #[derive(Clone, Debug)]
 struct Arrivals {
     from: u64,
     to: u64,
-    /// True if the interval goes back to where the link started, or to the covered prefix. If not,
-    /// ops were dropped on the way, and those after them are not acknowledged yet.
+    /// True if the interval reaches back to the start of the link, or to `seen`. Otherwise ops were
+    /// dropped, and the ops after the gap are not acknowledged yet.
     unbroken: bool,
-    /// The last acknowledgement.
+    /// The last sequence number that was acknowledged to the peer.
     ack: u64,
 }
 
 impl Progress {
-    /// The progress of a peer that our ops after `base` go to. Its own ops go on as before.
+    /// Starts tracking acknowledgements of our ops after `base`, and keeps the record of the peer's
+    /// ops.
     fn starting_at(self, base: u64) -> Progress {
         // A sync brings the older ops, so no writer waits for their acknowledgement.
         Progress { base, acked: base, held: 0, mark: base, arrivals: self.arrivals }
     }
 
-    /// The last op of ours that the peer acknowledged, or that it need not acknowledge, because it
-    /// was written before the link.
+    /// Our last op that the peer has acknowledged, or that predates the link and needs no
+    /// acknowledgement.
     pub fn acked(&self) -> u64 {
         self.acked
     }
@@ -175,8 +177,8 @@ impl Progress {
         seq <= self.held || (self.base < seq && seq <= self.acked)
     }
 
-    /// Returns true if the peer has acknowledged all that was written at the last call. `last` is
-    /// our last op now.
+    /// Returns true if the peer has acknowledged every op that existed at the previous call. `last`
+    /// is our latest op.
     pub(crate) fn has_caught_up(&mut self, last: u64) -> bool {
         let marked = core::mem::replace(&mut self.mark, last);
         self.acked >= marked
@@ -187,13 +189,14 @@ impl Progress {
         self.acked = self.acked.max(seq);
     }
 
-    /// Notes a report by which the peer has seen our ops up to `seq`.
+    /// Notes that the peer has reported seeing our ops up to `seq`.
     pub(crate) fn on_held(&mut self, seq: u64) {
         self.held = self.held.max(seq);
         self.acked = self.acked.max(seq);
     }
 
-    /// Notes that the peer's ops on this link go on after `seq`. Returns true if some were dropped.
+    /// Notes that the peer's ops on this link continue after `seq`. Returns true if ops were
+    /// dropped.
     fn on_attach(&mut self, seq: u64) -> bool {
         match &mut self.arrivals {
             None => {
@@ -212,8 +215,8 @@ impl Progress {
     /// Notes that the peer's op `seq` came in. Returns true if ops before it were dropped.
     fn on_op(&mut self, seq: u64) -> bool {
         let Some(arrivals) = &mut self.arrivals else {
-            // An op before its attachment: the peer does not keep to the protocol. Treat all ops
-            // before it as dropped, which is right whatever the reason.
+            // An op before `Attach` violates the protocol. Treating all earlier ops as dropped is
+            // always safe.
             self.arrivals = Some(Arrivals { from: seq, to: seq, unbroken: false, ack: 0 });
             return true;
         };
@@ -222,15 +225,16 @@ impl Progress {
         dropped
     }
 
-    /// Returns true if the peer's op `seq` is in the interval.
+    /// Returns true if the peer's op `seq` is in the interval that arrived on this link.
     fn has_applied(&self, seq: u64) -> bool {
         self.arrivals.as_ref().is_some_and(|known| known.from <= seq && seq <= known.to)
     }
 
-    /// Joins the interval to a prefix that reaches `seen`. Returns the new reach.
+    /// Extends `seen` by the interval of arrived ops, if no gap lies between them. Returns the new
+    /// `seen`.
     fn join_prefix(&mut self, seen: u64) -> u64 {
         match &mut self.arrivals {
-            // The interval touches the prefix, so no op is missing between the two.
+            // The interval adjoins or overlaps `seen`, so no op is missing in between.
             Some(arrivals) if arrivals.from <= seen.saturating_add(1) => {
                 arrivals.unbroken = true;
                 seen.max(arrivals.to)
@@ -239,7 +243,7 @@ impl Progress {
         }
     }
 
-    /// Returns true if there is no hole before the ops that came in: no sync has yet to fill one.
+    /// Returns true if no gap precedes the ops that arrived, so that no sync is needed.
     pub fn is_unbroken(&self) -> bool {
         self.arrivals.as_ref().is_some_and(|arrivals| arrivals.unbroken)
     }
@@ -247,7 +251,8 @@ impl Progress {
     /// The sequence number to acknowledge to the peer.
     pub(crate) fn ack(&mut self) -> u64 {
         self.arrivals.as_mut().map_or(0, |arrivals| {
-            // After a gap the last number is repeated until a sync has filled it (rule 6).
+            // After a gap, the last acknowledgement is repeated until a sync has filled the gap
+            // (rule 6).
             if arrivals.unbroken {
                 arrivals.ack = arrivals.to;
             }
@@ -257,8 +262,8 @@ impl Progress {
 }
 
 impl Arrivals {
-    /// Notes that the next op comes after `seq`. If that leaves a hole, the interval starts anew
-    /// behind it, and the hole is left to a sync.
+    /// Notes that the next op comes after `seq`. If that leaves a gap, the interval restarts after
+    /// the gap, which a sync must fill. Returns true for a gap.
     fn skip_to(&mut self, seq: u64) -> bool {
         let hole = seq > self.to;
         if hole {

@@ -1,9 +1,9 @@
-//! Renewals that meet the delete of their value (rule 9).
+//! Renewals that are concurrent with the delete of their value (rule 9).
 //!
 //! A renewal is a new event, which a concurrent delete has not seen. In a table without tombstones
 //! it would bring the deleted value back. So each replica remembers which values were deleted,
 //! until every member has the deletes. A renewal of such a value is *overtaken*, and the replica
-//! deletes it by a write of its own. To forget a delete early loses nothing: the renewal stays.
+//! deletes it by a write of its own. Forgetting a delete early loses no data: the renewal stays.
 
 use crate::clock::{Dot, VersionVector};
 use crate::entry::{EntryRef, Original};
@@ -16,10 +16,10 @@ use alloc::vec::Vec;
 use core::mem;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Number of the latest deletes that are remembered at least. Each takes some 15 bytes.
+/// Minimum number of recent deletes that are remembered. Each takes about 15 bytes.
 const REMEMBERED: usize = 100_000;
 
-/// The values that were deleted lately, and the renewals of them that the table holds.
+/// The recently deleted values, and the renewals of those values that the table holds.
 #[derive(Default, Debug)]
 pub struct Renewals {
     newer: Deletes,
@@ -30,7 +30,7 @@ pub struct Renewals {
     is_held: bool,
 }
 
-/// Deletes that are forgotten together.
+/// One generation of remembered deletes, which is forgotten as a whole.
 #[derive(Default, Debug)]
 struct Deletes {
     /// A hash of the key and the original of each deleted value.
@@ -46,7 +46,7 @@ pub struct Overtaken {
     pub key: Box<[u8]>,
     /// The write that made the value.
     pub original: Original,
-    /// The renewals.
+    /// The dots of the renewals.
     pub dots: Vec<Dot>,
 }
 
@@ -55,7 +55,7 @@ impl Renewals {
     #[inline]
     pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
         let Some(original) = event.mark.original.filter(|_| !self.is_held) else { return };
-        // Without `mix`, short keys that are alike would collide under stamps that are alike.
+        // Without `mix`, similar short keys with similar stamps would collide.
         let value = xxh3_64_with_seed(key, mix(original.origin.0 ^ mix(original.stamp.0)));
         let is_overtaken = match event.value {
             Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
@@ -70,7 +70,7 @@ impl Renewals {
     }
 
     /// Forgets all deletes, and remembers none while the table `is_held` apart from an island. That
-    /// island may be chosen, and then its values count, whatever was deleted here.
+    /// island may be chosen, and then its values win, whatever was deleted here.
     pub fn set_held(&mut self, is_held: bool) {
         if is_held || self.is_held {
             *self = Renewals { is_held, ..Renewals::default() };
@@ -90,7 +90,8 @@ impl Renewals {
         loop {
             let (key, original) = self.overtaken.pop_first()?;
             let dots = renewals(replica, &key, original);
-            // The table may have been altered. A tombstone could remove other values of the key.
+            // Skip tables that were altered to keep tombstones: a tombstone could remove other
+            // values of the key.
             if !dots.is_empty() && !replica.remembers_deletes() {
                 return Some(Overtaken { key, original, dots });
             }
@@ -112,7 +113,7 @@ impl Renewals {
     }
 }
 
-/// Returns the renewals that `key` holds of the value that `original` made.
+/// Returns the renewals under `key` of the value that `original` created.
 fn renewals<S: Store>(replica: &Replica<S>, key: &[u8], original: Original) -> Vec<Dot> {
     let mut dots = Vec::new();
     replica.store().entries(key, &mut |entry| {

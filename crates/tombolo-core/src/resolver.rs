@@ -8,11 +8,11 @@ pub struct Sibling<'a> {
     /// The value.
     pub value: &'a [u8],
     /// The time of the write in milliseconds since the Unix epoch, by the hybrid logical clock of
-    /// the table. A write that saw another has a later one.
+    /// the table. A write is never earlier than a write that it has seen.
     pub written: u64,
-    /// The time from which it counts as deleted, in milliseconds since the Unix epoch.
+    /// Expiry time of the value, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// True if it is itself the outcome of a conflict.
+    /// True if the sibling is itself the outcome of a conflict.
     pub outcome: bool,
 }
 
@@ -22,25 +22,25 @@ pub enum Resolution {
     /// This value replaces all siblings. It expires with the last of them, or never if one of them
     /// does not expire.
     Value(Vec<u8>),
-    /// The key holds nothing any more.
+    /// The key is deleted.
     Delete,
-    /// All stay, the newest is read, and an alarm is raised until somebody writes the key.
+    /// All siblings stay, the newest is read, and an alarm is raised until a client writes the key.
     KeepBoth,
 }
 
-/// Decides what becomes of concurrent writes of a key, for tables declared `resolve(NAME)`.
+/// Resolves concurrent writes of a key, for tables declared `resolve(NAME)`.
 ///
-/// Any function of a key and its siblings is one. [`Resolver::resolve`] is asked on every node, by
-/// readers and before the leader writes the outcome, with the same siblings in the same order (the
-/// newest last), so it must be a pure function of what it is given: then every node shows the same.
-/// One that panics, or answers the same question differently, loses nothing: all siblings stay, the
-/// newest is read, and an alarm says what is wrong. It should be quick, because reads of a key in
-/// conflict wait for it.
+/// Any function of a key and its siblings is a resolver. [`Resolver::resolve`] is called on every
+/// node, by readers and before the leader writes the outcome, with the same siblings in the same
+/// order (the newest last). It must be a pure function of its arguments, so that every node shows
+/// the same value. A resolver that panics or is not deterministic loses no data: all siblings stay,
+/// the newest is read, and an alarm says what is wrong. A resolver should be fast, because reads of
+/// a key in conflict wait for it.
 ///
 /// `begin` and `finish` are called around each sync with a peer, for resolvers that keep state for
-/// one merge. They may block, and they too may not harm the node.
+/// one merge. Both may block, and neither can harm the node.
 pub trait Resolver: Send + Sync + 'static {
-    /// A sync of the table with a peer begins.
+    /// Called when a sync of the table with a peer begins.
     fn begin(&self, table: &str, peer: &str) {
         let _ = (table, peer);
     }
@@ -48,7 +48,7 @@ pub trait Resolver: Send + Sync + 'static {
     /// Decides between `siblings`: at least two values, not all equal.
     fn resolve(&self, key: &[u8], siblings: &[Sibling<'_>]) -> Resolution;
 
-    /// The sync with the peer is complete.
+    /// Called when the sync with the peer is complete.
     fn finish(&self, table: &str, peer: &str) {
         let _ = (table, peer);
     }

@@ -18,14 +18,14 @@ pub struct Stability {
 /// The reports of one other member's `seen`, in the order in which they arrived.
 #[derive(Default, Debug)]
 struct Reports {
-    /// The part that counts: our own `seen` covers it.
+    /// The reported version vector that counts for stability, because our own `seen` covers it.
     counted: VersionVector,
-    /// The oldest changes that do not count yet. Waiting only for the newest would starve in a busy
-    /// table, where our `seen` is always a little behind.
+    /// The oldest reported changes that our `seen` does not cover yet. Waiting only for the newest
+    /// report would starve in a busy table, where our `seen` is always a little behind.
     waiting: VersionVector,
-    /// The time since which they wait.
+    /// The time since which the oldest uncounted changes have been waiting.
     waiting_since: Millis,
-    /// The changes after those.
+    /// The changes that were reported after `waiting`.
     later: VersionVector,
     /// The fingerprint of the last report.
     fingerprint: u64,
@@ -38,7 +38,7 @@ impl Reports {
         self.counted.reach(origin).max(newer)
     }
 
-    /// The whole `seen` of the member, as it reported it last.
+    /// The member's complete `seen`, as last reported.
     fn latest(&self) -> VersionVector {
         let mut latest = self.counted.clone();
         latest.join(&self.waiting);
@@ -47,8 +47,8 @@ impl Reports {
     }
 
     fn add(&mut self, changes: &VersionVector, fingerprint: u64, now: Millis) {
-        // Reports may overtake each other or be passed on by several nodes, and repeat what is
-        // known.
+        // Reports may be reordered or relayed by several nodes, so drop the components that are
+        // known already.
         let news = changes.iter().filter(|(origin, seq)| *seq > self.reach(*origin));
         let news: VersionVector = news.collect();
         self.fingerprint = fingerprint;
@@ -60,11 +60,11 @@ impl Reports {
         }
     }
 
-    /// Counts the changes that `covers` holds of.
+    /// Counts the waiting changes for which `covers` returns true.
     fn count(&mut self, covers: impl Fn(&VersionVector) -> bool, now: Millis) {
         while !self.waiting.is_empty() && covers(&self.waiting) {
             self.counted.join(&self.waiting);
-            // All later changes now wait as one, and the next turn may count them too.
+            // The later changes now wait as one group, which the next iteration may count too.
             self.waiting = core::mem::take(&mut self.later);
             self.waiting_since = now;
         }
@@ -113,8 +113,8 @@ impl Stability {
         self.reports.get(&member).map_or(0, |reports| reports.reach(origin))
     }
 
-    /// Milliseconds since which `member` is known to have seen an event that we have not. In a
-    /// healthy table that is the time an op takes.
+    /// Milliseconds for which `member` is known to have been ahead of this node. In a healthy table
+    /// that is the latency of an op.
     pub fn behind(&self, member: Incarnation, now: Millis) -> u64 {
         let reports = self.reports.get(&member).filter(|reports| !reports.waiting.is_empty());
         reports.map_or(0, |reports| now.since(reports.waiting_since))
@@ -141,7 +141,7 @@ impl Stability {
 
     /// The sequence number up to which the dots of `origin` are stable: every member has seen them.
     pub fn stable<S: Store>(&self, origin: Incarnation, replica: &Replica<S>) -> u64 {
-        // A member that never reported has a reach of 0, and so holds everything up.
+        // A member that has never reported counts as 0, so no dot becomes stable.
         let counted = self
             .members
             .iter()

@@ -7,16 +7,17 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The memory of one table, for one writer. Readers of a concurrent store do not wait.
+/// The in-memory store of one table, with a single writer. Readers of a concurrent store do not
+/// wait.
 ///
 /// A walk over all records is made of steps that are short however many records there are, and the
 /// store may change between two of them.
 pub trait Store {
-    /// Shows every entry of `key` to `see`.
+    /// Calls `see` for every entry of `key`.
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Takes the entries named in `gone` from `key` and adds `new`, as one step for readers: they
-    /// never see the key without either.
+    /// Removes the entries named in `gone` from `key` and adds `new`, atomically: readers see
+    /// either the old entries or the new ones.
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>);
 
     /// Begins a batch. Until [`Store::commit`], readers see every key unchanged, whatever
@@ -27,13 +28,12 @@ pub trait Store {
     /// all of them from then on.
     fn commit(&mut self) {}
 
-    /// Does the step of a walk that begins at `from`: shows some keys, each with all its entries
-    /// one after the other. Returns where the next step begins, or none at the end. A walk begins
-    /// at 0.
+    /// Does one step of a walk, starting at `from`: calls `see` for some keys, with all entries of
+    /// a key in a row. Returns the start of the next step, or `None` at the end. A walk begins at
+    /// 0.
     ///
-    /// A key that the store holds from the first step to the last is shown exactly once, or twice
-    /// if a write to its collection has moved it meanwhile. A step shows some hundreds of keys at
-    /// most.
+    /// A key that the store holds throughout the walk is visited exactly once, or twice if a write
+    /// to its collection has moved it meanwhile. A step visits a few hundred keys at most.
     fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64>;
 
     /// Does all steps of a walk at once. The time grows with the size of the store.
@@ -44,8 +44,8 @@ pub trait Store {
         }
     }
 
-    /// Shows readers only what these owners wrote from now on; everything if none are named. This
-    /// is for readers beside the table: the table's own steps go by its own knowledge.
+    /// Restricts readers to the records of these owners; `None` shows all records. This affects
+    /// only concurrent readers: the table's own steps track the owners themselves.
     fn show_owners(&mut self, _up: Option<&BTreeSet<Incarnation>>) {}
 }
 
@@ -59,7 +59,7 @@ pub struct BTreeStore {
 const REFERENCE_STEPS: u64 = 4;
 
 fn reference_step(key: &[u8]) -> u64 {
-    // Depends on the key alone, so a key that stays in the store is shown by exactly one step.
+    // The step depends on the key alone, so a key that stays in the store is visited exactly once.
     key.iter().map(|byte| u64::from(*byte)).sum::<u64>() % REFERENCE_STEPS
 }
 

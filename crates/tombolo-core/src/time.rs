@@ -10,12 +10,12 @@ impl Millis {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns true if this moment is so long after `now` that a wrong clock must have read it.
+    /// Returns true if this time is so far after `now` that it must come from a wrong clock.
     pub fn is_far_after(self, now: Millis) -> bool {
         self.since(now) > 60_000
     }
 
-    /// The moment `span` milliseconds later; the end of time stays the end of time.
+    /// The time `span` milliseconds later, saturating at the maximum.
     pub fn plus(self, span: u64) -> Millis {
         Millis(self.0.saturating_add(span))
     }

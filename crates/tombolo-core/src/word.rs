@@ -1,4 +1,4 @@
-//! Words of enums: what people, files and other programs read and write for a variant.
+//! Text names of enum variants, as people, files and other programs read and write them.
 
 use alloc::string::String;
 
@@ -6,7 +6,7 @@ use alloc::string::String;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{word:?} is not a {what}: {known}")]
 pub struct UnknownWord {
-    /// The word.
+    /// The word that was not recognised.
     pub word: String,
     /// The kind of word that was expected.
     pub what: &'static str,

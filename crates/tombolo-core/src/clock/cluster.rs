@@ -4,19 +4,19 @@
 //! node measures the wall clocks of its peers beside its own, and chooses the offset by these
 //! rules:
 //!
-//! 1. Clocks agree that lie within `max_drift` of each other. If more than half of the known clocks
-//!    agree, they are right: a node whose own clock is among them follows its own clock, any other
-//!    node follows the middle one of them.
-//! 2. If those clocks have all left the time in use, somebody set them, or a fault moved them. The
-//!    time in use goes on for [`PATIENCE`] while the clock of any linked node still keeps to it,
-//!    and is given up at once if none does. So two machines that jump together take nobody along,
-//!    and a cluster whose machines are all set follows within a second.
-//! 3. Without such a majority (two nodes, one of which jumped) the time in use goes on.
+//! 1. Clocks agree if they lie within `max_drift` of each other. If more than half of the known
+//!    clocks agree, they are right: a node whose own clock is among them follows its own clock, any
+//!    other node follows their median.
+//! 2. If that majority differs from the time in use, somebody set the clocks, or a fault moved
+//!    them. The time in use continues for [`PATIENCE`] while the clock of any linked node still
+//!    agrees with it, and is given up at once if none does. So two machines that jump together do
+//!    not move the others, and a cluster whose machines are all set follows within a second.
+//! 3. Without such a majority (two nodes, one of which jumped) the time in use continues.
 //! 4. A node that has joined and has no link also counts the times of the processes that refuse to
-//!    link with it because theirs differ. So a node that began alone with a wrong clock gives way
-//!    as soon as two others agree against it, and does not keep them from joining.
+//!    link because their time differs. So a node that started alone with a wrong clock corrects its
+//!    time as soon as two others agree, and does not keep them from joining.
 //!
-//! The clock of a peer whose link is gone counts as it was measured last, until the member is
+//! After a peer's link is gone, the last measurement of its clock still counts, until the member is
 //! forgotten: a node that is cut off keeps the right time although its own clock jumps. A node that
 //! never met another one has only its own clock to follow.
 
@@ -27,17 +27,18 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// For how many milliseconds the time in use goes on against a majority of the clocks, while the
-/// clock of a linked node keeps to it.
+/// Milliseconds for which a node keeps its time against a majority of the clocks, as long as the
+/// clock of a linked node still agrees with that time.
 const PATIENCE: u64 = 600_000;
 
-/// Milliseconds for which a refusal counts. The address that it came from is dialled more often.
+/// Milliseconds for which the time of a process that refused to link counts as a vote. The address
+/// of that process is dialled at shorter intervals.
 const REFUSAL: u64 = 60_000;
 
 /// The wall clock of a peer.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    /// The lead over this node's steady clock, in milliseconds.
+    /// Offset of the peer's wall clock from this node's steady clock, in milliseconds.
     ahead: i64,
     linked: bool,
 }
@@ -45,23 +46,23 @@ struct Reading {
 /// The time that a node follows, and the measurements of other clocks from which it is derived.
 #[derive(Debug)]
 pub struct ClusterClock {
-    /// By how many milliseconds right clocks may differ.
+    /// Tolerated difference between two correct clocks, in milliseconds.
     max_drift: u64,
-    /// The lead of the time in use over the steady clock, in milliseconds.
+    /// Offset of the cluster time from the steady clock, in milliseconds.
     ahead: i64,
-    /// The lead of the own wall clock over the steady clock.
+    /// Offset of this node's wall clock from the steady clock, in milliseconds.
     own: i64,
     peers: BTreeMap<Incarnation, Reading>,
-    /// The times of the processes that refused to link, by their addresses: the lead over the
-    /// steady clock, and the moment of the refusal.
+    /// The times of the processes that refused to link, by address: the offset from the steady
+    /// clock, and the time of the refusal.
     refusals: BTreeMap<String, (i64, Millis)>,
-    /// Since when a majority of the clocks has left the time in use.
+    /// The time since which a majority of the clocks has disagreed with the cluster time.
     left_since: Option<Millis>,
 }
 
 impl ClusterClock {
-    /// Creates the clock of a node that knows no other. Its own time and the cluster time both
-    /// begin with that of the steady clock.
+    /// Creates the clock of a node that knows no other node. Wall clock and cluster time both start
+    /// equal to the steady clock.
     pub fn new(max_drift: u64) -> ClusterClock {
         ClusterClock {
             max_drift,
@@ -78,17 +79,17 @@ impl ClusterClock {
         moved(steady, self.ahead)
     }
 
-    /// The own wall clock, as far as it was not set since the last tick.
+    /// This node's wall clock, assuming that nobody has set the clock since the last tick.
     pub fn wall(&self, steady: Millis) -> Millis {
         moved(steady, self.own)
     }
 
-    /// The lead of the cluster time over the steady clock, in milliseconds.
+    /// Offset of the cluster time from the steady clock, in milliseconds.
     pub fn ahead(&self) -> i64 {
         self.ahead
     }
 
-    /// Time passed: the own wall clock shows `wall`.
+    /// Records that this node's wall clock shows `wall`, and chooses the cluster time again.
     pub fn tick(&mut self, steady: Millis, wall: Millis) {
         self.own = apart(wall, steady);
         self.choose(steady);
@@ -99,29 +100,30 @@ impl ClusterClock {
         self.peers.retain(|peer, reading| reading.linked || members.contains(peer));
     }
 
-    /// Takes the answer of `peer`: asked at `asked`, its wall clock showed `wall`, and the answer
-    /// came at `steady`. The reading may be wrong by half of the round trip, so one that took long
-    /// is dropped.
+    /// Records a measurement of the clock of `peer`: the request left at `asked`, the peer's wall
+    /// clock showed `wall`, and the reply arrived at `steady`. The error may be half of the round
+    /// trip, so a slow measurement is dropped.
     pub fn measured(&mut self, peer: Incarnation, asked: Millis, steady: Millis, wall: Millis) {
         let round_trip = steady.since(asked);
         if 2 * round_trip <= self.max_drift {
-            // The peer read its clock some time within the round trip. The middle is wrong by half
-            // of it at most.
+            // The peer read its clock during the round trip. The midpoint is off by at most half of
+            // the round trip.
             let ahead = apart(wall, asked.plus(round_trip / 2));
             self.peers.insert(peer, Reading { ahead, linked: true });
             self.choose(steady);
         }
     }
 
-    /// Another node refused to link, because its time is `ahead` milliseconds ahead of this node's.
+    /// Notes that another node refused to link, because its time is `ahead` milliseconds ahead of
+    /// this node's.
     ///
-    /// If this node has no link, and its own wall clock shows the other's time, the time in use is
-    /// wrong. That happens when a machine is suspended: its steady clock stood still, and all
-    /// that was measured against it is off by that span.
+    /// If this node has no link, and its wall clock agrees with the other node, the cluster time
+    /// here is wrong. That happens after a machine was suspended: its steady clock stood still, so
+    /// all earlier measurements are off by that span.
     pub fn refused(&mut self, ahead: i64) {
         if !self.is_linked() && self.own_error().abs_diff(ahead) <= self.max_drift {
-            // The readings were taken against the clock that stood still. They would outvote the
-            // own one.
+            // The readings are relative to a steady clock that stood still, and would outvote this
+            // node's wall clock.
             self.peers.clear();
             self.ahead = self.own;
         }
@@ -142,14 +144,14 @@ impl ClusterClock {
     }
 
     /// Notes that a link to `peer` is up. The handshake has found that both nodes have the same
-    /// time. That counts as a measurement until there is a better one, so that a jump of the peer's
-    /// clock is noticed from the beginning.
+    /// time. The handshake counts as a measurement until there is a better one, so that a jump of
+    /// the peer's clock is noticed from the start.
     pub fn linked(&mut self, peer: Incarnation) {
         let agreed = Reading { ahead: self.ahead, linked: true };
         self.peers.entry(peer).or_insert(agreed).linked = true;
     }
 
-    /// The link to `peer` is gone.
+    /// Notes that the link to `peer` is gone.
     pub fn unlinked(&mut self, peer: Incarnation) {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;
@@ -161,33 +163,33 @@ impl ClusterClock {
         !self.peers.is_empty()
     }
 
-    /// The lead of the own wall clock over the cluster time, in milliseconds.
+    /// Offset of this node's wall clock from the cluster time, in milliseconds.
     pub fn own_error(&self) -> i64 {
         self.own.saturating_sub(self.ahead)
     }
 
-    /// The lead of each linked peer's wall clock over the cluster time, in milliseconds.
+    /// Offset of each linked peer's wall clock from the cluster time, in milliseconds.
     pub fn errors(&self) -> impl Iterator<Item = (Incarnation, i64)> + '_ {
         let linked = self.peers.iter().filter(|(_, reading)| reading.linked);
         linked.map(|(peer, reading)| (*peer, reading.ahead.saturating_sub(self.ahead)))
     }
 
-    /// True if a clock with that error is wrong, and not merely as inexact as clocks may be.
+    /// True if a clock that is off by `error` milliseconds exceeds the tolerated drift.
     pub fn is_wrong(&self, error: i64) -> bool {
         error.unsigned_abs() > self.max_drift
     }
 
     fn choose(&mut self, steady: Millis) {
         let Some(middle) = self.majority(steady) else {
-            // The patience is for one majority that lasts.
+            // The wait of `PATIENCE` restarts whenever there is no majority.
             self.left_since = None;
             return;
         };
         let own = self.own.abs_diff(middle) <= self.max_drift;
-        // The own clock is read exactly, that of a peer only to half of a round trip.
+        // This node's clock is read exactly, a peer's clock only to within half of a round trip.
         let chosen = if own { self.own } else { middle };
         let off = chosen.abs_diff(self.ahead);
-        // Rule 2 above: a large step is followed late while a linked clock disagrees with it.
+        // Rule 2 above: delay a large step while a linked clock still shows the old time.
         if off > 2 * self.max_drift && self.is_kept_to() {
             let since = *self.left_since.get_or_insert(steady);
             if steady.since(since) < PATIENCE {
@@ -195,8 +197,8 @@ impl ClusterClock {
             }
         }
         self.left_since = None;
-        // Two clocks that are read one after the other differ by a millisecond now and then, and a
-        // peer's clock is measured less exactly: the time does not jump to and fro for that.
+        // Ignore measurement noise, so that the time does not jitter. Two local readings may differ
+        // by a millisecond, and a peer's clock is measured less exactly.
         let noise = if own { 1 } else { self.max_drift / 4 };
         if off > noise {
             self.ahead = chosen;
@@ -207,8 +209,8 @@ impl ClusterClock {
     fn majority(&self, steady: Millis) -> Option<i64> {
         let mut clocks: Vec<i64> = self.peers.values().map(|reading| reading.ahead).collect();
         clocks.push(self.own);
-        // A linked node measures clocks itself. New processes with wrong clocks must not outvote
-        // those.
+        // Refusals count only without links: new processes with wrong clocks must not outvote
+        // measured peers.
         if !self.is_linked() {
             let fresh = self.refusals.values().filter(|(_, at)| steady.since(*at) < REFUSAL);
             clocks.extend(fresh.map(|(ahead, _)| ahead));
@@ -223,8 +225,8 @@ impl ClusterClock {
         (2 * count > clocks.len()).then(|| clocks[from + count / 2])
     }
 
-    /// True if this node is linked, and its clock or a linked one still shows the time in use. A
-    /// node that is alone against all others has nothing to protect.
+    /// True if this node has a link, and its own or a linked clock still agrees with the cluster
+    /// time. A node without links has no peers to stay in step with.
     fn is_kept_to(&self) -> bool {
         let linked = self.peers.values().filter(|reading| reading.linked);
         let mut clocks = linked.map(|reading| reading.ahead).chain([self.own]);

@@ -2,7 +2,7 @@
 
 use crate::id::Incarnation;
 
-/// One write or delete: the `seq`-th of its origin in its table, counted from 1 without a hole.
+/// One write or delete: the `seq`-th of its origin in its table, counted from 1 without a gap.
 ///
 /// The order is only for ordered collections and for ties between equal stamps; it says nothing
 /// about which write came first.
@@ -10,6 +10,6 @@ use crate::id::Incarnation;
 pub struct Dot {
     /// The incarnation that wrote.
     pub origin: Incarnation,
-    /// Its number among the writes of the origin to the table, from 1.
+    /// Sequence number among the origin's writes to the table, from 1.
     pub seq: u64,
 }

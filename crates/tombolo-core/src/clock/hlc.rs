@@ -10,7 +10,7 @@ pub struct Clock {
 
 impl Clock {
     /// A stamp higher than every stamp given out or observed before, near `now` if the wall clock
-    /// allows. A wall clock that jumps back leaves the stamps growing.
+    /// allows. Stamps keep growing even if the wall clock jumps back.
     pub fn next(&mut self, now: Millis) -> Stamp {
         // The lowest 16 bits count the writes of one millisecond. If they overflow, the stamp runs
         // into the next millisecond, and the order still holds.

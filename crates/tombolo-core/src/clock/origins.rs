@@ -13,18 +13,18 @@ pub type DotSet = RoaringTreemap;
 /// Sets of dots of several origins.
 pub type Dots = BTreeMap<Incarnation, DotSet>;
 
-/// The state of one origin that is not settled.
+/// The causal state of an origin that is not settled (stored compactly).
 #[derive(Default, Debug)]
 struct Known {
     /// Sequence number up to which all dots of the origin were taken in: its component of `seen`.
     seen: u64,
     /// The live dots of the origin, tombstones included.
     live: DotSet,
-    /// No live dot is above this: most dots that come are, and need not be looked for.
+    /// Upper bound of the live dots. Most arriving dots are higher, which saves a lookup in `live`.
     highest: u64,
     /// Sum of [`fingerprint_of`](crate::fingerprint_of) over the live values of the origin.
     sum: u64,
-    /// Its dots that something known replaced before they arrived (beyond `seen` only).
+    /// Dots of the origin above `seen` that were superseded before they arrived.
     removed_ahead: BTreeSet<u64>,
     /// True if `seen` moved since the last report.
     news: bool,
@@ -35,8 +35,8 @@ struct Known {
 /// A dot covered by `seen` and not live is dead, for ever.
 #[derive(Default, Debug)]
 pub struct Origins {
-    /// Sorted by origin. Each op is looked up here several times, and most clusters have few
-    /// origins: a search in one piece of memory takes half as long as in a tree.
+    /// The origins that are not settled, sorted. Each op needs several lookups here, and most
+    /// clusters have few origins: a binary search in a vector takes half as long as a tree lookup.
     known: Vec<(Incarnation, Known)>,
     /// The components of `seen` for origins that are gone, and that have nothing live or removed
     /// ahead. A table keeps thousands of them for ever (rule 5), so each takes as little memory as
@@ -45,16 +45,16 @@ pub struct Origins {
     removed_ahead: usize,
 }
 
-/// Over how many parts the sums over origins that a question does not name are spread.
+/// Number of parts in the digest, the checksums over the origins that a sync request omits.
 pub const DIGEST_PARTS: usize = 256;
 
-/// The part that an origin belongs to.
+/// The part of the digest that an origin belongs to.
 pub fn digest_part(origin: Incarnation) -> usize {
     (mix(origin.0) % DIGEST_PARTS as u64) as usize
 }
 
 impl Origins {
-    /// The sequence number up to which the dots of `origin` were taken in without a hole.
+    /// The sequence number up to which the dots of `origin` were taken in without a gap.
     pub fn seen(&self, origin: Incarnation) -> u64 {
         match self.known(origin) {
             Some(known) => known.seen,
@@ -73,7 +73,7 @@ impl Origins {
         self.known.binary_search_by_key(&origin, |(known, _)| *known)
     }
 
-    /// The whole of `seen`.
+    /// The complete version vector `seen`.
     pub fn seen_vector(&self) -> VersionVector {
         let known = self.known.iter().map(|(origin, known)| (*origin, known.seen));
         known.chain(self.settled.iter().map(|(origin, seq)| (*origin, *seq))).collect()
@@ -114,7 +114,7 @@ impl Origins {
         }
     }
 
-    /// The state of `origin`, to be changed.
+    /// Returns the mutable state of `origin`, which is no longer settled afterwards.
     fn unsettle(&mut self, origin: Incarnation) -> &mut Known {
         let at = self.place(origin).unwrap_or_else(|at| {
             // The entry moves, because an origin is in one of the two maps only.
@@ -125,7 +125,8 @@ impl Origins {
         &mut self.known[at].1
     }
 
-    /// Settles the origins that are not in `present` and have nothing live or removed ahead.
+    /// Stores those origins compactly that are not in `present` and have no live or removed-ahead
+    /// dots.
     pub fn settle(&mut self, present: &BTreeSet<Incarnation>) {
         let settled = &mut self.settled;
         self.known.retain_mut(|(origin, known)| {
@@ -133,7 +134,7 @@ impl Origins {
                 // A set that was emptied would keep its memory.
                 known.live = DotSet::new();
             }
-            // An origin with news is still to be reported by `take_news`, which only looks at
+            // An origin whose `seen` moved must stay until `take_news` reports it, which only reads
             // `known`.
             let inert = known.live.is_empty() && known.removed_ahead.is_empty() && !known.news;
             let goes = inert && !present.contains(origin);
@@ -170,7 +171,8 @@ impl Origins {
         let known = self.unsettle(dot.origin);
         known.live.remove(dot.seq);
         known.sum = known.sum.wrapping_sub(print.unwrap_or(0));
-        // Above `seen` nothing else tells that the dot is dead, and a sync may bring it again.
+        // Above `seen`, only the removed-ahead set marks a dot as dead. Without it, a sync could
+        // restore the dot.
         if dot.seq > known.seen {
             self.remember_removed(dot);
         }
@@ -186,8 +188,8 @@ impl Origins {
         }
     }
 
-    /// Advances `seen` for `origin`; what was removed ahead and is now covered is forgotten,
-    /// because a covered dot that is not live is dead anyway.
+    /// Advances `seen` for `origin`. Removed-ahead dots that are now covered are forgotten, because
+    /// a covered dot that is not live is dead anyway.
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
         // `seen` never shrinks: a dot that was covered once and is not live must stay dead.
         if seq <= self.seen(origin) {
@@ -196,7 +198,7 @@ impl Origins {
         let known = self.unsettle(origin);
         known.seen = seq;
         known.news = true;
-        // Most often empty, and then there is no need to split it for each op.
+        // The set is usually empty, and the check saves a split for each op.
         if !known.removed_ahead.is_empty() {
             let kept = known.removed_ahead.split_off(&seq.saturating_add(1));
             let covered = core::mem::replace(&mut known.removed_ahead, kept).len();
@@ -209,19 +211,19 @@ impl Origins {
         self.known(origin).map(|known| &known.live)
     }
 
-    /// The sum over the live values of `origin`.
+    /// The checksum of the live values of `origin`.
     pub fn sum(&self, origin: Incarnation) -> u64 {
         self.known(origin).map_or(0, |known| known.sum)
     }
 
-    /// The sums of all origins that have live values.
+    /// The checksums of all origins that have live values.
     pub fn sums(&self) -> BTreeMap<Incarnation, u64> {
         let sums = self.known.iter().map(|(origin, known)| (*origin, known.sum));
         sums.filter(|(_, sum)| *sum != 0).collect()
     }
 
-    /// Sums over what is known of the origins that are not `named`, by part: equal sums mean equal
-    /// reach and equal live values of each.
+    /// Checksums over the origins that are not `named`, one for each part of the digest. Equal
+    /// checksums mean that these origins have equal `seen` and equal live values.
     pub fn digest(&self, named: impl Fn(Incarnation) -> bool) -> Vec<u64> {
         let mut parts = alloc::vec![0u64; DIGEST_PARTS];
         let mut add = |origin: Incarnation, seen: u64, sum: u64| {
@@ -237,12 +239,12 @@ impl Origins {
         parts
     }
 
-    /// Number of origins that were ever heard of.
+    /// Number of origins that the table has ever known.
     pub fn len(&self) -> usize {
         self.known.len() + self.settled.len()
     }
 
-    /// Returns true if no origin was ever heard of.
+    /// Returns true if the table has never known any origin.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -251,7 +253,8 @@ impl Origins {
     pub fn live_beyond_seen(&self) -> Dots {
         let mut beyond = Dots::new();
         for (origin, known) in &self.known {
-            // Only a few sets reach beyond `seen`. The others may be large, and are not copied.
+            // Only a few sets of live dots reach beyond `seen`. The other sets may be large, and
+            // are not copied.
             if known.live.max().is_some_and(|max| max > known.seen) {
                 let mut live = known.live.clone();
                 live.remove_range(0..=known.seen);
@@ -275,12 +278,12 @@ impl Origins {
         self.removed_ahead
     }
 
-    /// Every origin that was ever heard of.
+    /// Every origin that the table has ever known.
     pub fn iter(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.known.iter().map(|(origin, _)| *origin).chain(self.settled.keys().copied())
     }
 
-    /// The sum over all live values: equal `seen` and equal fingerprint mean equal tables.
+    /// The checksum of all live values: equal `seen` and equal fingerprint mean equal tables.
     pub fn fingerprint(&self) -> u64 {
         self.known.iter().fold(0u64, |sum, (_, known)| sum.wrapping_add(known.sum))
     }

@@ -4,7 +4,8 @@ use crate::clock::Dot;
 use crate::id::Incarnation;
 use alloc::collections::BTreeMap;
 
-/// For each origin a sequence number. It stands for all dots of the origin up to it.
+/// A version vector: for each origin a sequence number, which covers all dots of the origin up to
+/// that number.
 ///
 /// An origin that is absent counts as 0.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -16,12 +17,12 @@ impl VersionVector {
         VersionVector(BTreeMap::new())
     }
 
-    /// The sequence number up to which it covers the dots of `origin`.
+    /// The sequence number up to which the vector covers the dots of `origin`.
     pub fn reach(&self, origin: Incarnation) -> u64 {
         self.0.get(&origin).copied().unwrap_or(0)
     }
 
-    /// Returns true if it covers `dot`.
+    /// Returns true if the vector covers `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.seq <= self.reach(dot.origin)
     }
@@ -31,23 +32,23 @@ impl VersionVector {
         other.iter().all(|(origin, seq)| seq <= self.reach(origin))
     }
 
-    /// Reaches at least `seq` for `origin` from now on.
+    /// Raises the component of `origin` to at least `seq`.
     pub fn raise(&mut self, origin: Incarnation, seq: u64) {
-        // No zeros are stored: vectors that cover the same must be equal.
+        // Zeros are not stored, so that vectors which cover the same dots compare equal.
         if seq > 0 {
             let reach = self.0.entry(origin).or_insert(0);
             *reach = (*reach).max(seq);
         }
     }
 
-    /// Covers whatever `other` covers as well (the join of the semilattice).
+    /// Raises each component to at least that of `other` (the join of the semilattice).
     pub fn join(&mut self, other: &VersionVector) {
         for (origin, seq) in other.iter() {
             self.raise(origin, seq);
         }
     }
 
-    /// The part of `self` that reaches beyond `base`: joined to `base` it gives `self`'s cover.
+    /// The components of this vector that are higher than in `base`.
     pub fn beyond(&self, base: &VersionVector) -> VersionVector {
         self.iter().filter(|(origin, seq)| *seq > base.reach(*origin)).collect()
     }
@@ -57,7 +58,8 @@ impl VersionVector {
     pub fn changes_from(&self, base: &VersionVector) -> BTreeMap<Incarnation, u64> {
         let mut changes: BTreeMap<Incarnation, u64> =
             self.iter().filter(|(origin, seq)| *seq != base.reach(*origin)).collect();
-        // A component that is missing here must be told as 0, or the receiver keeps that of `base`.
+        // A component that is missing here must be sent as 0, or the receiver keeps the value from
+        // `base`.
         let lower = base.0.keys().filter(|origin| self.reach(**origin) == 0);
         changes.extend(lower.map(|origin| (*origin, 0)));
         changes
@@ -77,7 +79,7 @@ impl VersionVector {
         changed
     }
 
-    /// Every origin with its reach, in the order of the origins.
+    /// Every origin with its sequence number, sorted by origin.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Incarnation, u64)> + '_ {
         self.0.iter().map(|(origin, seq)| (*origin, *seq))
     }
@@ -87,7 +89,7 @@ impl VersionVector {
         self.0.len()
     }
 
-    /// Returns true if it covers nothing.
+    /// Returns true if the vector covers no dot.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,18 +1,18 @@
-//! The lifetime of a collection: one record says when all members end.
+//! The lifetime of a collection: one record says when all members expire.
 //!
 //! A change of the expiry is one write, however many members there are, and it also covers members
-//! that arrive later. Of concurrent changes the latest counts.
+//! that arrive later. The latest of several concurrent changes wins.
 
 use crate::time::Millis;
 
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Lifetime {
-    /// The time of the command that set the deadline. It comes first, because the greatest of
-    /// several concurrent lifetimes counts.
+    /// The time of the command that set the deadline. This field comes first, because the greatest
+    /// of several concurrent lifetimes wins.
     pub version: Millis,
-    /// Time from which members are hidden that were written before this record. [`Lifetime::NEVER`]
-    /// if there is none.
+    /// Expiry time of the collection: from then on, members written before the deadline are hidden.
+    /// [`Lifetime::NEVER`] if the collection does not expire.
     pub deadline: Millis,
     /// Members that were written before this time are hidden for good: an earlier collection under
     /// the same key expired then.
@@ -29,7 +29,7 @@ impl Lifetime {
     /// The deadline of a collection that does not expire.
     pub const NEVER: Millis = Millis(u64::MAX);
 
-    /// Reads the value of a record. Returns none if it is no lifetime.
+    /// Parses the value of a record. Returns `None` if the value is not a lifetime.
     pub fn parse(value: &[u8]) -> Option<Lifetime> {
         let (numbers, []) = value.as_chunks::<8>() else { return None };
         let [version, deadline, floor] = <[[u8; 8]; 3]>::try_from(numbers)
@@ -38,7 +38,7 @@ impl Lifetime {
         Some(Lifetime { version, deadline, floor })
     }
 
-    /// Writes the value of the record.
+    /// Encodes the lifetime as the value of its record.
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
         let numbers = [self.version, self.deadline, self.floor];
@@ -48,9 +48,10 @@ impl Lifetime {
         bytes
     }
 
-    /// Members that were written before this time are hidden at `now`.
+    /// Returns the cutoff at `now`: members that were written before the cutoff are hidden.
     pub fn cutoff(self, now: Millis) -> Millis {
-        // A floor that a wrong clock has set would hide all that is written until its time.
+        // Ignore a floor far in the future: a wrong clock set it, and it would hide all new writes
+        // until then.
         let floor = if self.floor.is_far_after(now) { Millis(0) } else { self.floor };
         if self.deadline <= now { floor.max(self.deadline) } else { floor }
     }
@@ -60,15 +61,15 @@ impl Lifetime {
         self.floor > self.version
     }
 
-    /// The lifetime after a command at `now` that sets the deadline, or takes it away. Members that
-    /// are hidden stay so, also if the new deadline is later.
+    /// The lifetime after a command at `now` that sets or clears the deadline. Hidden members stay
+    /// hidden, even if the new deadline is later.
     pub fn renewed(self, now: Millis, deadline: Option<Millis>) -> Lifetime {
         let deadline = deadline.unwrap_or(Lifetime::NEVER);
         Lifetime { version: now, deadline, floor: self.cutoff(now) }
     }
 
-    /// The lifetime after its deadline. It keeps the version, so that a renewal on another island,
-    /// which came before the deadline, still wins.
+    /// The lifetime after its deadline has passed. The version is kept, so that a renewal made on
+    /// another island before the deadline still wins.
     pub fn ended(self) -> Lifetime {
         let floor = self.floor.max(self.deadline);
         Lifetime { deadline: Lifetime::NEVER, floor, ..self }

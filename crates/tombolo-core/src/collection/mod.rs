@@ -1,8 +1,8 @@
 //! Collections: hashes, sorted sets, sets and lists, with one record for each member.
 //!
 //! The core replicates these records like any others, in tables whose policy keeps siblings. So a
-//! member stays if the delete of its collection had not seen it. This module has what makes a
-//! collection of records: the keys of the members, the lifetime of the whole, and the places of a
+//! member stays if the delete of its collection had not seen it. This module defines how records
+//! form a collection: the keys of the members, the lifetime of the whole, and the places of a
 //! list's elements. All of these are pure functions of the records, so every node shows the same
 //! collection.
 
@@ -16,24 +16,24 @@ pub use sum::{SUM_NAME, Sum, Total};
 
 use alloc::vec::Vec;
 
-/// The first bytes of the key of every record that belongs to a collection. No text begins with
-/// them.
+/// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
+/// prefix.
 pub const RESERVED: [u8; 3] = [0xff, b'T', 0xff];
 
-/// Keys from this length on have their length in four more bytes.
+/// Keys of this length or more store their length in four extra bytes.
 const LONG: u8 = u8::MAX;
 
 /// The type of a collection. If a key has members of several types, readers see the first type of
 /// this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum CollectionType {
-    /// The increments of a number. Its own value is a string under the key.
+    /// The increments of a counter. The counter's base value is a string under the same key.
     Counter,
     /// Fields with a value each.
     Hash,
     /// Members with a score each.
     SortedSet,
-    /// Members.
+    /// Members without values.
     Set,
     /// Elements in an order that their writers chose.
     List,
@@ -46,14 +46,14 @@ pub enum Role {
     Lifetime,
     /// A member.
     Member(CollectionType),
-    /// Increments of a member. Its name is that of the member and [`SUM_NAME`] more bytes.
+    /// Increments of a member. The record's name is the member's name plus [`SUM_NAME`] more bytes.
     Increments(CollectionType),
 }
 
 /// Result of concurrent writes of one record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Merged {
-    /// The value with this index.
+    /// The sibling with this index wins.
     Keep(usize),
     /// This value replaces all siblings.
     Value(Vec<u8>),
@@ -62,7 +62,7 @@ pub enum Merged {
 /// The key of a record that belongs to a collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartKey<'a> {
-    /// The part that the record has.
+    /// The role of the record in its collection.
     pub role: Role,
     /// The key of the collection, as users know it.
     pub key: &'a [u8],
@@ -128,7 +128,7 @@ impl Role {
 }
 
 impl<'a> PartKey<'a> {
-    /// The key of a member's record.
+    /// Builds the key of a member's record.
     pub fn member(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
         PartKey { role: Role::Member(of), key, name }
     }
@@ -143,7 +143,7 @@ impl<'a> PartKey<'a> {
         PartKey { role: Role::Lifetime, key, name: &[] }
     }
 
-    /// The name of the member that the record belongs to, which may have several.
+    /// The name of the member that the record belongs to. One member may have several records.
     pub fn member_name(self) -> &'a [u8] {
         match self.role {
             Role::Increments(_) => &self.name[..self.name.len().saturating_sub(SUM_NAME)],
@@ -151,7 +151,7 @@ impl<'a> PartKey<'a> {
         }
     }
 
-    /// Reads the key of a record. Returns none if the record belongs to no collection.
+    /// Parses the key of a record. Returns `None` if the record belongs to no collection.
     #[inline]
     pub fn parse(record: &'a [u8]) -> Option<PartKey<'a>> {
         let (tag, rest) = record.strip_prefix(&RESERVED)?.split_first()?;
@@ -168,7 +168,7 @@ impl<'a> PartKey<'a> {
         Some(PartKey { role, key, name })
     }
 
-    /// Writes the key of the record.
+    /// Encodes the key of the record.
     pub fn to_bytes(self) -> Vec<u8> {
         let PartKey { role, key, name } = self;
         let mut bytes = Vec::with_capacity(RESERVED.len() + 6 + key.len() + name.len());

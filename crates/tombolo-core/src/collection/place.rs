@@ -1,7 +1,7 @@
 //! Places: the names of a list's elements, whose byte order is the order of the list.
 //!
 //! No place is used twice, so a removed element never returns, and two nodes that push at the same
-//! end lose nothing. What one node pushes in a row has one anchor, and so stays together.
+//! end lose nothing. Elements that one node pushes in a row share one anchor, and so stay together.
 
 use crate::id::Incarnation;
 use alloc::vec::Vec;
@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 /// with the place of the element before it.
 const PUSHED: usize = 24;
 
-/// The parts of a place that a push made.
+/// The position of an element that was pushed onto a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
     /// Distance from the first element that was ever pushed; negative on the left.
@@ -33,13 +33,13 @@ impl Place {
     }
 
     /// Returns true if the element with this name was pushed on the right, and false if on the
-    /// left. `None` if it was inserted.
+    /// left. `None` if the element was inserted.
     pub fn was_pushed_right(name: &[u8]) -> Option<bool> {
         Place::parse(name).filter(|_| name.len() == PUSHED).map(|place| place.number > 0)
     }
 
     /// The name of an element that `writer` pushes beside `end`, the name of the last element on
-    /// that side. `unique` is a number that the process has not used for any list, and that grows.
+    /// that side. `unique` is an increasing number that the process has not used for any list.
     pub fn pushed(end: Option<&[u8]>, writer: Incarnation, unique: u64, right: bool) -> Vec<u8> {
         let step = if right { 1 } else { -1 };
         let last = end.and_then(Place::parse);
@@ -50,18 +50,19 @@ impl Place {
         Place { anchor, writer, number: step * unique as i64 }.to_bytes()
     }
 
-    /// The name of an element that `writer` inserts right behind the element `before`. Of several
-    /// behind one the newest comes first, so `unique` has to be greater than
+    /// The name of an element that `writer` inserts directly after the element `before`. Among
+    /// insertions after the same element the newest sorts first, so `unique` must be greater than
     /// [`Place::latest_behind`].
     pub fn behind(before: &[u8], writer: Incarnation, unique: u64) -> Vec<u8> {
         let mut name = before.to_vec();
+        // Inverted, so that the newest insertion sorts directly after `before`.
         name.extend_from_slice(&(!unique).to_be_bytes());
         name.extend_from_slice(&writer.0.to_be_bytes());
         name
     }
 
-    /// The number of the latest element that any process inserted right behind `before`, or 0.
-    /// `next` is the name of the present element there.
+    /// The number of the latest element that any process inserted directly after `before`, or 0.
+    /// `next` is the name of the element that now follows `before`.
     pub fn latest_behind(before: &[u8], next: Option<&[u8]>) -> u64 {
         let inserted = next.and_then(|next| next.strip_prefix(before));
         let number = inserted.and_then(<[u8]>::first_chunk);

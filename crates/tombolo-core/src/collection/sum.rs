@@ -1,9 +1,9 @@
 //! Sums: the increments of one writer, so that the increments of two islands add up.
 //!
-//! A number is the value that was set last, plus the sums of all nodes that have led. Only its own
-//! writer extends a sum. Whoever sets or deletes the number writes a reset into each sum that it
-//! sees: later increments of the same sum then count from there on. After a reset the writer begins
-//! another sum. So a reset can be dropped once every member has it.
+//! A counter's value is the value that was set last, plus the sums of all nodes that have been
+//! leader. Only its own writer extends a sum. Setting or deleting the counter writes a reset into
+//! each visible sum, and only later increments of that sum still count. After a reset the writer
+//! starts a new sum. So a reset can be dropped once every member has it.
 
 use crate::id::Incarnation;
 use alloc::vec::Vec;
@@ -12,12 +12,12 @@ use core::ops::{Add, Sub};
 /// Length of the name of a sum.
 pub const SUM_NAME: usize = 16;
 
-/// A sum of increments: a whole number and a floating-point number.
+/// A sum of increments: an integer part and a floating-point part.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Total {
-    /// The sum of all whole increments.
+    /// Sum of the integer increments.
     pub whole: i128,
-    /// Sum of the increments that are no whole numbers.
+    /// Sum of the floating-point increments.
     pub part: f64,
 }
 
@@ -39,12 +39,12 @@ impl Sub for Total {
     }
 }
 
-/// Infinity less infinity counts as nothing.
+/// Maps NaN, the result of infinity minus infinity, to zero.
 fn finite(part: f64) -> f64 {
     if part.is_nan() { 0.0 } else { part }
 }
 
-/// The increments of one writer, and the share of them that resets have seen.
+/// The increments of one writer, and the share of those increments that resets have cancelled.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Sum {
     /// The sum at its latest version.
@@ -53,7 +53,7 @@ pub struct Sum {
     reset: Versioned,
 }
 
-/// A total with a number that grows with each change. Version 0 stands for none.
+/// A total with a version that grows with each change. Version 0 means no total yet.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct Versioned {
     version: u64,
@@ -67,7 +67,7 @@ impl Versioned {
 }
 
 impl Sum {
-    /// Reads the value of a record. Returns none if it is no sum.
+    /// Parses the value of a record. Returns `None` if the value is not a sum.
     pub fn parse(value: &[u8]) -> Option<Sum> {
         let (latest, reset) = value.split_first_chunk()?;
         let reset = match reset {
@@ -77,7 +77,7 @@ impl Sum {
         Some(Sum { latest: read(*latest), reset })
     }
 
-    /// Writes the value of the record.
+    /// Encodes the sum as the value of its record.
     pub fn to_bytes(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(64);
         write(self.latest, &mut bytes);
@@ -87,7 +87,7 @@ impl Sum {
         bytes
     }
 
-    /// The sum of two concurrent records.
+    /// Merges two concurrent versions of one sum.
     #[must_use]
     pub fn join(self, other: Sum) -> Sum {
         let latest = self.latest.later(other.latest);
@@ -107,8 +107,8 @@ impl Sum {
         Sum { latest: Versioned { version, total }, ..self }
     }
 
-    /// The record that another increment of a number by `writer` makes: its name and its sum.
-    /// `seen` are the names and sums of the number's records. `member` is the beginning of their
+    /// Returns the name and the sum of the record that `writer` must write to increment a counter.
+    /// `seen` are the names and sums of the counter's records. `member` is the prefix of their
     /// names, and `version` is higher than any before.
     pub fn add<'s>(
         member: &[u8],
@@ -127,8 +127,8 @@ impl Sum {
         (name, sum.increased(by, version))
     }
 
-    /// Finds the sum that `writer` goes on with. After a reset it begins another one, so that the
-    /// reset can be dropped.
+    /// Finds the sum that `writer` may extend. After a reset the writer starts a new sum, so that
+    /// the reset can be dropped.
     pub fn open_of<'s>(
         writer: Incarnation,
         mut seen: impl Iterator<Item = (&'s [u8], Sum)>,
@@ -138,7 +138,7 @@ impl Sum {
         seen.find(|(name, sum)| is_own(name) && sum.total().is_some())
     }
 
-    /// The sum after somebody set or deleted the number.
+    /// The sum after a client set or deleted the counter.
     #[must_use]
     pub fn reset(self) -> Sum {
         let seen = self.latest.later(self.reset);

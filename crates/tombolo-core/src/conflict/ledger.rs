@@ -1,4 +1,4 @@
-//! The conflict ledger: what merges discarded, or could not decide.
+//! The conflict ledger: a log of the events that merges discarded, and of undecided conflicts.
 
 use crate::clock::Dot;
 use crate::entry::Entry;
@@ -10,16 +10,16 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// The end of a conflict.
+/// The way in which a conflict ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Outcome {
-    /// Of two concurrent events the later one stayed (rule 7).
+    /// The later of two concurrent events won, and the other was discarded (rule 7).
     Discarded,
-    /// The policy's outcome, or an island's word, took the place of siblings (rule 8).
+    /// The policy's outcome, or the value of the winning island, replaced the siblings (rule 8).
     Collapsed,
-    /// The policy leaves it to somebody: all siblings stay.
+    /// The policy leaves the decision to a person, so all siblings are kept.
     Undecided,
-    /// A delete was overruled by an island's word: the value is back.
+    /// The winning island overrode a delete, and so restored the value.
     Overruled,
 }
 
@@ -27,7 +27,7 @@ words!(Outcome, "outcome of a conflict", "discarded, collapsed, undecided or ove
     Outcome::Discarded => "discarded", Outcome::Collapsed => "collapsed",
     Outcome::Undecided => "undecided", Outcome::Overruled => "overruled");
 
-/// One merge that discarded something, or could not decide.
+/// A ledger entry: one merge that discarded events, or left a conflict undecided.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Conflict {
     /// Id of the entry, the same on every node that records this merge.
@@ -36,11 +36,11 @@ pub struct Conflict {
     pub at: Millis,
     /// The key.
     pub key: Box<[u8]>,
-    /// The policy then.
+    /// The table's policy at the time of the merge.
     pub policy: Arc<str>,
     /// Result of the merge.
     pub outcome: Outcome,
-    /// The event that the merge left. `None` for a delete, and while the siblings are undecided.
+    /// The event that won the merge. `None` for a delete, and while the conflict is undecided.
     pub kept: Option<Entry>,
     /// The events that the key no longer holds. While the conflict is undecided, all its siblings.
     pub lost: Vec<Entry>,
@@ -61,7 +61,7 @@ impl Conflict {
     }
 }
 
-/// The newest conflicts of one table, as many as fit.
+/// The newest conflicts of one table, up to a memory limit.
 #[derive(Debug)]
 pub struct Ledger {
     limit: usize,
@@ -95,7 +95,7 @@ impl Ledger {
         self.entries.values()
     }
 
-    /// The newest conflict of that name.
+    /// The newest conflict with this id.
     pub fn find(&self, id: u64) -> Option<&Conflict> {
         self.iter().rev().find(|conflict| conflict.id == id)
     }
@@ -115,7 +115,7 @@ impl Ledger {
         self.noted
     }
 
-    /// Number of conflicts that made room for newer ones.
+    /// Number of conflicts that were evicted to make room for newer ones.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
@@ -126,7 +126,7 @@ impl Ledger {
         self.retracted
     }
 
-    /// The bytes that the kept conflicts take, and their limit.
+    /// Memory used by the ledger, and its limit, in bytes.
     pub fn bytes(&self) -> (usize, usize) {
         (self.bytes, self.limit)
     }
@@ -135,7 +135,7 @@ impl Ledger {
         conflict.id = conflict.name();
         self.noted += 1;
         self.bytes += conflict.bytes();
-        // Only these can turn out to be no conflict. An outcome replaced siblings on purpose.
+        // Only discards can be retracted later. An outcome replaced its siblings on purpose.
         if conflict.outcome == Outcome::Discarded {
             self.discarded.extend(conflict.lost.iter().map(|lost| (lost.dot, self.next)));
         }
@@ -149,14 +149,15 @@ impl Ledger {
         }
     }
 
-    /// Takes the event `dot` out of its entry, because a write turned out to have seen it: it was
-    /// overwritten, not discarded.
+    /// Removes the event `dot` from its ledger entry, because a writer turned out to have seen the
+    /// event: it was overwritten, not discarded.
     pub(crate) fn retract(&mut self, dot: Dot) {
         let Some(at) = self.discarded.remove(&dot) else { return };
         let Some(conflict) = self.entries.get_mut(&at) else { return };
         self.bytes -= conflict.bytes();
         conflict.lost.retain(|lost| lost.dot != dot);
-        // The name is a sum over the events. A node that noted only the others has the same.
+        // The id is a sum over the events. Recompute it to match nodes that never recorded the
+        // retracted event.
         conflict.id = conflict.name();
         self.bytes += conflict.bytes();
         if conflict.lost.is_empty() {
@@ -180,7 +181,8 @@ impl Ledger {
         if let Some(conflict) = self.entries.remove(&at) {
             self.bytes -= conflict.bytes();
             for lost in &conflict.lost {
-                // A newer entry may have the same event. Then the index points there, and stays.
+                // A newer ledger entry may contain the same event. The index then points to that
+                // entry, and must stay.
                 if self.discarded.get(&lost.dot) == Some(&at) {
                     self.discarded.remove(&lost.dot);
                 }

@@ -1,4 +1,5 @@
-//! Conflicts: keys with several values, and the ledger of what merges discarded (rule 8).
+//! Conflicts: keys with several values, and the ledger of the events that merges discarded (rule
+//! 8).
 
 mod ledger;
 mod siblings;
@@ -24,7 +25,7 @@ use siblings::Siblings;
 pub struct Conflicts {
     siblings: Siblings,
     ledger: Ledger,
-    /// The policy, as the ledger shows it.
+    /// The table's policy as text, for ledger entries.
     policy: Arc<str>,
 }
 
@@ -38,8 +39,8 @@ impl Conflicts {
         }
     }
 
-    /// Applies an altered declaration at `time`. Another policy may decide what the last one did
-    /// not, so it is asked about every conflict.
+    /// Applies an altered declaration at `time`. A new policy clears all alarms, because it may
+    /// decide conflicts that the old policy left undecided.
     pub fn adopt(&mut self, declaration: &Declaration, time: Millis) {
         let policy = declaration.policy.to_string();
         if *policy == *self.policy {
@@ -71,7 +72,7 @@ impl Conflicts {
         self.siblings.alarms()
     }
 
-    /// At most `most` keys that wait for a decision, from the key `from` on.
+    /// At most `most` keys that wait for a decision, starting at the key `from`.
     pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
         self.siblings.undecided(from, most)
     }
@@ -87,22 +88,22 @@ impl Conflicts {
         self.siblings.resolvable(replica, is_stable, now, most)
     }
 
-    /// Follows the last change of the replica, which was made to `key`.
+    /// Updates the sibling index and the ledger after the replica has changed `key`.
     #[inline]
     pub fn on_change<S: Store>(&mut self, key: &[u8], replica: &mut Replica<S>) {
         let time = replica.time();
         for discarded in replica.delta_mut().take_discarded() {
             self.note_discarded(key, discarded, time);
         }
-        // Most changes concern a key with one value, and cost no look at the siblings.
+        // Most changes concern a key with one value, and need no lookup in the sibling index.
         let delta = replica.delta();
         if delta.touches_siblings() && self.siblings.count(key, delta.values_after()) {
             self.ledger.settle(key, time);
         }
     }
 
-    /// Notes which events the writer of a peer's op had seen, and if the op overrides a delete.
-    /// Call it before the op is merged.
+    /// Updates the ledger for a peer's op: retracts events that its writer had seen, and records an
+    /// overridden delete. Call this before the op is merged.
     pub fn on_op<S: Store>(&mut self, op: &OpRef<'_>, replica: &Replica<S>) {
         if overrides_delete(op, replica) {
             let kept = Some(op.entry.to_entry());
@@ -114,7 +115,7 @@ impl Conflicts {
         }
     }
 
-    /// Adds events to the ledger that were discarded at `time`.
+    /// Records in the ledger the events that were discarded at `time`.
     pub fn note_discarded(&mut self, key: &[u8], discarded: Discarded, time: Millis) {
         let Discarded { kept, lost, by_outcome } = discarded;
         let outcome = if by_outcome { Outcome::Collapsed } else { Outcome::Discarded };
@@ -151,7 +152,7 @@ impl Conflicts {
         time: Millis,
     ) {
         self.ledger.note(Conflict {
-            // `Ledger::note` computes the name.
+            // `Ledger::note` computes the id.
             id: 0,
             at: time,
             key: key.into(),
@@ -164,14 +165,15 @@ impl Conflicts {
     }
 }
 
-/// Returns true if `op` is the outcome of an island that brings back a value deleted here.
+/// Returns true if `op` is an outcome by which another island restores a value that was deleted
+/// here.
 fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
     let origins = replica.origins();
     let is_dead = |dot: &Dot| {
         dot.seq <= origins.seen(dot.origin)
             && !origins.live(dot.origin).is_some_and(|live| live.contains(dot.seq))
     };
-    // All that the outcome replaces is dead here, and the key is empty: it was deleted.
+    // The key was deleted here if it is empty, and every dot that the outcome replaces is dead.
     op.entry.mark.outcome
         && op.entry.value.is_some()
         && !origins.refuses(op.entry.dot)

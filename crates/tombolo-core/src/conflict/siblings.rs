@@ -1,4 +1,4 @@
-//! Keys that hold more than one value: which can be resolved, and which wait for a decision.
+//! Index of the keys that hold siblings, with the alarms of undecided conflicts.
 
 use crate::clock::Dot;
 use crate::entry::Entry;
@@ -14,20 +14,20 @@ use core::ops::Bound;
 #[derive(Default, Debug)]
 pub(super) struct Siblings {
     keys: BTreeMap<Box<[u8]>, Alarm>,
-    /// The last key that [`Siblings::resolvable`] looked at; none to begin anew.
+    /// The last key that [`Siblings::resolvable`] examined; `None` to start from the first key.
     cursor: Option<Box<[u8]>>,
     alarms: usize,
 }
 
-/// The time since which a key waits for a decision, and the reason, if it does.
+/// The start time and the cause of a key's alarm; `None` if the key has no alarm.
 type Alarm = Option<(Millis, Box<str>)>;
 
-/// A key whose siblings every member has: it may be resolved.
+/// A key whose siblings are all stable, so that its conflict may be resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Resolvable {
     /// The key.
     pub key: Box<[u8]>,
-    /// Its visible values, the newest last.
+    /// The visible values of the key, the newest last.
     pub siblings: Vec<Entry>,
 }
 
@@ -44,23 +44,23 @@ impl Resolvable {
 pub struct Undecided {
     /// The key.
     pub key: Box<[u8]>,
-    /// The time since which it waits.
+    /// The time since which the key has been waiting for a decision.
     pub since: Millis,
-    /// The reason for which the policy did not decide.
+    /// The reason why the policy did not decide.
     pub cause: Box<str>,
 }
 
 /// The outcome of a conflict, which takes the place of siblings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resolved<'a> {
-    /// A value.
+    /// Replaces the siblings with a value.
     Value {
         /// The value.
         value: &'a [u8],
-        /// The time from which it counts as deleted.
+        /// Expiry time of the value.
         expires: Option<Millis>,
     },
-    /// A delete.
+    /// Deletes all siblings.
     Delete,
     /// Keeps the sibling with this dot as it is. The others are deleted.
     Keep(Dot),
@@ -89,10 +89,10 @@ impl Siblings {
         self.alarms
     }
 
-    /// Notes that `key` holds `values` values now. Returns true if that ends an alarm.
+    /// Notes that `key` now holds `values` values. Returns true if this change ends an alarm.
     pub(super) fn count(&mut self, key: &[u8], values: usize) -> bool {
         let before = if values > 1 {
-            // With another sibling it is another conflict, so the alarm ends here too.
+            // A changed set of siblings is a new conflict, so the old alarm ends here too.
             self.keys.insert(key.into(), None)
         } else {
             self.keys.remove(key)
@@ -130,7 +130,7 @@ impl Siblings {
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Looks at most at `most` keys.
+    /// and raise no alarm. Examines at most `most` keys.
     pub(super) fn resolvable<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -144,18 +144,18 @@ impl Siblings {
             self.keys.range::<[u8], _>(range).take(most).collect();
         let mut found = Vec::new();
         for (key, _) in next.iter().filter(|(_, alarm)| alarm.is_none()) {
-            // A hidden or expired value is no part of a conflict.
+            // A hidden or expired value is not part of a conflict.
             let siblings = replica.visible(key, now);
             // An event that is not stable may still turn out to be overwritten.
             let all_stable = siblings.iter().all(|entry| is_stable(replica, entry.dot));
-            // Two leaders may both have written an outcome. If these were resolved again, the
-            // leaders would answer each other for ever (rule 8).
+            // Two leaders may both have written an outcome. If outcomes were resolved again, the
+            // leaders would overwrite each other for ever (rule 8).
             let settled = siblings.iter().all(|entry| entry.mark.outcome);
             if siblings.len() > 1 && all_stable && !settled {
                 found.push(Resolvable { key: (*key).clone(), siblings });
             }
         }
-        // Fewer keys than asked for are the end, and the next call begins anew.
+        // Fewer than `most` keys means that the scan is complete, and the next call starts over.
         let last = next.last().filter(|_| next.len() == most).map(|(key, _)| (*key).clone());
         self.cursor = last;
         found

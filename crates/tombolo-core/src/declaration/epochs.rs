@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Epochs {
     past: Vec<Past>,
-    /// Set once a program was told that the table is declared so.
+    /// True once a program has been told that this declaration is in effect.
     settled: bool,
 }
 
@@ -22,62 +22,64 @@ pub struct Epochs {
 pub struct Past {
     /// A hash of the declaration.
     pub declaration: u64,
-    /// True if the last writer won then.
+    /// True if the policy of that declaration was `last_writer_wins`.
     pub last_writer_wins: bool,
 }
 
 impl Epochs {
-    /// The most alterations that a table can have.
+    /// Maximum number of alterations of one table.
     pub const MOST: usize = 255;
 
-    /// From the declarations of the past, oldest first; none if there are too many. `settled` as
-    /// [`Epochs::is_settled`] tells.
+    /// Builds the history from earlier declarations, oldest first. Returns `None` if there are too
+    /// many. For `settled`, see [`Epochs::is_settled`].
     pub fn from_past(past: Vec<Past>, settled: bool) -> Option<Epochs> {
         (past.len() <= Epochs::MOST).then_some(Epochs { past, settled })
     }
 
-    /// True if the table was open for writes on some node that declares it so. A declaration that
-    /// was never in use gives way to one that was.
+    /// True if the table has been open for writes under this declaration on some node. A
+    /// declaration that was never in use loses against one that was.
     pub fn is_settled(&self) -> bool {
         self.settled
     }
 
-    /// The table is in use from now on.
+    /// Marks the declaration as in use.
     pub(crate) fn settle(&mut self) {
         self.settled = true;
     }
 
-    /// The declarations of the past, oldest first.
+    /// The earlier declarations, oldest first.
     pub fn past(&self) -> &[Past] {
         &self.past
     }
 
-    /// The number of the epoch that goes on now.
+    /// The number of the current epoch.
     pub fn current(&self) -> u8 {
-        // `from_past` lets in at most 255, so the number fits.
+        // `from_past` accepts at most 255 declarations, so the number fits.
         self.past.len() as u8
     }
 
-    /// The epochs after `old` was altered once more; none if that is too often.
+    /// The history after the declaration `old` is altered; `None` if the limit of alterations is
+    /// reached.
     pub fn after(&self, old: &Declaration) -> Option<Epochs> {
         let mut past = self.past.clone();
         past.push(Past {
             declaration: hash_of(old),
             last_writer_wins: old.policy.is_last_writer_wins(),
         });
-        // The program that alters a table gets the confirmation that it is declared so, and will
-        // use it. That settles the declaration.
+        // The new declaration is settled at once, because the program that alters the table gets a
+        // confirmation and will rely on it.
         Epochs::from_past(past, true)
     }
 
-    /// Returns true if the table was declared so before.
+    /// Returns true if the table had this declaration in an earlier epoch.
     pub fn knew(&self, declaration: &Declaration) -> bool {
         let hash = hash_of(declaration);
         self.past.iter().any(|past| past.declaration == hash)
     }
 
-    /// Returns true if the last writer won in any epoch from `first` to `last`. `now` says if it
-    /// wins in the current one. Epochs that this node has not heard of yet keep everything.
+    /// Returns true if the last writer won in any epoch from `first` to `last`. `now` gives the
+    /// answer for the current epoch. Epochs that this node does not know yet count as keeping
+    /// siblings.
     ///
     /// If the last writer won in one of these epochs, an event removes the older events of the
     /// range. That holds also if the event's own epoch keeps siblings: the write that it replaced
@@ -89,9 +91,9 @@ impl Epochs {
         })
     }
 
-    /// Returns true if this declaration of a table holds, and not the other one. A declaration in
-    /// use comes before one that was never used. Then the number of alterations decides, then a
-    /// hash. So every node decides alike.
+    /// Returns true if the declaration `mine` wins over `theirs`. A declaration in use beats one
+    /// that was never used. Then the number of alterations decides, then a hash. So all nodes pick
+    /// the same one.
     pub fn outlasts(&self, mine: &Declaration, other: &Epochs, theirs: &Declaration) -> bool {
         let rank = |epochs: &Epochs, declaration: &Declaration| {
             (epochs.settled, epochs.past.len(), hash_of(declaration))

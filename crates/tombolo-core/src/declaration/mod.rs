@@ -11,8 +11,8 @@ use alloc::string::ToString;
 use core::fmt;
 use core::time::Duration;
 
-/// The declaration of a table, alike on all nodes. Of two that are made at one moment one holds
-/// everywhere.
+/// The declaration of a table, the same on all nodes. If two nodes declare a table concurrently,
+/// the same declaration wins everywhere.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Declaration {
     /// The shape of the table.
@@ -21,22 +21,22 @@ pub struct Declaration {
     pub policy: Policy,
     /// The visibility of records whose owner is down.
     pub owner_down: OwnerDown,
-    /// The rule for islands that meet again.
+    /// The rule for islands that meet again after a network split.
     pub merge: Merge,
     /// Time to live of records that are written without an expiry, in whole milliseconds. `None`:
     /// they do not expire.
     pub ttl: Option<Duration>,
-    /// Into how many fragments the keys are spread, 1 to [`Declaration::MOST_FRAGMENTS`]; one if
-    /// nothing else is said. Each is locked, synced and acknowledged apart, so that as many threads
-    /// can write at a time; to readers it is one table.
+    /// Number of fragments over which the keys are spread, 1 to [`Declaration::MOST_FRAGMENTS`];
+    /// the default is 1. Each fragment is locked, synced and acknowledged separately, so that as
+    /// many threads can write in parallel. Readers see one table.
     pub fragments: u16,
-    /// Number of members that an island must have for atomic operations; any number if
-    /// none is given. Plain writes do not need a quorum.
+    /// Number of members that an island must have for atomic operations; `None` means any number.
+    /// Plain writes do not need a quorum.
     pub quorum: Option<u16>,
-    /// Number of bytes that the records may take on a node, if there is a limit. Writes that
-    /// would pass it are refused, or make room by eviction.
+    /// Memory limit of the records on one node, in bytes. Writes that would exceed the limit are
+    /// refused, or make room by eviction.
     pub max_memory: Option<u64>,
-    /// The records that are deleted when the table or a node's memory is full.
+    /// The eviction policy, which applies when the table or a node's memory is full.
     pub evict: Evict,
 }
 
@@ -61,12 +61,12 @@ impl Default for Declaration {
 /// The shape of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Kind {
-    /// One record a key, in no order.
+    /// One record per key, unordered.
     #[default]
     Set,
-    /// One record a key, in the order of the keys' bytes.
+    /// One record per key, in the order of the keys' bytes.
     OrderedSet,
-    /// Any number of distinct values a key: a set of pairs of key and value.
+    /// Any number of distinct values per key: a set of key-value pairs.
     Bag,
 }
 
@@ -79,101 +79,102 @@ pub enum Kind {
 /// the node that restored it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum OwnerDown {
-    /// They stay.
+    /// Records stay visible while their owner is down.
     #[default]
     Keep,
-    /// They are not seen until the node is heard again. They are removed when a newer process has
-    /// its name.
+    /// Records are hidden until their owner is up again. They are removed when the owner's node
+    /// restarts.
     Hide,
 }
 
-/// The rule for islands that meet again.
+/// The rule for islands that meet again after a network split.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Merge {
-    /// At once.
+    /// The islands merge as soon as they meet.
     #[default]
     Auto,
     /// The islands join when an operator has approved it.
     Hold,
 }
 
-/// The records that a table gives up when a node's memory is full. The words are those of Redis's
-/// `maxmemory-policy`.
+/// The eviction policy: selects the records to delete when a node's memory is full. The names are
+/// those of Redis's `maxmemory-policy`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Evict {
-    /// None: writes that grow are refused.
+    /// Evicts nothing: writes that need more memory are refused.
     #[default]
     NoEviction,
-    /// Those that were not read or written for long.
+    /// Evicts the least recently used records.
     AllKeysLru,
-    /// Those that are read and written least often.
+    /// Evicts the least frequently used records.
     AllKeysLfu,
-    /// Any.
+    /// Evicts random records.
     AllKeysRandom,
-    /// Those that expire, and were not read or written for long.
+    /// Evicts the least recently used records among those with an expiry.
     VolatileLru,
-    /// Those that expire, and are read and written least often.
+    /// Evicts the least frequently used records among those with an expiry.
     VolatileLfu,
-    /// Any that expire.
+    /// Evicts random records among those with an expiry.
     VolatileRandom,
-    /// Those that expire soonest.
+    /// Evicts the records that expire soonest.
     VolatileTtl,
 }
 
 impl Evict {
-    /// Returns true if it matters when a record was used.
+    /// Returns true if the policy needs to track accesses to records (LRU or LFU).
     pub fn goes_by_use(self) -> bool {
         use Evict::{AllKeysLfu, AllKeysLru, VolatileLfu, VolatileLru};
         matches!(self, AllKeysLru | AllKeysLfu | VolatileLru | VolatileLfu)
     }
 
-    /// Returns true if only records with an expiry are given up.
+    /// Returns true if only records with an expiry are evicted.
     pub fn only_expiring(self) -> bool {
         use Evict::{VolatileLfu, VolatileLru, VolatileRandom, VolatileTtl};
         matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
     }
 }
 
-/// A declaration that cannot be kept. Nothing was declared.
+/// Error for an invalid declaration. Nothing was declared.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeclarationError {
-    /// With last-writer-wins an owner's newer record would kill another's and then go with its
-    /// owner.
+    /// Under last-writer-wins, a newer record would remove another owner's record and then vanish
+    /// with its own owner.
     #[error(
         "policy=last_writer_wins and owner_down=hide do not go together: a record that was \
          overwritten would be lost when its writer goes down; declare policy=newest, which reads \
          the same"
     )]
     LastWriterWinsHides,
-    /// The winning island would have to write the records of the others anew, and own them.
+    /// The winning island would have to rewrite the records of other nodes, and would become their
+    /// owner.
     #[error(
         "policy={0} and owner_down=hide do not go together: choosing a side writes records anew, \
          so they would get another owner; declare policy=newest or owner_down=keep"
     )]
     SideHides(Policy),
-    /// Only the objects of a bag are told apart by a second key.
+    /// The policy names a second key (`per`), but the table is not a bag.
     #[error("policy={0} names a second key, which only kind=bag has; leave `per` out")]
     PerWithoutBag(Policy),
-    /// A name in the policy cannot be shown and read again.
+    /// A name in the policy is empty, too long, or has characters that would not parse back.
     #[error(
         "policy={0}: the names in a policy are 1 to 200 bytes without blanks, commas, brackets \
          and ="
     )]
     Words(Policy),
-    /// Nothing would ever be seen.
+    /// The time to live is 0, so no record would ever be visible.
     #[error("a ttl of 0 would end every record at once; leave it out for records that stay")]
     NoTime,
     /// The time to live is not a whole number of milliseconds, the unit in which nodes exchange it.
     #[error("a ttl has whole milliseconds, not {0:?}")]
     Ttl(Duration),
-    /// Every island has a member.
+    /// The quorum is 0, which every island would meet.
     #[error("a quorum of 0 is none; leave it out for atomic operations in every island")]
     NoQuorum,
-    /// Not even a first record would fit.
+    /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,
-    /// A bag would lose some objects of a key and keep the others.
+    /// A bag cannot evict: a key would lose some of its objects and keep the others.
     #[error("kind=bag and evict={0} do not go together: a part of a key's objects would be lost")]
     BagEvicts(Evict),
     /// The number of fragments is 0 or too high.
@@ -182,7 +183,7 @@ pub enum DeclarationError {
     /// The declaration has no such fragment.
     #[error("there is no fragment {fragment} in a table with fragments={of}")]
     NoFragment {
-        /// The fragment.
+        /// The number of the missing fragment.
         fragment: u16,
         /// Number of fragments, which count from 0.
         of: u16,
@@ -190,7 +191,7 @@ pub enum DeclarationError {
     /// A peer declares more tables than a cluster can have.
     #[error("there is no room for more than {most} tables, each fragment counted")]
     NoRoom {
-        /// The limit.
+        /// Maximum number of tables, each fragment counted.
         most: usize,
     },
 }
@@ -206,10 +207,10 @@ impl Declaration {
             && self.ttl_millis().is_none()
     }
 
-    /// The most fragments that a table can have.
+    /// Maximum number of fragments of one table.
     pub const MOST_FRAGMENTS: u16 = 64;
 
-    /// Checks that a table can be declared so.
+    /// Checks that the declaration is valid.
     pub fn check(&self) -> Result<(), DeclarationError> {
         if self.owner_down == OwnerDown::Hide {
             match self.policy {
@@ -226,7 +227,7 @@ impl Declaration {
         }
         match self.ttl {
             Some(Duration::ZERO) => return Err(DeclarationError::NoTime),
-            // Also true for more milliseconds than 64 bits can hold.
+            // This check also rejects a duration whose milliseconds overflow 64 bits.
             Some(ttl) if Duration::from_millis(ttl.as_millis() as u64) != ttl => {
                 return Err(DeclarationError::Ttl(ttl));
             }
@@ -250,8 +251,8 @@ impl Declaration {
         Ok(())
     }
 
-    /// True if a table that is declared so can be altered to `other`: the records keep their shape
-    /// and their place.
+    /// True if this declaration can be altered to `other`: kind, fragments and second key stay the
+    /// same.
     pub fn can_become(&self, other: &Declaration) -> bool {
         self.kind == other.kind
             && self.fragments == other.fragments
@@ -263,7 +264,8 @@ impl Declaration {
         self.ttl.map(|ttl| ttl.as_millis() as u64)
     }
 
-    /// The same, but that atomic operations are refused in islands with fewer members.
+    /// Returns the declaration with a quorum: islands with fewer than `members` refuse atomic
+    /// operations.
     #[must_use]
     pub fn require_quorum(self, members: u16) -> Declaration {
         Declaration { quorum: Some(members), ..self }

@@ -8,36 +8,36 @@ use core::str::FromStr;
 /// The rule for concurrent writes of one key. A write whose writer saw the other one wins under
 /// every policy.
 ///
-/// All policies but the first keep concurrent values as siblings. They say which of them is read,
-/// and which value replaces them once every member has all of them.
+/// All policies except `last_writer_wins` keep concurrent values as siblings. The policy says which
+/// sibling is read, and which value replaces the siblings once they are stable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum Policy {
-    /// The latest write or delete stays, by the writer's clock. Of two at one moment, one stays on
-    /// every node.
+    /// The latest write or delete wins, by the writer's clock. Every node breaks a tie in the same
+    /// way.
     #[default]
     LastWriterWins,
     /// The value with the highest stamp is read and stays; a delete removes what its writer saw.
     Newest,
-    /// Differing values are all kept and the newest is read, with an alarm until somebody writes
+    /// Differing values are all kept and the newest is read, with an alarm until a client writes
     /// the key.
     MergeOnly,
-    /// The value with the greatest field is read and stays.
+    /// The value whose version field is greatest is read and stays.
     LastVersion(Versioned),
-    /// The same with the field `modified`.
+    /// The value whose field `modified` is greatest is read and stays.
     LastModified {
         /// In a bag: the field that tells objects of one key apart.
         per: Option<String>,
     },
-    /// A function of the users decides, registered under this name.
+    /// A user-defined resolver decides, which is registered under this name.
     Resolve(String),
-    /// Islands that both wrote the table stay apart until somebody chooses a side.
+    /// Islands that both wrote the table stay apart until an operator chooses a side.
     Ignore,
     /// If islands that meet have a conflict, the smaller one takes the other's content.
     YieldIsland,
 }
 
-/// The field by which a value is the later version.
+/// The version field that a policy compares to find the later value.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Versioned {
     /// The field: a JSON pointer (`/version`), a path into MessagePack (`msgpack:/version`), or
@@ -50,12 +50,12 @@ pub struct Versioned {
 /// The field of [`Policy::LastModified`].
 const MODIFIED: &str = "/modified";
 
-/// Facts about a policy.
+/// The name, wire number and description of a policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PolicyFacts {
-    /// Word in a declaration.
+    /// Name of the policy in a declaration.
     pub word: &'static str,
-    /// Number between nodes. It never changes.
+    /// Number of the policy on the wire. The number never changes.
     pub number: u8,
     /// Outcome for a key that two islands wrote.
     pub outcome: &'static str,
@@ -83,7 +83,8 @@ impl Policy {
         Policy::YieldIsland,
     ];
 
-    /// Facts about the policy, which the protocol, the parser and messages share.
+    /// The name, wire number and description of the policy, shared by protocol, parser and
+    /// messages.
     #[rustfmt::skip]
     pub fn facts(&self) -> PolicyFacts {
         let (number, word, outcome) = match self {
@@ -110,7 +111,7 @@ impl Policy {
         Arguments { first: first.cloned(), per: per.cloned() }
     }
 
-    /// Finds a policy by its number between nodes. Its arguments are empty.
+    /// Finds a policy by its wire number. The policy's arguments are empty.
     pub fn numbered(number: u8) -> Option<Policy> {
         Policy::ALL.into_iter().find(|policy| policy.facts().number == number)
     }
@@ -200,7 +201,7 @@ fn parse(text: &str) -> Option<Policy> {
     fits.then(|| policy.with(given))
 }
 
-/// The policies as they are written, for error messages.
+/// The syntax of all policies, for error messages.
 fn known() -> String {
     let written = Policy::ALL.map(|policy| {
         let mut arguments = policy.arguments();
@@ -212,7 +213,7 @@ fn known() -> String {
     written.join(", ") + "; with a second key in a bag: last_version(NAME,per=NAME)"
 }
 
-/// Returns true if `word` may stand in the text of a policy.
+/// Returns true if `word` is a valid argument in the text of a policy.
 fn is_word(word: &str) -> bool {
     let fits = |c: char| !c.is_whitespace() && !c.is_control() && !"(),=".contains(c);
     !word.is_empty() && word.len() <= 200 && word.chars().all(fits)

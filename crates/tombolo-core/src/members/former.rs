@@ -1,4 +1,4 @@
-//! Processes that are members no more: they said goodbye, or were forgotten.
+//! Former members: processes that said goodbye, or were forgotten.
 
 use super::Member;
 use crate::id::NodeId;
@@ -6,33 +6,34 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Number of former members that a new peer is told of, the newest first. If a node repeats
-/// outdated news about an older one, it is told of that one, too.
+/// Number of the most recent former members that are sent to peers. An older former member is sent
+/// again if a node gossips stale information about it.
 const TOLD: usize = 64;
 
-/// Number of names that are remembered. Outdated news about an older name makes it a member that is
-/// down, until it is forgotten again.
+/// Number of former members that are remembered. Stale gossip about an older one makes it a member
+/// that is down, until it is forgotten again.
 const REMEMBERED: usize = 10_000;
 
 /// The former members, by name.
 #[derive(Default, Debug)]
 pub(super) struct Former {
     ends: BTreeMap<String, End>,
-    /// The names in the order in which they were told last, by [`End::told`].
+    /// The names in the order of their last announcement to peers, keyed by [`End::told`].
     order: BTreeMap<u64, String>,
     /// The highest number in `order` so far.
     told: u64,
 }
 
-/// The end of the membership of the newest process of a name.
+/// The record of how the newest process of a name stopped being a member.
 #[derive(Clone, Copy, Debug)]
 struct End {
     started: u64,
     left: bool,
     forgotten: u32,
-    /// True while the membership protocol hears it: it may object yet.
+    /// True while the membership protocol reports the process as alive, so that it may still come
+    /// back.
     heard: bool,
-    /// Its place in the order of the names.
+    /// The position of this entry in the order of announcements.
     told: u64,
 }
 
@@ -67,21 +68,22 @@ impl Former {
         }
     }
 
-    /// Removes the entry of a name. Returns whether the membership protocol hears the process.
+    /// Removes the entry of a name. Returns true if the membership protocol reports the process as
+    /// alive.
     pub(super) fn remove(&mut self, name: &str) -> bool {
         let Some(end) = self.ends.remove(name) else { return false };
         self.order.remove(&end.told);
         end.heard
     }
 
-    /// The membership protocol reports that the process `id` is up, or no longer so.
+    /// Records that the membership protocol reports the process `id` as up or down.
     pub(super) fn heard(&mut self, id: &NodeId, up: bool) {
         if let Some(end) = self.ends.get_mut(&id.name).filter(|end| end.started == id.started) {
             end.heard = up;
         }
     }
 
-    /// Moves a name to the newest ones, which peers are told of.
+    /// Moves a name to the most recent position, so that it is announced to peers again.
     fn tell_again(&mut self, name: &str) {
         let Some(end) = self.ends.get_mut(name) else { return };
         self.order.remove(&end.told);
@@ -94,7 +96,7 @@ impl Former {
     /// the same process.
     pub(super) fn judge(&mut self, told: &Member) -> Judged {
         let Some(end) = self.ends.get_mut(&told.id.name) else { return Judged::Returned };
-        // A goodbye is final, whatever the count of forgetting says.
+        // A goodbye is final, whatever the `forgotten` count says.
         if end.left || told.left {
             let outdated = !told.left;
             end.left = true;
@@ -103,7 +105,7 @@ impl Former {
             }
             return if outdated { Judged::Outdated } else { Judged::Former };
         }
-        // The sender does not know the newer count yet, so all nodes are told again.
+        // The sender does not know the newer count yet, so the entry is announced again.
         if told.forgotten < end.forgotten {
             self.tell_again(&told.id.name);
             return Judged::Outdated;
@@ -112,8 +114,7 @@ impl Former {
         if told.is_forgotten() { Judged::Former } else { Judged::Returned }
     }
 
-    /// The process proved that it lives. Returns how often it was forgotten and came back, this
-    /// time included.
+    /// Removes a forgotten process that has proved to be alive. Returns its new `forgotten` count.
     pub(super) fn revive(&mut self, id: &NodeId) -> Option<u32> {
         let end = self.ends.get(&id.name).filter(|end| end.started == id.started && !end.left)?;
         let returned = end.forgotten.saturating_add(1);
@@ -121,7 +122,7 @@ impl Former {
         Some(returned)
     }
 
-    /// The newest former members, as other nodes are told of them.
+    /// The most recent former members, as sent to other nodes.
     pub(super) fn to_tell(&self) -> impl Iterator<Item = Member> + '_ {
         let newest = self.order.values().rev().take(TOLD);
         newest.filter_map(|name| {
@@ -129,7 +130,8 @@ impl Former {
             let id = NodeId { name: name.clone(), started };
             Some(Member {
                 id,
-                // Without an address no node dials a former member because of this.
+                // The address is empty, so that no node dials a former member because of this
+                // entry.
                 address: String::new(),
                 left,
                 forgotten,
@@ -140,13 +142,13 @@ impl Former {
     }
 }
 
-/// The worth of a node's word about a former member.
+/// The result of comparing a node's report with the entry of a former member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Judged {
-    /// Nothing new.
+    /// The report confirms that the process is a former member.
     Former,
-    /// The node has not heard yet that the process is a member no more.
+    /// The reporting node has not learned yet that the process is no longer a member.
     Outdated,
-    /// The process heard that it was forgotten, and objected: it is a member again.
+    /// The process has refuted being forgotten, and is a member again.
     Returned,
 }

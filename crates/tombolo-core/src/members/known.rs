@@ -5,27 +5,27 @@ use crate::id::{Incarnation, NodeId};
 use crate::time::Millis;
 use alloc::collections::BTreeMap;
 
-/// Limit of the newer processes of a linked member's name that are remembered. Each is a restart
-/// that this node has not noticed yet, or an invention of another node.
+/// Limit of the reported successors that are remembered for a linked member. Each is a restart that
+/// this node has not noticed yet, or a false report.
 const SUCCESSORS: usize = 8;
 
 /// A member, with the observations of this node.
 #[derive(Clone, Debug)]
 pub struct Known {
-    /// Facts that nodes exchange.
+    /// The information about the member that nodes exchange.
     pub member: Member,
-    /// The state, as this node judges it.
+    /// The member's state, as this node judges it.
     pub state: MemberState,
-    /// Since when.
+    /// The time at which the member entered its current state.
     pub since: Millis,
     /// True if this node has a link to the member.
     pub linked: bool,
-    /// The last evidence of its process since the link was lost.
+    /// The latest evidence about the member's process since the link was lost.
     pub evidence: Evidence,
-    /// True while the membership protocol hears it.
+    /// True while the membership protocol reports the member as alive.
     pub(super) heard: bool,
-    /// Reports of others about the member while it was linked: that it said goodbye, or that newer
-    /// processes of its name started. They are sorted by the start of the process.
+    /// Reports that are deferred while the member is linked: its goodbye, or newer processes of its
+    /// name. Keyed by the start time of the process.
     pub(super) hearsay: BTreeMap<u64, Known>,
 }
 
@@ -44,7 +44,7 @@ impl Known {
         }
     }
 
-    /// Takes over what `news` says of the same process. True if it said anything new.
+    /// Merges `news`, a report about the same process. Returns true if anything changed.
     pub(super) fn update(&mut self, news: &Member, now: Millis) -> bool {
         let mut changed = false;
         if news.left && !self.member.left {
@@ -53,12 +53,13 @@ impl Known {
             self.become_state(MemberState::Left, now);
         }
         if news.forgotten > self.member.forgotten {
-            // A link is proof that the process lives.
+            // A link proves that the process is alive, so a report that it was forgotten is
+            // refuted.
             let objects = self.linked && news.is_forgotten();
             self.member.forgotten = news.forgotten.saturating_add(u32::from(objects));
             changed = true;
         }
-        // Several nodes pass this on, and an older state may come later.
+        // Several nodes relay the list of links, so an older version may arrive later.
         if news.links_version > self.member.links_version {
             self.member.links_version = news.links_version;
             self.member.linked_to.clone_from(&news.linked_to);
@@ -68,8 +69,8 @@ impl Known {
         changed
     }
 
-    /// Keeps the word of others on a process of this name until the link is gone. It comes piece by
-    /// piece, and an outdated word may be the last.
+    /// Defers a report about a process of this name until the link is gone. Reports are merged,
+    /// because each may be partial and a stale one may arrive last.
     pub(super) fn keep(&mut self, word: &Member, now: Millis) {
         let started = word.id.started;
         let fresh = || Known::new(word.clone(), MemberState::Down, now);

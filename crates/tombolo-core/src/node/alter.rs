@@ -7,14 +7,14 @@ use crate::id::TableId;
 use alloc::vec::Vec;
 
 impl<T: Tables> Node<T> {
-    /// Alters a table, here and, as it spreads, everywhere. What a node writes after it has heard
-    /// of the alteration belongs to the new epoch. Earlier events are judged by the old rules,
-    /// wherever and whenever they arrive. Islands that alter one table differently agree when they
-    /// meet.
+    /// Alters a table on this node, and announces the change to the cluster. A node's writes belong
+    /// to the new epoch once the node has learned of the alteration. Earlier events follow the old
+    /// rules, wherever and whenever they arrive. Islands that alter one table differently agree
+    /// when they meet.
     ///
     /// # Errors
     ///
-    /// If there is no such table, or it cannot be altered so.
+    /// If there is no such table, or the alteration is not allowed.
     pub fn alter(
         &mut self,
         name: &str,
@@ -45,9 +45,9 @@ impl<T: Tables> Node<T> {
         Ok(core::mem::take(&mut self.effects))
     }
 
-    /// Gives a table a new declaration, in all its fragments. Every peer is told before anything is
-    /// written under it. That includes the peer from which the declaration came: it must know that
-    /// both agree now.
+    /// Gives a table a new declaration, in all its fragments. Every peer is informed before the
+    /// first write of the new epoch. That includes the peer that sent the declaration, which must
+    /// learn that both nodes now agree.
     pub(super) fn adopt(&mut self, id: TableId, declaration: &Declaration, epochs: &Epochs) {
         self.wake(id);
         for table in self.fragments(id).iter().copied() {
@@ -61,7 +61,8 @@ impl<T: Tables> Node<T> {
             let declaration = declaration.clone();
             let epochs = epochs.clone();
             let altered = Notice::Altered { table, declaration: declaration.clone() };
-            // After the messages: a peer must know an epoch before it gets an op of it.
+            // Adopt after sending the declaration: a peer must know an epoch before it gets an op
+            // of that epoch.
             self.effects.push(Effect::Adopt { table, declaration, epochs });
             if first {
                 self.effects.push(Effect::Notice(altered));

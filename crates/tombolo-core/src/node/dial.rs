@@ -1,4 +1,4 @@
-//! The addresses to dial, and what was met there.
+//! The addresses to dial, and the result of the last attempt at each.
 
 use super::join::{BeginRule, Unready};
 use crate::id::NodeId;
@@ -11,51 +11,52 @@ use alloc::vec::Vec;
 /// Number of addresses of forgotten members that are still dialled.
 const FORGOTTEN: usize = 16;
 
-/// Largest number of attempts at once. Members may tell addresses where nobody is.
+/// Maximum number of concurrent dial attempts. Members may advertise addresses where nobody
+/// listens.
 const ATTEMPTS: usize = 64;
 
-/// Factor by which the longest pause between attempts to reach those is longer.
+/// Factor by which the longest dial backoff grows for the address of a forgotten member.
 const RARELY: u64 = 20;
 
 /// The outcome of an attempt to dial an address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Met {
-    /// A node, linked or not; it may be the one that dialled.
+    /// A Tombolo node answered, with or without a link. The node may be the dialling node itself.
     Node(NodeId),
-    /// A process that cannot be linked: it says nothing, breaks off, or one of the two refuses the
+    /// A process that cannot be linked: it stays silent, disconnects, or one side refuses the
     /// other.
     Process,
-    /// A process that is no node of Tombolo.
+    /// A process that is not a Tombolo node.
     Stranger,
     /// A machine where no process listens at this port.
     Closed,
-    /// Nothing. Whether a process is there cannot be told: packets may be lost on the way, or the
-    /// name may not be known yet.
+    /// No answer. A process may still be there: packets may be lost, or the host name may not
+    /// resolve yet.
     Silence,
 }
 
-/// The addresses that a link is wanted to.
+/// The addresses that this node wants to link to.
 ///
-/// An address is tried again for as long as discovery or any member knows it, however long its
-/// node has been gone. That of a member that was forgotten is tried more rarely: after a long split
-/// it may be alive, and known to nobody else.
+/// An address is retried for as long as discovery or any member knows it, however long its node has
+/// been gone. A forgotten member's address is retried less often: after a long split the member may
+/// be alive, and unknown to every other node.
 #[derive(Debug)]
 pub(super) struct Dials {
     me: NodeId,
     own: String,
     pause: (u64, u64),
     addresses: BTreeMap<String, Dial>,
-    /// Every discovery back-end has answered.
+    /// True once every discovery back-end has answered.
     complete: bool,
 }
 
 #[derive(Debug)]
 struct Dial {
-    /// True if discovery names it.
+    /// True if discovery lists the address.
     discovered: bool,
     /// The member that advertises this address, or that answered there.
     owner: Option<NodeId>,
-    /// True if `owner` says so of itself, and has not said goodbye.
+    /// True if `owner` advertises this address, and has not said goodbye.
     advertised: bool,
     /// True if `owner` was forgotten.
     forgotten: bool,
@@ -63,11 +64,11 @@ struct Dial {
     dialling: bool,
     /// The outcome of the last attempt; none before the first has ended.
     met: Option<Met>,
-    /// The last time that another process was met here, or else the time that the address became
-    /// known.
+    /// The last time that another process answered at the address, or else the time that the
+    /// address became known.
     met_process: Millis,
-    /// The last time that anything but a closed port or this node itself was met here, or else the
-    /// time that the address became known.
+    /// The last time that a dial found anything other than a closed port or this node itself, or
+    /// else the time that the address became known.
     met_other: Millis,
     pause: u64,
     next: Millis,
@@ -117,7 +118,7 @@ impl Dials {
         Dials { me, own, pause, addresses: BTreeMap::new(), complete: false }
     }
 
-    /// Discovery names these addresses. They are `complete` once every back-end has answered.
+    /// Replaces the addresses from discovery. `complete` is true once every back-end has answered.
     pub(super) fn discovered(&mut self, addresses: Vec<String>, complete: bool, now: Millis) {
         self.complete |= complete;
         for dial in self.addresses.values_mut() {
@@ -130,20 +131,20 @@ impl Dials {
         self.addresses.retain(|_, dial| dial.is_wanted());
     }
 
-    /// A member says where it can be dialled.
+    /// Records the address that a member advertises.
     pub(super) fn member(&mut self, member: &Member, now: Millis) {
         if member.id.name == self.me.name || member.address == self.own || member.address.is_empty()
         {
             return;
         }
-        // Every peer tells of every member, so most calls bring nothing new.
+        // Every peer gossips about every member, so most calls bring nothing new.
         let is_current = |dial: &Dial| {
             dial.owner.as_ref() == Some(&member.id) && dial.advertised && !dial.forgotten
         };
         if !member.left && self.addresses.get(&member.address).is_some_and(is_current) {
             return;
         }
-        // Nobody is expected any more where an older process of the name was.
+        // The address of a superseded process no longer counts as advertised.
         for dial in self.addresses.values_mut() {
             if dial.owner.as_ref().is_some_and(|owner| member.id.supersedes(owner)) {
                 dial.advertised = false;
@@ -152,7 +153,8 @@ impl Dials {
         self.addresses.retain(|_, dial| dial.is_wanted() || dial.dialling);
         let entry = self.addresses.entry(member.address.clone());
         let dial = entry.or_insert_with(|| Dial::new(self.pause.0, now));
-        // The word of an older process may come late, and must not take the address back.
+        // A report about an older process may arrive late, and must not replace the address's newer
+        // owner.
         let newer = dial
             .owner
             .as_ref()
@@ -160,13 +162,13 @@ impl Dials {
         if newer {
             dial.advertised = !member.left;
             dial.forgotten = false;
-            // The link was with the process that had the address before.
+            // If the owner changes, the existing link belongs to the previous owner of the address.
             dial.linked &= dial.owner.as_ref() == Some(&member.id);
             dial.owner = Some(member.id.clone());
         }
     }
 
-    /// A member was forgotten.
+    /// Notes that a member was forgotten, so that its address is dialled less often.
     pub(super) fn forget(&mut self, gone: &NodeId) {
         let dials = self.addresses.values_mut();
         for dial in dials.filter(|dial| dial.owner.as_ref() == Some(gone)) {
@@ -190,28 +192,29 @@ impl Dials {
             if dial.owner.as_ref().is_some_and(|owner| owner.name == peer.name) {
                 dial.linked = true;
                 dial.pause = self.pause.0;
-                // The peer dialled this node, which is as good as an attempt to dial it.
+                // An incoming link from the peer counts as a successful dial of its address.
                 dial.met.get_or_insert_with(|| Met::Node(peer.clone()));
             }
         }
     }
 
     pub(super) fn unlinked(&mut self, peer: &NodeId, now: Millis) {
-        // An address may still have the last process of the name as its owner, which `linked`
-        // ignores.
+        // Match by name, as `linked` does: the owner of the address may still be an earlier process
+        // of the peer.
         let was_there = |owner: &NodeId| owner.name == peer.name && !owner.supersedes(peer);
         let dials = self.addresses.values_mut();
         for dial in dials.filter(|dial| dial.owner.as_ref().is_some_and(was_there)) {
             dial.linked = false;
             dial.next = now.plus(dial.pause);
-            // A process answered there until now. The waiting times of `BeginRule` start again.
+            // A process was at this address until now, so the waiting times of `BeginRule` start
+            // again.
             dial.met_process = now;
             dial.met_other = now;
         }
     }
 
-    /// An attempt ended. A node that answered is known by this address from now on, also if it is
-    /// linked under another one, or is this node itself.
+    /// Records the result of a dial. A node that answered becomes the owner of the address, even if
+    /// it is linked under another address, or is this node itself.
     pub(super) fn ended(&mut self, address: &str, met: Met, linked: bool, now: Millis) {
         let Some(dial) = self.addresses.get_mut(address) else {
             return;
@@ -221,7 +224,7 @@ impl Dials {
         let longest = self.pause.1 * if rarely { RARELY } else { 1 };
         dial.dialling = false;
         dial.next = now.plus(dial.pause);
-        // The pause grows for the attempt after the next, and a link resets it.
+        // Exponential backoff: the doubled pause follows the next failure. A link resets the pause.
         dial.pause = (dial.pause * 2).min(longest);
         // An address that led back here may be a name that leads elsewhere next time.
         let back = matches!(&met, Met::Node(peer) if *peer == self.me);
@@ -238,13 +241,13 @@ impl Dials {
         dial.met = Some(met);
     }
 
-    /// The addresses to dial now; each is told once until its attempt ended.
+    /// The addresses to dial now. An address is not returned again before its attempt has ended.
     pub(super) fn due(&mut self, now: Millis) -> Vec<String> {
         let under_way = self.addresses.values().filter(|dial| dial.dialling).count();
         let is_due =
             |dial: &Dial| dial.is_wanted() && !dial.linked && !dial.dialling && dial.next <= now;
         let mut due: Vec<_> = self.addresses.iter_mut().filter(|(_, dial)| is_due(dial)).collect();
-        // The operator's addresses first: members may have made up theirs.
+        // Dial discovered addresses first: those that members advertise may be bogus.
         due.sort_by_key(|(_, dial)| (!dial.discovered, dial.next));
         let now = due.into_iter().take(ATTEMPTS.saturating_sub(under_way));
         now.map(|(address, dial)| {
@@ -254,8 +257,8 @@ impl Dials {
         .collect()
     }
 
-    /// True if every wanted address is linked, or was tried in vain for so long that the pauses
-    /// have become the longest.
+    /// True if every wanted address is linked, or has failed so often that its backoff is at the
+    /// maximum.
     pub(super) fn is_patient(&self) -> bool {
         let is_wanted = |dial: &&Dial| dial.is_wanted() && !dial.linked;
         self.addresses.values().filter(is_wanted).all(|dial| dial.pause >= self.pause.1)
@@ -271,7 +274,8 @@ impl Dials {
         self.complete && self.addresses.values().all(|dial| dial.met.is_some())
     }
 
-    /// The addresses behind which there may be a cluster that this node must not begin beside.
+    /// The addresses behind which a cluster may exist, and which so keep this node from beginning
+    /// one.
     pub(super) fn obstacles(&self, rule: &BeginRule, now: Millis) -> Vec<Unready> {
         self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
     }

@@ -7,13 +7,13 @@ use crate::message::{Dropped, Message};
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Highest number of drops that a node accepts from another. It keeps a made-up number from using
-/// up the range.
+/// Highest generation number that a node accepts from a peer. The limit keeps a bogus number from
+/// exhausting the range.
 const LAST_GENERATION: u32 = u32::MAX / 2;
 
 impl<T: Tables> Node<T> {
-    /// Drops a table with all its records, here and, as it spreads, everywhere. A table that is
-    /// created with the same name later is another one, and empty.
+    /// Drops a table with all its records, and announces the drop to the cluster. A table that is
+    /// created later with the same name is a new, empty table.
     ///
     /// # Errors
     ///
@@ -31,13 +31,13 @@ impl<T: Tables> Node<T> {
         Ok(core::mem::take(&mut self.effects))
     }
 
-    /// The tables that were dropped, to tell the next process of this node.
+    /// The dropped tables, to be saved for the next process of this node.
     pub fn dropped(&self) -> Vec<Dropped> {
         let dropped = self.dropped.iter();
         dropped.map(|(name, count)| Dropped { name: name.clone(), generations: *count }).collect()
     }
 
-    /// Takes over the drops that an earlier process of this node knew, from its snapshots.
+    /// Restores the drops that an earlier process of this node saved with its snapshots.
     pub fn restore_dropped(&mut self, dropped: Vec<Dropped>) -> Vec<Effect> {
         self.on_dropped(None, dropped);
         core::mem::take(&mut self.effects)
@@ -53,7 +53,8 @@ impl<T: Tables> Node<T> {
     /// with the one that dropped the table.
     pub(super) fn learn_drop(&mut self, from: Option<Incarnation>, dropped: Dropped) {
         let Dropped { name, generations } = &dropped;
-        // No table is dropped so often, and the next drop must still have a number.
+        // Ignore known drops and implausibly high generations: the next drop must still have a
+        // number.
         if *generations <= self.generation(name) || *generations > LAST_GENERATION {
             return;
         }
@@ -73,7 +74,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Forgets a table and all that is under way for it.
+    /// Removes a table with all its fragments and their running syncs.
     pub(super) fn remove_table(&mut self, home: TableId) {
         for id in self.fragments(home).iter() {
             self.tables.remove(id);
@@ -83,7 +84,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// The number of the generation of a table that exists, or would be created.
+    /// The generation of the table `name`: the number of times that the name was dropped.
     pub fn generation(&self, name: &str) -> u32 {
         self.dropped.get(name).copied().unwrap_or(0)
     }

@@ -12,22 +12,22 @@ use crate::time::Millis;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// An event outside of the core.
+/// An input to the node machine from the outside world.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A link is up; its handshake brought the peer's members.
     Linked {
         /// The peer.
         peer: NodeId,
-        /// The members it knows, itself included.
+        /// The members that the peer knows, itself included.
         members: Vec<Member>,
     },
     /// A link is gone.
     Unlinked {
         /// The peer.
         peer: NodeId,
-        /// True if the peer closed it, as the system does for a process that ends; false if it was
-        /// given up here.
+        /// True if the peer closed the link, as happens when a process ends; false if this node
+        /// gave the link up.
         closed: bool,
     },
     /// A message came in on a link that is up.
@@ -42,34 +42,35 @@ pub enum Event {
         /// The peer.
         from: Incarnation,
     },
-    /// A table met ops beyond a gap.
+    /// A table received ops after a gap in their sequence numbers.
     Gap {
         /// The origin of the ops.
         from: Incarnation,
         /// The table.
         table: TableId,
     },
-    /// The membership protocol reports that a process is up, or no longer so.
+    /// The membership protocol reports a process as up or down.
     Heard {
         /// The process.
         id: NodeId,
-        /// The address where it can be dialled.
+        /// The address at which the process can be dialled.
         address: String,
-        /// True if it is up.
+        /// True if the process is up.
         up: bool,
     },
-    /// Discovery found these addresses. They replace those that it found before.
+    /// Discovery found these addresses, which replace the earlier ones.
     Discovered {
         /// The addresses.
         addresses: Vec<String>,
-        /// Every back-end has answered. An old answer counts when the back-end fails later.
+        /// True once every back-end has answered. A back-end's old answer still counts if the
+        /// back-end fails later.
         complete: bool,
     },
     /// An attempt to dial has ended, with or without a link.
     Dialled {
         /// The address that was dialled.
         address: String,
-        /// The outcome.
+        /// The outcome of the attempt.
         met: Met,
     },
     /// Ops to a peer flow again after its full queue was dropped.
@@ -77,16 +78,16 @@ pub enum Event {
         /// The peer.
         peer: Incarnation,
     },
-    /// This node leads the table, and has answered one of its own requests.
+    /// This node, as leader of the table, has answered one of its own requests.
     Answered {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
         /// The number of the attempt that is answered.
         attempt: u32,
-        /// The answer.
+        /// The leader's reply.
         reply: Reply,
     },
-    /// A peer refuses this process because its name is in use, or refuses it no longer.
+    /// A peer has started or stopped refusing this process because its name is in use.
     NameTaken {
         /// True if the name is in use.
         taken: bool,
@@ -95,14 +96,15 @@ pub enum Event {
     TimeRefused {
         /// The address of the other process.
         address: String,
-        /// The lead of the other's time, in milliseconds.
+        /// Milliseconds by which the other node's time is ahead.
         ahead: i64,
     },
-    /// Time passed. The driver sends this some ten times a second.
+    /// A timer tick, which the driver sends about ten times a second.
     Tick {
-        /// The wall clock of the machine, one of those that the [cluster time](crate::ClusterClock)
-        /// is derived from. An administrator may set it forwards or backwards. The time that is
-        /// passed with every event must never jump, because timeouts are measured with it.
+        /// The wall clock of the machine, one of the clocks that the [cluster
+        /// time](crate::ClusterClock) is derived from. An administrator may set it forwards or
+        /// backwards. The time that is passed with every event must never jump, because timeouts
+        /// are measured with it.
         wall: Millis,
     },
 }
@@ -117,7 +119,7 @@ impl Event {
         }
     }
 
-    /// Returns true if it answers a request, and concerns nothing else.
+    /// Returns true if the event is only the reply to an atomic request.
     pub(super) fn is_answer(&self) -> bool {
         let body = match self {
             Event::Answered { .. } => return true,
@@ -138,8 +140,8 @@ pub enum Effect {
         /// The message to send.
         message: Message,
     },
-    /// Under the table's lock: [`Table::attach`](crate::Table::attach) `to`, send it the
-    /// [`Message::Attach`] with that number, and from then on every op of the table.
+    /// Under the table's lock: call [`Table::attach`](crate::Table::attach) for the peer `to`, send
+    /// [`Message::Attach`] with the returned number, and from then on send every op of the table.
     Attach {
         /// The table.
         table: TableId,
@@ -162,9 +164,9 @@ pub enum Effect {
     Adopt {
         /// The table.
         table: TableId,
-        /// The present declaration.
+        /// The new declaration.
         declaration: Declaration,
-        /// The earlier declarations.
+        /// The earlier declarations of the table.
         epochs: Epochs,
     },
     /// Some keys of the table hold siblings. Ask the policy about those that can be resolved
@@ -177,12 +179,12 @@ pub enum Effect {
         /// True if this node writes outcomes.
         leads: bool,
     },
-    /// This island was chosen for these keys. Override the writes that only another island saw
+    /// This island won for these keys. Override the writes that only the other island made
     /// ([`Table::override_writes`](crate::Table::override_writes)).
     Override {
         /// The table.
         table: TableId,
-        /// The keys that the peer wrote or deleted exclusively.
+        /// The keys that only the peer's island wrote or deleted.
         exclusive: Vec<ExclusiveWrite>,
     },
     /// Execute a request with [`Table::serve`](crate::Table::serve), and wait for as many nodes as
@@ -192,19 +194,19 @@ pub enum Effect {
     Serve {
         /// The table.
         table: TableId,
-        /// The process that asked. It may be this node.
+        /// The process that made the request, which may be this node.
         to: Incarnation,
         /// The request.
         request: Request,
     },
     /// A request of this node was answered.
     Answered {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
         /// The answer; never [`Reply::Again`].
         reply: Reply,
     },
-    /// News for the operator.
+    /// A notice for the operator.
     Notice(Notice),
 }
 
@@ -216,7 +218,7 @@ pub enum Notice {
         /// True if the node has begun the cluster, since it found none.
         begun: bool,
     },
-    /// A table appeared because a peer has it.
+    /// A table was created here because a peer declared it.
     Adopted {
         /// The table.
         table: String,
@@ -228,8 +230,7 @@ pub enum Notice {
         /// The table.
         table: String,
     },
-    /// A peer declares a table in a way that is not allowed. The two nodes do not exchange the
-    /// table.
+    /// A peer sent an invalid declaration of a table. The two nodes do not replicate the table.
     Refused {
         /// The table.
         table: String,
@@ -249,22 +250,22 @@ pub enum Notice {
         /// The newer process.
         by: NodeId,
     },
-    /// A table and the peer's have seen the same writes, but had different fingerprints for long.
-    /// They are being compared. This can happen after the death of a process that only some nodes
-    /// were linked with.
+    /// A table has seen the same writes as the peer's copy, but their fingerprints have differed
+    /// for some time. A sync now compares them. This can happen after a process dies that only some
+    /// nodes were linked with.
     Differs {
         /// The table.
         table: TableId,
         /// The peer.
         peer: Incarnation,
     },
-    /// A wall clock differs from the cluster time by more than clocks may, or no longer does.
+    /// A wall clock has moved out of, or back into, the tolerated drift from the cluster time.
     Clock {
-        /// The node that the clock belongs to. It may be this node.
+        /// The node that the clock belongs to, which may be this node.
         node: NodeId,
-        /// Its lead over the cluster time, in milliseconds.
+        /// Offset of the clock from the cluster time, in milliseconds.
         ahead: i64,
-        /// True if that is too much.
+        /// True if the offset exceeds the tolerated drift.
         wrong: bool,
     },
     /// A peer began to answer a sync.
@@ -304,8 +305,8 @@ pub enum Notice {
         /// The cause.
         cause: DownCause,
     },
-    /// A member was down for too long, or left the cluster a while ago. Nothing waits for it any
-    /// more. If it comes back, it is a member again.
+    /// A member was forgotten, because it was down for too long or left a while ago. Stability no
+    /// longer waits for the member. If it comes back, it is a member again.
     Forgotten {
         /// The process.
         node: NodeId,
@@ -314,18 +315,18 @@ pub enum Notice {
     Altered {
         /// The table.
         table: TableId,
-        /// The present declaration.
+        /// The new declaration.
         declaration: Declaration,
     },
-    /// This node's island and the peer's island both wrote the table. It is held apart until
-    /// somebody, or the policy, decides.
+    /// This node's island and the peer's island both wrote the table. The table is held apart until
+    /// an operator or the policy decides.
     Apart {
         /// The table.
         table: TableId,
         /// The peer.
         peer: Incarnation,
     },
-    /// A table that was kept apart from the peer's joins it.
+    /// A table that was held apart is merging with the peer's copy again.
     Rejoined {
         /// The table.
         table: TableId,

@@ -12,7 +12,7 @@ impl<T: Tables> Node<T> {
     ///
     /// # Errors
     ///
-    /// [`ForgetError`]: there is no such member, it is this node, or it is up.
+    /// [`ForgetError`]: the member is unknown, is this node, or is up.
     pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, ForgetError> {
         self.members.forget(name)?;
         self.members_changed();
@@ -20,7 +20,7 @@ impl<T: Tables> Node<T> {
         Ok(core::mem::take(&mut self.effects))
     }
 
-    /// An attempt to dial showed whether the member that is expected at `address` still runs.
+    /// Records what a dial attempt revealed about the member that is expected at `address`.
     pub(super) fn on_probed(&mut self, now: Millis, address: &str, met: &Met) {
         match met {
             Met::Node(peer) => self.members.occupied(address, peer),
@@ -32,8 +32,8 @@ impl<T: Tables> Node<T> {
         self.judge_members(now);
     }
 
-    /// Declares members down if their port refuses, and forgets those that have been down for long
-    /// enough.
+    /// Declares members down if their port refuses connections, and forgets those that have been
+    /// down for long enough.
     pub(super) fn judge_members(&mut self, now: Millis) {
         if self.members.judge(now) {
             self.states_changed();
@@ -43,7 +43,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// A process is a member no more, and no newer one has its place.
+    /// Handles a process that is no longer a member and has no successor.
     pub(super) fn note_forgotten(&mut self, node: NodeId) {
         self.dials.forget(&node);
         self.paths.forget(&node);
@@ -51,7 +51,7 @@ impl<T: Tables> Node<T> {
     }
 }
 
-/// The entry of a peer in the members that its handshake brought.
+/// The peer's own entry in the member list from its handshake.
 pub(super) fn itself(peer: &NodeId, members: &[Member]) -> Member {
     let said = members.iter().find(|member| member.id == *peer);
     said.cloned().unwrap_or_else(|| unheard(peer.clone(), String::new()))

@@ -1,9 +1,9 @@
-//! Gossip about members: each peer is sent the entries that have changed since it was last told.
+//! Gossip about members: each peer is sent the entries that changed since its last update.
 //!
 //! An entry also lists the links of its member. When `n` nodes start at once, each of these lists
 //! changes `n` times. If every node passed every change on to every peer, that would be `n⁴`
 //! entries. So changes of links are collected for a while, and are passed on only to peers that
-//! cannot hear them from the member itself.
+//! cannot get them from the member itself.
 
 use super::{Effect, Node, Tables};
 use crate::id::Incarnation;
@@ -13,18 +13,18 @@ use crate::time::Millis;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// Number of peers for each of which changes of links are collected one report interval longer.
+/// Changes of links are batched for one more report interval per this many peers.
 const PEERS_PER_INTERVAL: u64 = 8;
 
-/// The entries that one peer was sent.
+/// The member entries that were sent to one peer.
 #[derive(Default, Debug)]
 pub(super) struct Told {
     entries: BTreeMap<Incarnation, Entry>,
     /// Version of the member list at the last comparison.
     version: u64,
-    /// True if changes of links were left for later then.
+    /// True if changes of links were deferred at the last comparison.
     lacks_links: bool,
-    /// The time before which changes of links are only collected.
+    /// The time until which changes of links are deferred.
     quiet_until: Millis,
 }
 
@@ -41,8 +41,8 @@ impl Told {
         self.version != version || self.lacks_links && now >= self.quiet_until
     }
 
-    /// Returns the entries to send now, and notes them as sent. `hears` says if the peer learns the
-    /// links of a process without this node.
+    /// Returns the entries to send now, and notes them as sent. `hears` returns true if the peer
+    /// learns a process's links directly from that process.
     fn take_news(
         &mut self,
         all: &[(Incarnation, Member)],
@@ -74,9 +74,9 @@ impl Told {
 }
 
 impl<T: Tables> Node<T> {
-    /// Tells every peer the members that it was not told yet.
+    /// Sends every peer the member entries that it has not received yet.
     pub(super) fn tell_members(&mut self) {
-        // Commands of the operator come without a time. The last round of reports is recent enough.
+        // Operator commands carry no time. The time of the last round of reports is recent enough.
         let now = self.last_report;
         let version = self.members.version();
         if !self.links.values().any(|link| link.told.is_due(version, now)) {

@@ -1,13 +1,13 @@
 //! Islands that are kept apart.
 //!
-//! A table may be declared so that two islands which both wrote it do not join by themselves: an
-//! operator wants to look first (`merge=hold`), nobody is to touch either (`ignore`), or one is to
-//! take over the other's content (`yield_island`). Then a peer is *held*: neither its ops nor its
-//! syncs are taken in.
+//! A table may be declared so that two islands which both wrote it do not merge automatically: an
+//! operator wants to look first (`merge=hold`), neither side is to change (`ignore`), or one island
+//! is to take over the other's content (`yield_island`). Then a peer is *held*: neither its ops nor
+//! its syncs are taken in.
 //!
-//! Whether two replicas belong to two islands cannot be seen from the link between them, which may
-//! have been down for a moment while a third node connected both. It can be seen from the writes:
-//! if what each had when they met reaches the other without this link, they are in one island.
+//! A link does not reveal if two replicas belong to two islands: the link may have been down
+//! briefly while a third node connected both. The writes do reveal it: if the writes that each had
+//! when they met reach the other without this link, both are in one island.
 
 use super::tables::TableState;
 use super::{Effect, HeldView, Node, Notice, Tables};
@@ -20,23 +20,23 @@ use crate::time::Millis;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Up to how many differing keys are looked at again and again.
+/// Maximum number of differing keys for which the preview of a join is repeated.
 const REPEATED: u64 = 10_000;
 
 /// The state of a peer whose table is held apart.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) since: Millis,
-    /// This node's `seen` at the moment when the two met.
+    /// This node's `seen` when the hold began.
     mine: VersionVector,
-    /// `seen` of the peer when they met, once it was told.
+    /// The peer's `seen` when the hold began, once the peer has reported it.
     theirs: Option<VersionVector>,
     pub(super) stage: Stage,
     /// The last preview of a join, with its time.
     pub(super) preview: Option<(Preview, Millis)>,
-    /// The peer's island, once it was told: number of nodes, and lowest name.
+    /// The peer's island, once the peer has reported it: number of nodes, and lowest name.
     island: Option<(u32, String)>,
-    /// Our island, as the peer was told last.
+    /// This node's island, as last reported to the peer.
     told: Option<(u32, String)>,
 }
 
@@ -45,20 +45,20 @@ pub(super) struct Held {
 pub(super) enum Stage {
     /// It is not known yet if both nodes are in one island.
     Meeting,
-    /// They are two islands.
+    /// The two nodes are in different islands.
     Apart,
-    /// This island's word counts, and is being spoken.
+    /// This island has won, and is overriding the writes of the other island.
     Overriding,
 }
 
 impl Held {
-    /// Returns true if it is certain that the two are apart.
+    /// Returns true if the two nodes are known to be in different islands.
     pub(super) fn is_apart(&self) -> bool {
         self.stage != Stage::Meeting
     }
 
-    /// Returns true if a preview of the join is due. It is repeated, because both sides go on
-    /// writing. If very much differs, it is not repeated: it would cost more than it is worth.
+    /// Returns true if a preview of the join is due. Previews are repeated because both sides keep
+    /// writing, unless so many keys differ that repeating is too expensive.
     fn wants_look(&self, now: Millis, sync_interval: u64) -> bool {
         self.preview.as_ref().is_none_or(|(preview, looked)| {
             preview.keys() <= REPEATED && now.since(*looked) >= 10 * sync_interval
@@ -78,13 +78,14 @@ pub enum HoldError {
     /// There is no such table.
     #[error("there is no table {0:?}")]
     Unknown(String),
-    /// It is not kept apart from any node.
+    /// The table is not held apart from any node.
     #[error("table {0:?} is not kept apart from any linked node")]
     NothingHeld(String),
 }
 
 impl<T: Tables> Node<T> {
-    /// A linked peer has the table as well: joins it, or holds it for now.
+    /// Handles a linked peer that also has the table: starts replicating with the peer, or holds it
+    /// apart.
     pub(super) fn meet(&mut self, now: Millis, from: Incarnation, id: TableId) {
         let Some(state) = self.tables.get_mut(&id) else { return };
         if state.declaration.holds() || self.rehearsing {
@@ -110,8 +111,8 @@ impl<T: Tables> Node<T> {
         self.tell_standing(peer, id);
     }
 
-    /// Reports to a held peer all that this node has seen. Does nothing while the table is being
-    /// filled, because it then has only a part of its island's content.
+    /// Reports this node's complete `seen` to a held peer. Does nothing while the table is being
+    /// filled, because the table then has only a part of its island's content.
     fn tell_standing(&mut self, to: Incarnation, id: TableId) {
         let about = self.settings.id.incarnation();
         let Some(state) = self.tables.get_mut(&id).filter(|state| !state.is_filling()) else {
@@ -123,7 +124,7 @@ impl<T: Tables> Node<T> {
         self.effects.push(Effect::Send { to, message });
     }
 
-    /// From now on the two tables are one.
+    /// Starts replicating the table with `peer`.
     fn join(&mut self, now: Millis, peer: Incarnation, id: TableId) {
         let Some(state) = self.tables.get_mut(&id) else { return };
         state.peers.insert(peer, false);
@@ -146,7 +147,7 @@ impl<T: Tables> Node<T> {
             self.effects.push(Effect::Notice(Notice::Rejoined { table: id, peer }));
         }
         if held.stage == Stage::Overriding {
-            // `speak` has attached the peer, so only the sync is left.
+            // `speak` has attached the peer already, so only the sync remains.
             let state = self.tables.get_mut(&id).expect("it was there above");
             state.peers.insert(peer, false);
             self.host.with(id, |table| table.set_held(!state.held.is_empty()));
@@ -163,22 +164,21 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Returns true if it is a table's first fragment, which speaks for all where one message is
-    /// enough.
+    /// Returns true if `id` is fragment 0, which represents the whole table in notices.
     fn is_first(&self, id: TableId) -> bool {
         self.tables.get(&id).is_some_and(|state| state.fragment == 0)
     }
 
-    /// True if any fragment of the table is being filled. Peers that have not joined either fill
-    /// nothing.
+    /// True if any fragment of the table is being filled. No filling takes place between two nodes
+    /// that both have not joined.
     fn is_filling(&self, state: &TableState) -> bool {
         let mut fragments = state.fragments.iter().filter_map(|id| self.tables.get(id));
         fragments.any(|state| state.is_filling() && state.peers.keys().any(|id| self.feeds(*id)))
     }
 
-    /// A held peer asks to join: it has decided to, or has found that both nodes are in one island.
-    /// While this node is being filled from one island, it refuses peers that have records: it
-    /// would connect two islands.
+    /// Handles a held peer that asks to merge, by decision or because both nodes are in one island.
+    /// While this node is being filled from one island, it refuses peers that have records:
+    /// accepting them would connect two islands.
     pub(super) fn on_join(&mut self, now: Millis, from: Incarnation, id: TableId) {
         let Some(state) = self.tables.get(&id) else { return };
         let nothing = || {
@@ -187,22 +187,22 @@ impl<T: Tables> Node<T> {
         };
         let held = state.held.get(&from).is_some_and(|held| held.stage != Stage::Overriding);
         if held && self.rehearsing && !state.declaration.holds() {
-            // The peer does not rehearse, and has to wait all the same.
+            // The peer is not rehearsing, but must hold its table as well.
             self.say_apart(from, id, true);
         } else if held && (!self.is_filling(state) || nothing()) {
             self.release(now, from, id);
         }
     }
 
-    /// Tells a peer that it is held, and what our island is.
+    /// Tells a peer that it is held apart, with the size and lowest name of this island.
     fn say_apart(&mut self, to: Incarnation, id: TableId, rehearsal: bool) {
         let (members, lowest) = self.island(id);
         let message = Message::Apart { table: id, members, lowest, rehearsal };
         self.effects.push(Effect::Send { to, message });
     }
 
-    /// Tells a peer that is kept apart what our island is, whenever that has changed. If one of the
-    /// two goes by an old size, neither may yield.
+    /// Sends a held peer the size and lowest name of this island whenever they change. With a stale
+    /// size, each island might expect the other to override it.
     fn tell_island(&mut self, to: Incarnation, id: TableId) {
         let island = self.island(id);
         let held = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&to));
@@ -213,7 +213,8 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// The first sync of a table is over: from now on it speaks for the island that filled it.
+    /// Handles the end of a table's first sync: towards held peers, the table now represents the
+    /// island that filled it.
     pub(super) fn on_filled(&mut self, id: TableId) {
         let seen = self.host.with(id, |table| table.seen());
         let Some(state) = self.tables.get_mut(&id) else { return };
@@ -229,7 +230,7 @@ impl<T: Tables> Node<T> {
         held.is_some_and(|held| held.stage != Stage::Overriding)
     }
 
-    /// A peer said how far it has seen.
+    /// Handles a held peer's report of its `seen`.
     pub(super) fn on_standing(&mut self, now: Millis, from: Incarnation, id: TableId) {
         let Some(held) = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&from))
         else {
@@ -240,8 +241,8 @@ impl<T: Tables> Node<T> {
             .with(id, |table| table.reported(from).map(|(seen, _)| seen).unwrap_or_default());
         if held.theirs.is_none() {
             held.theirs = Some(theirs);
-            // Tell it again: the first message may have come before the peer knew that we have the
-            // table.
+            // Report again: the first report may have arrived before the peer knew that this node
+            // has the table.
             self.tell_standing(from, id);
         }
         self.compare(now, from, id);
@@ -251,8 +252,8 @@ impl<T: Tables> Node<T> {
     /// when they met. A table that is being filled joins one peer at a time, because it must not
     /// connect two islands.
     fn compare(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        // Two nodes that have not joined say nothing about an island. If they ended their hold,
-        // each would count as being filled, and stay apart from the nodes that have the records.
+        // Two nodes that have not joined belong to no island. If they ended their hold, each would
+        // count as being filled, and stay apart from the nodes that have the records.
         if !self.feeds(peer) {
             return;
         }
@@ -267,7 +268,7 @@ impl<T: Tables> Node<T> {
             if self.is_filling(state) {
                 return;
             }
-            // Skip fragments that were joined: they are decided, and the others are about to be.
+            // Skip fragments that have merged already: the remaining fragments are about to follow.
             if state.peers.contains_key(&peer) {
                 continue;
             }
@@ -287,12 +288,12 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Looks again at every hold; those that last are two islands.
+    /// Rechecks every hold. A hold that persists means that the two nodes are in different islands.
     pub(super) fn care_for_holds(&mut self, now: Millis, awake: &[TableId]) {
         let awake = awake.iter().filter_map(|id| Some((id, self.tables.get(id)?)));
         let held = awake.flat_map(|(id, state)| state.held.keys().map(move |peer| (*id, *peer)));
         for (id, peer) in held.collect::<Vec<_>>() {
-            // Nothing could be told while the table was being filled.
+            // No report could be sent while the table was being filled.
             if self.tables.get(&id).is_some_and(|state| !state.told.contains_key(&peer)) {
                 self.tell_standing(peer, id);
             }
@@ -302,7 +303,7 @@ impl<T: Tables> Node<T> {
             let Some(held) = state.held.get_mut(&peer) else { continue };
             if held.stage == Stage::Meeting && settled {
                 held.stage = Stage::Apart;
-                // One notice for a table is enough.
+                // One notice per table is enough.
                 if state.fragment == 0 {
                     self.effects.push(Effect::Notice(Notice::Apart { table: id, peer }));
                 }
@@ -313,8 +314,8 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Returns true if a hold has lasted in every fragment of the table, so that no message is left
-    /// to come that would end it.
+    /// Returns true if the hold has lasted so long in every fragment that no message in flight
+    /// could still end it.
     fn is_settled(&self, now: Millis, peer: Incarnation, id: TableId) -> bool {
         self.fragments(id).iter().filter_map(|id| self.tables.get(id)).all(|state| {
             let lasts = |held: &Held| {
@@ -326,7 +327,8 @@ impl<T: Tables> Node<T> {
         })
     }
 
-    /// Asks again for a preview if its response broke off.
+    /// Requests a preview when one is due, and repeats a preview or override whose response has
+    /// stalled.
     fn look_again(&mut self, now: Millis, peer: Incarnation, id: TableId) {
         let Some(held) = self.tables.get(&id).and_then(|state| state.held.get(&peer)) else {
             return;
@@ -359,7 +361,7 @@ impl<T: Tables> Node<T> {
         (names.len() as u32 + 1, lowest.clone())
     }
 
-    /// The peer keeps its table apart from ours, and says what its island is.
+    /// Handles a peer's message that it holds the table apart, and records the peer's island.
     pub(super) fn on_apart(
         &mut self,
         now: Millis,
@@ -382,7 +384,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Keeps the preview of a join.
+    /// Stores the completed preview of a join.
     pub(super) fn on_looked(
         &mut self,
         now: Millis,
@@ -397,8 +399,8 @@ impl<T: Tables> Node<T> {
         self.yield_or_not(now, peer, id);
     }
 
-    /// The policy `yield_island`: islands without a conflict join; of two with one, that with more
-    /// nodes, or else with the higher leader, has its word.
+    /// Applies the policy `yield_island`. Islands without a conflict merge. Otherwise the island
+    /// with more nodes wins, and on a tie the island whose lowest node name is greater.
     fn yield_or_not(&mut self, now: Millis, peer: Incarnation, id: TableId) {
         let Some(state) = self.tables.get(&id) else { return };
         if state.declaration.policy != Policy::YieldIsland {
@@ -407,7 +409,7 @@ impl<T: Tables> Node<T> {
         let Some(held) = state.held.get(&peer) else { return };
         let Some(theirs) = held.island.clone() else { return };
         let long = now.since(held.since) >= 10 * self.settings.sync_interval;
-        // All fragments follow one word, so all must have been looked at.
+        // One decision applies to all fragments, so every fragment needs a preview first.
         let fragments = self.fragments(id);
         let mut conflicts = 0;
         for state in fragments.iter().filter_map(|id| self.tables.get(id)) {
@@ -424,15 +426,16 @@ impl<T: Tables> Node<T> {
         }
         let mine = self.island(id);
         // The node with the lowest name decides for its island. If it has no link to the peer,
-        // another node does so after a while.
+        // another node decides after a while.
         let leads = mine.1 == self.settings.id.name;
         if mine > theirs && (leads || long) {
             fragments.iter().for_each(|id| self.speak(now, peer, *id));
         }
     }
 
-    /// This island wins: the peer gets all writes that are made here from now on. Before anything
-    /// of the peer is taken in, the writes that it made alone are found and overridden.
+    /// Makes this island win: the peer gets all writes that are made here from now on. Before any
+    /// of the peer's data is taken in, the writes that only its island made are found and
+    /// overridden.
     fn speak(&mut self, now: Millis, peer: Incarnation, id: TableId) {
         let held = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&peer));
         // Attach only once: a second attachment would move `acked` past ops that the peer never
@@ -450,7 +453,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// An operator approves: the table joins every peer that it is kept apart from.
+    /// Applies an operator's approval: the table merges with every peer that it is held apart from.
     pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
         for (id, peer) in self.held_of(name)? {
             self.release(now, peer, id);
@@ -458,12 +461,12 @@ impl<T: Tables> Node<T> {
         Ok(self.led_anew(now))
     }
 
-    /// An operator chooses this node's side. The content of its island replaces that of every peer
-    /// from which the table is kept apart.
+    /// Applies an operator's choice of this node's side. The content of this island replaces that
+    /// of every peer from which the table is held apart.
     pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
         let held = self.held_of(name)?;
         if !self.tables.get(&self.id_of(name)).is_some_and(|state| state.writable) {
-            // A table that is being filled is not a side yet.
+            // A table that is being filled cannot be chosen as a side yet.
             return Err(HoldError::NothingHeld(name.into()));
         }
         for (id, peer) in held {
@@ -482,14 +485,14 @@ impl<T: Tables> Node<T> {
         if held.is_empty() { Err(HoldError::NothingHeld(name.into())) } else { Ok(held) }
     }
 
-    /// Returns true if every table is held apart from islands that come back.
+    /// Returns true during a rehearsal, in which every table is held apart from returning islands.
     pub fn is_rehearsing(&self) -> bool {
         self.rehearsing
     }
 
-    /// Starts or ends a rehearsal. During it, every table is kept apart from islands that return,
-    /// whatever its declaration, so that operators can see what a join would do. Afterwards, tables
-    /// with `merge=auto` join.
+    /// Starts or ends a rehearsal. During a rehearsal, every table is held apart from islands that
+    /// return, whatever its declaration, so that operators can see what a join would do.
+    /// Afterwards, tables with `merge=auto` join.
     pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
         self.rehearsing = on;
         if !on {
@@ -502,9 +505,9 @@ impl<T: Tables> Node<T> {
         self.led_anew(now)
     }
 
-    /// Returns the effects of a join. If this node leads one of the two islands, it gives up its
-    /// leadership first. It must not lead both, even for a moment, before it has the leases of the
-    /// other.
+    /// Updates the leadership after a merge, and returns the effects. A leader of one island stops
+    /// serving first: it must not lead both islands, even briefly, before it holds the leases of
+    /// the other.
     fn led_anew(&mut self, now: Millis) -> Vec<Effect> {
         self.wake_all();
         let concerned = self.take_concerned();

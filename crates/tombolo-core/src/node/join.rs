@@ -1,14 +1,14 @@
 //! Joining a cluster, and beginning one.
 //!
 //! A process starts with empty tables, or with the content of its snapshots. Until it has joined,
-//! its tables are closed, it is no leader, and no other new process is filled from it. It joins by
-//! syncing every table with a peer that has joined. If no such peer exists, several new nodes that
-//! are linked begin a cluster together.
+//! its tables are closed, it cannot be leader, and no other new process is filled from it. It joins
+//! by syncing every table with a peer that has joined. If no such peer exists, several new nodes
+//! that are linked begin a cluster together.
 //!
-//! A cluster that begins beside a living one serves empty tables and gives out locks twice. So a
-//! node begins only if no process can be behind any address that it knows: each one is linked and
-//! has not joined either, or nobody was met there for long enough. An address where a process
-//! answers without a link (it refuses this node, or says nothing) holds the node up for as long as
+//! A cluster that begins beside a live one serves empty tables and grants locks twice. So a node
+//! begins a cluster only if no other cluster can be behind any known address: each address leads to
+//! a linked node that has not joined either, or has had no process for long enough. A process that
+//! answers without linking (it refuses this node, or stays silent) blocks the node for as long as
 //! that lasts.
 
 use super::{Effect, Node, Notice, Tables};
@@ -21,14 +21,16 @@ use alloc::vec::Vec;
 /// The conditions on which a node that finds no cluster begins one. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct BeginRule {
-    /// Begins as soon as every known address was tried once, even without an answer. Does not begin
-    /// if an address leads to a node that has joined.
+    /// Begins a cluster as soon as every known address was tried once, even without an answer. Does
+    /// not begin one if an address leads to a node that has joined.
     pub at_once: bool,
-    /// Begins only when this many nodes that have not joined are linked, this node included.
+    /// Begins a cluster only when this many nodes that have not joined are linked, this node
+    /// included.
     pub expect: Option<usize>,
-    /// Begins after such a time in which no process was met at any known address; none for never.
+    /// Begins a cluster after no process has answered at any known address for this long; `None`
+    /// for never.
     pub after: Option<u64>,
-    /// The same time for addresses where the machine answers that no process listens.
+    /// The waiting time before beginning a cluster, for addresses that refuse connections.
     pub after_closed: u64,
 }
 
@@ -38,10 +40,10 @@ impl Default for BeginRule {
     }
 }
 
-/// A reason for which a node is not ready.
+/// A reason why a node is not ready.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Unready {
-    /// A peer takes this process for a second one of a name that is in use.
+    /// A peer refuses this process because its node name is already in use.
     NameTaken,
     /// A discovery back-end has not answered since the node started.
     Discovery,
@@ -49,7 +51,7 @@ pub enum Unready {
     Address {
         /// `HOST:PORT`.
         address: String,
-        /// A process was met there.
+        /// True if a process answered at the address.
         met: bool,
     },
     /// A linked peer that is joining too, or has not said yet if it has joined.
@@ -58,33 +60,34 @@ pub enum Unready {
     Expected {
         /// Number of linked nodes, this one included.
         here: usize,
-        /// The expected number.
+        /// Number of nodes that are expected to begin the cluster.
         expected: usize,
     },
     /// The table was not filled yet.
     Filling(TableId),
-    /// The table stands still.
+    /// The table is paused.
     Paused(TableId),
-    /// Linked peers declare the table otherwise.
+    /// Linked peers declare the table differently.
     Mismatch(TableId),
 }
 
 impl<T: Tables> Node<T> {
-    /// Lists the reasons for which the node does not serve clients; none if it is ready.
+    /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
     /// A node that has joined stays ready when it loses its peers, and during the syncs with peers
     /// that return.
     pub fn unready(&self, now: Millis) -> Vec<Unready> {
         let mut missing = Vec::new();
         if !self.joined && !self.is_fed() {
-            // A node that is being filled is about to join, whatever keeps it from beginning a
-            // cluster.
+            // Obstacles to beginning a cluster only matter without a joined peer that fills this
+            // node.
             missing = self.obstacles(now);
         }
         for (id, state) in self.tables.iter().filter(|(_, state)| state.fragment == 0) {
-            // Fragment 0 speaks for the table, which is open only when all fragments are.
+            // Fragment 0 represents the table, which is open only when all fragments are.
             let open = |id: &TableId| self.tables.get(id).is_some_and(|state| state.writable);
-            // A new table waits for all peers. One that hangs must not make the others unready.
+            // A new table waits for all peers. A peer that hangs must not make the other nodes
+            // unready.
             let is_new = || self.joined && self.is_silent(state, now);
             if !state.mismatches.is_empty() {
                 missing.push(Unready::Mismatch(*id));
@@ -112,14 +115,14 @@ impl<T: Tables> Node<T> {
         self.links.values().any(|link| link.join == Some(JoinState::Joined))
     }
 
-    /// True if this node may be filled from the peer: one of the two has joined.
+    /// True if this node may sync from the peer: at least one of the two nodes has joined.
     pub(super) fn feeds(&self, peer: Incarnation) -> bool {
         let joined = |link: &super::Link| link.join == Some(JoinState::Joined);
         self.joined || self.links.get(&peer).is_some_and(joined)
     }
 
-    /// Joins once every table is filled by a peer that has joined, or begins a cluster if that is
-    /// allowed; and tells the peers what changed.
+    /// Joins once a joined peer has filled every table, or begins a cluster if that is allowed.
+    /// Sends the new join state to the peers.
     pub(super) fn drive_join(&mut self, now: Millis) {
         if !self.joined && !self.name_taken {
             let fed = self.is_fed();
@@ -146,13 +149,14 @@ impl<T: Tables> Node<T> {
 
     /// Returns true if every table may open.
     fn has_all_tables(&mut self, now: Millis) -> bool {
-        // This is asked after every event of a join. To look at all tables each time would take a
-        // time that grows with the square of their number.
+        // This runs after every event of a join. Checking all tables each time would take quadratic
+        // time, so check the last unfilled table first.
         let lacks = |id: &TableId| self.tables.get(id).is_some_and(|it| !self.may_open(it, now));
         if self.lacking.as_ref().is_some_and(lacks) {
             return false;
         }
-        // They are filled in this order.
+        // Tables are filled in the order of their ids, so resume the search at the last unfilled
+        // table.
         let after = self.lacking.unwrap_or(TableId(0));
         let next = self.tables.range(after..).chain(self.tables.range(..after));
         self.lacking = next.map(|(id, _)| *id).find(lacks);

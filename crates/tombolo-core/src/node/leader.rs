@@ -25,14 +25,14 @@ const AGAIN: u64 = 20;
 /// Longest pause in milliseconds between two attempts. The pause doubles with each attempt.
 const LONGEST_PAUSE: u64 = 640;
 
-/// Time in milliseconds for which a request waits for a leader that was cut off: it may come back,
-/// or turn out to have ended. Longer would hold up the requests behind it.
+/// Milliseconds for which a request waits for a leader that was cut off, which may come back or
+/// turn out to have ended. A longer wait would delay later requests.
 const IN_DOUBT: u64 = 1_000;
 
 /// The leadership of one table, as this node knows it.
 #[derive(Default, Debug)]
 pub(super) struct Leadership {
-    /// The linked peers whose copy is open, as they have said.
+    /// The linked peers that have announced that their copy of the table is open.
     ready: BTreeSet<Incarnation>,
     /// The linked peers that know that our copy is open.
     told: BTreeSet<Incarnation>,
@@ -40,7 +40,7 @@ pub(super) struct Leadership {
     granted_to: Option<Holder>,
     /// The leases of peers that this node holds or has requested.
     held: BTreeMap<Incarnation, Lease>,
-    /// True if anybody requested an atomic operation since the node started.
+    /// True if any client has requested an atomic operation since the node started.
     wanted: bool,
     /// True if the table may execute atomic operations here.
     leads: bool,
@@ -54,7 +54,7 @@ pub(super) struct Leadership {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Holder {
     ThisNode,
-    /// A leader, and its number for the lease.
+    /// A peer that leads, and that peer's number for the lease.
     Peer(Incarnation, u64),
 }
 
@@ -66,10 +66,10 @@ enum Lease {
     /// The leader has the lease, but has not synced with the peer since it was granted.
     Granted {
         number: u64,
-        /// True if that sync has begun.
+        /// True if the sync after the grant has begun.
         syncing: bool,
     },
-    /// The leader has the lease, and all writes that the peer had when it granted it.
+    /// The leader has the lease, and all writes that the peer had at the time of the grant.
     Synced(u64),
 }
 
@@ -126,11 +126,11 @@ pub(super) struct Pending {
     asked: Option<Incarnation>,
     /// Name of the last leader that was asked and may have executed the request.
     doubt: Option<String>,
-    /// A leader that was asked before, and whose link broke before it answered.
+    /// An earlier leader whose link broke before it answered this request.
     unanswered: Option<Lost>,
-    /// Time that it waited before the last attempt, for a leader that was not ready.
+    /// Current retry backoff in milliseconds, after replies that the leader was not ready.
     pause: u64,
-    /// Not to be asked again before.
+    /// Earliest time of the next attempt.
     not_before: Millis,
 }
 
@@ -145,9 +145,9 @@ impl<T: Tables> Node<T> {
         (RequestId { origin: self.settings.id.incarnation(), number }, floor)
     }
 
-    /// Asks the leader of `table` for an atomic operation, and the next leader if it changes, until
-    /// [`Effect::Answered`] or [`Node::give_up`]. The request has the id and the floor that
-    /// [`Node::next_request`] gave last.
+    /// Sends an atomic request to the leader of `table`, and retries with each new leader until
+    /// [`Effect::Answered`] or [`Node::give_up`]. The request must have the id and the floor that
+    /// [`Node::next_request`] returned last.
     pub fn request(&mut self, now: Millis, table: TableId, request: Request) -> Vec<Effect> {
         let pending = Pending {
             table,
@@ -165,8 +165,8 @@ impl<T: Tables> Node<T> {
         core::mem::take(&mut self.effects)
     }
 
-    /// Begins to collect the leases of `table`, if this node is to lead it. Otherwise they are only
-    /// collected for the first request.
+    /// Starts collecting the leases of `table`, if this node is its leader. Without this call,
+    /// leases are collected only at the first request.
     pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {
         let leads = self.table_leader(table).is_some_and(|leader| *leader == self.settings.id);
         if let Some(state) = self.tables.get_mut(&table).filter(|_| leads) {
@@ -176,17 +176,19 @@ impl<T: Tables> Node<T> {
         core::mem::take(&mut self.effects)
     }
 
-    /// Number of requests from the oldest without an answer to the next.
+    /// Number of requests issued since the oldest unanswered one, that one included.
     pub fn open_requests(&self) -> u64 {
         self.pending.keys().next().map_or(0, |first| self.last_request + 1 - first)
     }
 
-    /// Drops a request for which nobody waits any more. It may have been executed, or may yet be.
+    /// Drops a request that no caller waits for any more. The request may have been executed, or
+    /// may still be.
     pub fn give_up(&mut self, id: RequestId) {
         self.pending.remove(&id.number);
     }
 
-    /// Ends the requests for a table that was dropped. One may have been executed before.
+    /// Ends the pending requests of a dropped table as uncertain, because they may have been
+    /// executed.
     pub(super) fn end_requests(&mut self, table: TableId) {
         let effects = &mut self.effects;
         self.pending.retain(|_, pending| {
@@ -199,7 +201,7 @@ impl<T: Tables> Node<T> {
         });
     }
 
-    /// Returns the node that was asked last for a request without an answer, and may have executed
+    /// Returns the name of the last node that received an unanswered request and may have executed
     /// it.
     pub fn asked(&self, id: RequestId) -> Option<&str> {
         self.pending.get(&id.number)?.doubt.as_deref()
@@ -246,8 +248,8 @@ impl<T: Tables> Node<T> {
                 if leadership.held.get(&from) == Some(&Lease::Requested(lease)) {
                     leadership.held.insert(from, Lease::Granted { number: lease, syncing: false });
                 } else {
-                    // The lease comes late, for a request that was given up. It must not stay with
-                    // this node.
+                    // The grant arrived after its request was abandoned, so release the lease at
+                    // once.
                     send(AtomicMessage::ReleaseLease { lease });
                 }
             }
@@ -266,8 +268,7 @@ impl<T: Tables> Node<T> {
             AtomicMessage::Request(request) => {
                 // From the first request on, the leader collects leases.
                 leadership.wanted = true;
-                // Passed on even without leases: `Table::serve` answers that the asker must try
-                // again.
+                // Forwarded even without leases: `Table::serve` then tells the asker to retry.
                 self.effects.push(Effect::Serve { table, to: from, request });
             }
             AtomicMessage::Reply { id, attempt, reply } => self.on_reply(now, id, attempt, reply),
@@ -286,7 +287,8 @@ impl<T: Tables> Node<T> {
             pending.pause = (2 * pending.pause).clamp(AGAIN, LONGEST_PAUSE);
             pending.asked = None;
             pending.not_before = now.plus(pending.pause);
-            // This leader executed nothing. An earlier one that never answered may have.
+            // This leader executed nothing, but an earlier leader that never answered may have
+            // executed the request.
             pending.doubt = pending.doubt.take().filter(|_| pending.unanswered.is_some());
             return;
         }
@@ -322,7 +324,7 @@ impl<T: Tables> Node<T> {
                 continue;
             };
             let leadership = &mut state.leadership;
-            // Most often there is nobody new to tell.
+            // Usually every peer has been told already.
             if leadership.told.len() == state.peers.len() {
                 continue;
             }
@@ -352,8 +354,8 @@ impl<T: Tables> Node<T> {
             && state.peers.keys().all(synced);
         if serves != leadership.leads {
             leadership.leads = serves;
-            // Read under the lock that ends the leadership, so that no write of the leader is
-            // missed.
+            // Read the last write under the lock that ends the leadership, so that no write of the
+            // leader is missed.
             leadership.written = self.host.with(table, |table| {
                 table.set_leads(serves);
                 table.last_written()
@@ -365,9 +367,9 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Releases the leases that this node must not hold any more. Each peer must first have all
-    /// that this node wrote as its leader: messages overtake ops, and the next leader relies on the
-    /// writes that the peer has.
+    /// Releases the leases that this node must not hold any more. Each peer must first acknowledge
+    /// all writes that this node made as leader: messages overtake ops, and the next leader relies
+    /// on the writes that the peer has.
     fn release_leases(&mut self, leads: bool, table: TableId) {
         let Some(TableState { leadership, peers, .. }) = self.tables.get_mut(&table) else {
             return;
@@ -440,8 +442,8 @@ impl<T: Tables> Node<T> {
         }
         let here = leader == self.settings.id.incarnation();
         if here && !self.tables.get(&table).is_some_and(|state| state.leadership.leads) {
-            // Leases are not collected before the first request. A node without peers holds all at
-            // once.
+            // Leases are collected only from the first request on. A node without peers can serve
+            // immediately.
             if let Some(state) = self.tables.get_mut(&table).filter(|s| !s.leadership.wanted) {
                 state.leadership.wanted = true;
                 self.drive_leases(now, table);
@@ -457,7 +459,8 @@ impl<T: Tables> Node<T> {
         let Some(pending) = self.pending.get_mut(&number) else { return };
         pending.doubt = Some(name.clone());
         pending.asked = Some(leader);
-        // The reply names the attempt, so that a late one is told from the last.
+        // The reply repeats the attempt number, so that replies to earlier attempts can be
+        // recognised.
         pending.request.attempt += 1;
         let request = pending.request.clone();
         self.effects.push(if here {
@@ -470,14 +473,15 @@ impl<T: Tables> Node<T> {
 
     /// Returns true if a request must not go to `leader`, because an earlier leader runs on another
     /// island and may have executed it there: both executions would count after the join. After a
-    /// while the request ends without an answer.
+    /// time limit the request ends as uncertain.
     fn is_in_doubt(&mut self, now: Millis, number: u64, leader: Incarnation) -> bool {
         let Some(pending) = self.pending.get(&number) else { return false };
         let Some(lost) = pending.unanswered.filter(|lost| lost.leader != leader) else {
             return false;
         };
         let state = self.tables.get(&pending.table);
-        // The two leaders must also have met: the new one has what the other wrote only since then.
+        // The two leaders must also be linked: only then can the new leader get the old leader's
+        // writes.
         let meets = |known: &Known| known.member.linked_to.contains(&lost.leader);
         let is_back = state.is_some_and(|state| state.peers.contains_key(&lost.leader))
             && self.members.find(leader).is_some_and(meets);

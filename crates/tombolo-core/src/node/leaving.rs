@@ -1,6 +1,6 @@
-//! Leaving the cluster without taking writes along that no other node has.
+//! Leaving the cluster without losing writes that no other node has.
 //!
-//! A node may have such writes after a split, until the others are synced with it.
+//! A node may have such writes after a split, until the other nodes have synced with it.
 
 use super::{Effect, Node, Tables};
 use crate::clock::VersionVector;
@@ -9,12 +9,12 @@ use crate::members::MemberState;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// The `seen` of tables when the node began to leave, as far as no other node is known to have
-/// as much.
+/// The `seen` of each table when the node began to leave, for the tables that no peer is known to
+/// have caught up with.
 pub type Unshared = BTreeMap<TableId, VersionVector>;
 
 impl<T: Tables> Node<T> {
-    /// Says goodbye: the peers stop waiting for this node, and do not count it as down.
+    /// Announces that this node leaves: the peers stop waiting for it, and do not count it as down.
     pub fn leave(&mut self) -> Vec<Effect> {
         self.members.leave();
         self.tell_members();
@@ -23,14 +23,15 @@ impl<T: Tables> Node<T> {
 
     /// The `seen` of every open table, for [`Node::drop_shared`].
     ///
-    /// To be taken once: while other nodes write, no peer has reported all of the latest `seen`.
+    /// Call this only once: while other nodes write, no peer's report ever covers the latest
+    /// `seen`.
     pub fn unshared(&self) -> Unshared {
         let open = self.tables.iter().filter(|(_, state)| state.writable);
         open.map(|(id, _)| (*id, self.host.with(*id, |table| table.seen()))).collect()
     }
 
-    /// Drops the tables of which a linked peer has as much, and those that no other node takes in.
-    /// Of the others, writes would be lost with this node.
+    /// Removes from `unshared` the tables that a linked peer has caught up with, and those that no
+    /// other node replicates. The remaining tables have writes that would be lost with this node.
     pub fn drop_shared(&self, unshared: &mut Unshared) {
         if self.links.is_empty() {
             // A link that broke may be up again in a moment.

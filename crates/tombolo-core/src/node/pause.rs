@@ -1,4 +1,4 @@
-//! Tables that stand still, for as long as somebody wants it.
+//! Pausing and resuming tables.
 
 use super::{Effect, Node, Tables};
 use crate::id::TableId;
@@ -6,8 +6,8 @@ use crate::time::Millis;
 use alloc::vec::Vec;
 
 impl<T: Tables> Node<T> {
-    /// From now on a table stands still here ([`Table::pause`](crate::Table::pause)). What was
-    /// synced with the peers is not any more.
+    /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). No peer counts as
+    /// synced any more.
     pub fn pause(&mut self, id: TableId) {
         let Some(state) = self.tables.get_mut(&id) else { return };
         self.host.with(id, |table| table.pause());
@@ -18,7 +18,7 @@ impl<T: Tables> Node<T> {
         self.wake(id);
     }
 
-    /// A table moves again: every peer that carries it is asked for what came meanwhile.
+    /// Resumes a paused table, and requests a sync from every peer that carries the table.
     pub fn unpause(&mut self, now: Millis, id: TableId) -> Vec<Effect> {
         self.wake(id);
         let Some(state) = self.tables.get(&id) else { return Vec::new() };
@@ -28,7 +28,7 @@ impl<T: Tables> Node<T> {
                 self.ask(now, peer, id);
             }
         } else if state.filled {
-            // A first filling goes on where the pause cut it off.
+            // Restart the first filling, which the pause interrupted.
             self.ask_first(now, id);
         }
         core::mem::take(&mut self.effects)

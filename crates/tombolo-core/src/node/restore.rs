@@ -1,4 +1,4 @@
-//! Tables that are there again after a restart.
+//! Restoring tables from snapshots after a restart.
 
 use super::tables::TableState;
 use super::{Effect, Node, Tables};
@@ -13,13 +13,13 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 impl<T: Tables> Node<T> {
-    /// Makes a table as an earlier process had it, whose record is to be [replayed] before the node
-    /// is given any event. It asks each peer for the difference instead of being filled, and may be
-    /// written after the first sync, or when nobody is found (rule 1).
+    /// Creates a table as an earlier process had it. Its snapshot must be [replayed] before the
+    /// node handles any event. The table syncs only the difference from each peer, and opens for
+    /// writes after the first sync, or when no peer is found (rule 1).
     ///
-    /// `members` are those that the earlier process knew, itself included. They are taken for what
-    /// a peer tells: the processes that a newer one has replaced since are superseded, and
-    /// stability waits for the others.
+    /// `members` are the members that the earlier process knew, itself included. They are treated
+    /// like a peer's gossip: processes that have been replaced since are superseded, and stability
+    /// waits for the others.
     ///
     /// [replayed]: crate::Table::replay
     pub fn restore(
@@ -42,7 +42,8 @@ impl<T: Tables> Node<T> {
         self.learn_drop(None, Dropped { name: base.into(), generations: generation });
         let id = TableId::of(name);
         if let Some(known) = self.tables.get(&id) {
-            // Another fragment's record made all of the table, perhaps before it was altered.
+            // The snapshot of another fragment already created the whole table, perhaps with an
+            // older declaration.
             if known.declaration.can_become(&declaration) {
                 if epochs.outlasts(&declaration, &known.epochs, &known.declaration) {
                     self.adopt(self.id_of(base), &declaration, &epochs);
@@ -62,7 +63,7 @@ impl<T: Tables> Node<T> {
         self.add_table(now, base, &declaration, &epochs);
         for id in self.fragments(id).iter() {
             if let Some(state) = self.tables.get_mut(id) {
-                // The record takes the place of the first filling.
+                // The snapshot replaces the first filling.
                 state.filled = true;
                 state.epochs.settle();
             }
@@ -70,7 +71,7 @@ impl<T: Tables> Node<T> {
         Ok((id, core::mem::take(&mut self.effects)))
     }
 
-    /// The declaration of a table with its earlier ones, in the message that peers get.
+    /// The `Declare` message of a table, with its current and earlier declarations.
     pub fn declared(&self, id: TableId) -> Option<Message> {
         self.tables.get(&id).map(TableState::declare)
     }

@@ -1,10 +1,12 @@
 //! Peers whose links keep breaking: no writer waits for them until they have caught up.
 //!
-//! This begins with the second break; a link that lasts a minute ends it. If no other peer is
-//! linked, writers wait again as soon as one has caught up: somebody must have their writes.
+//! A peer is *doubted* from the second break of its link on; a link that lasts a minute resets the
+//! count. If no other peer is linked, writers wait again as soon as one doubted peer has caught up,
+//! because some other node must have their writes.
 //!
-//! A path may let small packets pass and swallow large ones. A link over it comes up, and breaks
-//! with the first large record, again and again. Each time all writers would wait for the peer.
+//! A network path may pass small packets and drop large ones. A link over such a path comes up, and
+//! breaks at the first large record, again and again. Each time all writers would wait for the
+//! peer.
 
 use super::{Node, Tables};
 use crate::id::{Incarnation, NodeId};
@@ -14,18 +16,18 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The paths to the peers, by name.
+/// The link history of each peer, by name.
 #[derive(Debug)]
 pub(super) struct Paths {
     /// The shortest pause between two dials.
     redial: u64,
-    /// The longest time for which a peer is doubted that has caught up. A link that lasts as long
-    /// clears the path.
+    /// Longest time for which writers ignore a peer that has caught up. A link that lasts this long
+    /// resets the count of breaks.
     steady_after: u64,
     paths: BTreeMap<String, Path>,
 }
 
-/// The path to one peer.
+/// The link history of one peer.
 #[derive(Debug)]
 struct Path {
     peer: Incarnation,
@@ -33,7 +35,7 @@ struct Path {
     lost: Option<Millis>,
     /// Number of links that broke and were followed by another.
     breaks: u32,
-    /// Until when the peer is not waited for, even if it has caught up.
+    /// The time until which writers do not wait for the peer, even if the peer has caught up.
     doubted_until: Option<Millis>,
 }
 
@@ -42,8 +44,8 @@ impl Paths {
         Paths { redial, steady_after, paths: BTreeMap::new() }
     }
 
-    /// Notes a new link. Returns true if earlier ones to the same process broke so often that the
-    /// path is doubted.
+    /// Notes a new link. Returns true if links to the same process broke so often that writers
+    /// should not wait for the peer.
     fn linked(&mut self, id: &NodeId, now: Millis) -> bool {
         let peer = id.incarnation();
         // The breaks of an earlier process say nothing about the path: the process may have
@@ -52,11 +54,11 @@ impl Paths {
             Some(path) if path.peer == peer => path,
             _ => Path { peer, linked: now, lost: None, breaks: 0, doubted_until: None },
         };
-        // A link that another one replaces at once did not break.
+        // A link that is replaced by another one at once does not count as broken.
         let broke = path.lost.take().is_some_and(|lost| 2 * now.since(lost) >= self.redial);
         path.linked = now;
         path.breaks = path.breaks.saturating_add(u32::from(broke));
-        // One break is no pattern: most links that broke once are sound when they are up again.
+        // Tolerate a single break: most links that broke once work when they are up again.
         let doubted = broke && path.breaks >= 2;
         if doubted {
             path.doubted_until = Some(now.plus(self.pause(path.breaks)));
@@ -65,7 +67,7 @@ impl Paths {
         doubted
     }
 
-    /// The time for which a peer is doubted at least: twice as long after each break.
+    /// Minimum time for which writers do not wait for a peer. The time doubles with each break.
     fn pause(&self, breaks: u32) -> u64 {
         // By default 2 s after the second break, then 4 s, 8 s, up to a minute.
         let doublings = breaks.saturating_sub(2).min(16);
@@ -93,18 +95,20 @@ impl Paths {
 }
 
 impl<T: Tables> Node<T> {
-    /// Lets no writer wait for a peer whose link just came back, until it has caught up.
+    /// Notes a new link. If the peer's links keep breaking, writers do not wait for the peer until
+    /// it has caught up.
     pub(super) fn doubt_path(&mut self, peer: &NodeId, now: Millis) {
         if self.paths.linked(peer, now) {
             self.doubts_changed();
         }
     }
 
-    /// Has writers wait again for the peers that have caught up.
+    /// Makes writers wait again for the doubted peers that have caught up.
     pub(super) fn trust_paths(&mut self, now: Millis) {
         let mut trusts = false;
         let doubted = self.paths.doubted();
-        // A write that nobody waits for is lost if this process is killed.
+        // If all peers are doubted, skip the delay: a write that waits for no peer is lost if this
+        // process is killed.
         let all_doubted = self.links.keys().all(|peer| doubted.contains(peer));
         for path in self.paths.paths.values_mut() {
             let due = path.doubted_until.is_some_and(|until| all_doubted || until <= now);
@@ -137,7 +141,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// The living peers that no writer waits for, and how often their links broke.
+    /// The live peers that no writer waits for, and how often their links broke.
     pub fn doubted_peers(&self) -> Vec<(String, u32)> {
         let doubted = self.paths.paths.iter().filter(|(name, path)| {
             let known = self.members.named(name);

@@ -1,4 +1,4 @@
-//! The start of syncs, and the steps of those under way.
+//! Starting syncs, and running the steps of the syncs under way.
 
 use super::tables::TableState;
 use super::{Effect, Node, Notice, Settings, Tables};
@@ -14,11 +14,11 @@ use alloc::vec::Vec;
 /// The result of one step of the responses to a peer.
 #[derive(PartialEq, Debug)]
 pub enum Answer {
-    /// Nothing is to be answered.
+    /// No response to the peer is under way.
     Idle,
-    /// A piece of a table was walked; there is more to do, and nothing to send yet.
+    /// A part of a table was scanned. There is more to do, but nothing to send yet.
     Walked,
-    /// To be sent to that peer.
+    /// A message to send to the peer.
     Send(Message),
 }
 
@@ -28,7 +28,7 @@ impl<T: Tables> Node<T> {
         !self.answering.is_empty() || !self.finishing.is_empty()
     }
 
-    /// The peers that wait for the response to a sync, or for more of it.
+    /// The peers that are waiting for a sync response, or for the rest of one.
     pub fn asking_peers(&self) -> BTreeSet<Incarnation> {
         self.links.keys().copied().filter(|peer| self.next_answer(*peer).is_some()).collect()
     }
@@ -57,7 +57,7 @@ impl<T: Tables> Node<T> {
     pub fn finish_some(&mut self, now: Millis) -> Option<Vec<Effect>> {
         let (peer, table) = self.finishing.iter().next().copied()?;
         let finished = self.host.with(table, |machine| machine.finish_step(peer));
-        // These two are steps on the way, all others are the last one.
+        // `Walked` and `Exclusive` are intermediate steps. Every other result ends the sync.
         if !matches!(finished, Finished::Walked | Finished::Exclusive(_)) {
             self.finishing.remove(&(peer, table));
         }
@@ -84,9 +84,9 @@ impl<T: Tables> Node<T> {
         Some(core::mem::take(&mut self.effects))
     }
 
-    /// Opens a sync of `table` with `peer`, unless one is under way. Not before a first filling has
-    /// begun, nor while peers each send a part of it: one of them is asked for all the rest once
-    /// the parts are here, and would send the others' parts again if it were asked before.
+    /// Requests a sync of `table` from `peer`, unless one is under way. Does nothing before the
+    /// first filling has begun, or while peers are each sending a part of that filling: a full sync
+    /// would then transfer the other peers' parts again.
     pub(super) fn ask(&mut self, now: Millis, peer: Incarnation, table: TableId) {
         let may = |state: &TableState| {
             let begun = state.synced || state.filled || state.writable;
@@ -98,10 +98,9 @@ impl<T: Tables> Node<T> {
     }
 
     pub(super) fn ask_for(&mut self, now: Millis, peer: Incarnation, table: TableId, aim: Aim) {
-        // The response has not begun. The same sync is requested anew, with the origins that
-        // differ.
+        // Request a new sync only if the table is not paused and has no open sync with this peer.
         let ask = self.host.with(table, |machine| {
-            // A second request would make the peer give up the response under way.
+            // A second request would make the peer abandon the response under way.
             let may = machine.asking(peer).is_none() && !machine.is_paused();
             may.then(|| machine.ask(peer, aim, Vec::new(), now))
         });
@@ -137,6 +136,7 @@ impl<T: Tables> Node<T> {
         }
         match body {
             SyncBody::Ask(ask) => self.on_ask(from, table, session, ask),
+            // The response has not begun. Request the sync again, and name the origins that differ.
             SyncBody::AskMore { parts } => {
                 let ask = self
                     .host
@@ -167,7 +167,8 @@ impl<T: Tables> Node<T> {
                 self.host.with(table, |t| {
                     t.on_done(from, session, live, removed_ahead, now);
                 });
-                // Applied later in small steps, because it takes walks over the whole table.
+                // The end of the response is applied later in small steps, because that needs scans
+                // of the whole table.
                 self.finishing.insert((from, table));
             }
         }
@@ -177,7 +178,8 @@ impl<T: Tables> Node<T> {
         let body = self.host.with(table, |machine| machine.answer(from, session, ask));
         if let (SyncBody::Begin(begin), Some(state)) = (&body, self.tables.get_mut(&table)) {
             self.answering.insert((from, table));
-            // The response begins with our whole `seen`. Later reports only name its changes.
+            // The start of the response reports our whole `seen`. Later reports only carry its
+            // changes.
             state.told.insert(from, begin.fingerprint);
         }
         let message = Message::Sync { table, session, body };
@@ -192,7 +194,8 @@ impl<T: Tables> Node<T> {
         if let Some(synced) = state.peers.get_mut(&peer) {
             *synced = true;
         }
-        // A copy that opened only during the response may lack what came before.
+        // Count only a peer whose copy was open when its response began: otherwise the copy may
+        // have been incomplete.
         state.filled_by_open |= state.open_at_begin.remove(&peer);
         if first {
             self.on_filled(table);
@@ -200,23 +203,23 @@ impl<T: Tables> Node<T> {
         // A leader executes requests only after a sync with each peer that granted it a lease.
         self.on_lease_synced(peer, table);
         self.effects.push(Effect::Notice(Notice::Synced { table, peer, report }));
-        // Acknowledge anew: the sync may have filled a gap before ops of the peer that came in.
+        // Acknowledge again: the sync may have filled a gap before ops that arrived from the peer.
         if let Some(seq) = self.host.with(table, |machine| machine.ack_for(peer)) {
             let message = Message::Ack { table, seq };
             self.effects.push(Effect::Send { to: peer, message });
         }
     }
 
-    /// Something of `peer` is arriving, so its answers have not broken off.
+    /// Notes that data from `peer` is arriving, so that syncs with the peer do not time out.
     pub(super) fn hear_syncs(&mut self, now: Millis, peer: Incarnation) {
-        // A table with an open sync is awake.
+        // A table with an open sync is always awake, so checking the awake tables is enough.
         for id in self.awake() {
             self.with_table(id, |table| table.hear(peer, now));
         }
     }
 
-    /// Asks again where a response broke off. Also asks peers that have had more than this node for
-    /// too long, although no gap was met.
+    /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
+    /// ahead of this node for too long, even without a gap.
     pub(super) fn care_for_syncs(&mut self, now: Millis, awake: &[TableId]) {
         let mut wanted: Vec<(Incarnation, TableId)> = Vec::new();
         let linked = self.links.keys().copied();
@@ -226,7 +229,7 @@ impl<T: Tables> Node<T> {
             let Some(state) = self.tables.get_mut(id) else { continue };
             let mut first = true;
             self.host.with(*id, |table| {
-                // Each such dot takes memory until `seen` covers it (rule 13).
+                // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
                 let too_far = table.origins().removed_ahead_len() > removed_ahead;
                 let filling =
                     !state.synced && state.peers.keys().any(|p| table.asking(*p).is_some());
@@ -234,7 +237,7 @@ impl<T: Tables> Node<T> {
                 for (peer, synced) in peers {
                     let silent = table.asking(*peer).map(|heard| now.since(heard));
                     let stuck = silent.is_some_and(|ms| ms >= ask_timeout);
-                    // At its end a sync needs no more messages, however long its removals take.
+                    // A sync in its final phase needs no more messages, so it cannot time out.
                     if stuck && !table.is_finishing(*peer) {
                         table.abandon(*peer);
                     }
@@ -245,10 +248,10 @@ impl<T: Tables> Node<T> {
                         state.differs.remove(peer);
                     }
                     let lag = table.behind(*peer, now);
-                    // Too many dots removed ahead are no reason alone: no peer can fill the gaps of
-                    // origins that died unheard.
+                    // Too many removed-ahead dots trigger a sync only if the peer is ahead: no peer
+                    // can fill the gaps of an origin that died before sending its ops.
                     let behind = lag >= sync_interval || too_far && lag > 0;
-                    // A table that is filled for the first time asks one after the other.
+                    // During its first filling, a table syncs with one peer at a time.
                     let waits = !state.synced && (filling || !state.filled || !first);
                     if silent.is_none() && (behind || !synced) && !waits || stuck {
                         wanted.push((*peer, *id));
@@ -263,10 +266,10 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Finds tables that have differed from a peer's for long, although both have seen the same
-    /// writes. For a moment this is normal: one node removes expired values before the other. If it
-    /// lasts, one of the two lacks dots of a process that died before it had met everybody. A sync
-    /// mends that.
+    /// Finds tables whose fingerprint has long differed from a peer's, although both have seen the
+    /// same writes. A brief difference is normal: one node removes expired values before the other.
+    /// A lasting one means that a node lacks dots of a process that died before it had linked with
+    /// every node. A sync repairs that.
     fn differing(&mut self, now: Millis, awake: &[TableId]) -> Vec<(Incarnation, TableId)> {
         let mut found = Vec::new();
         for id in awake {
@@ -297,14 +300,16 @@ impl<T: Tables> Node<T> {
         found
     }
 
-    /// Has siblings judged. The upkeep of the tables is the driver's own to call for.
+    /// Asks the driver to apply the policy to tables with siblings. The driver schedules table
+    /// upkeep separately.
     pub(super) fn judge_siblings(&mut self, awake: &[TableId]) {
         let leads = *self.leader() == self.settings.id;
         for id in awake {
             let Some(state) = self.tables.get(id) else { continue };
             if self.host.with(*id, |table| table.has_siblings()) {
                 let keeps = state.declaration.owner_down == OwnerDown::Keep;
-                // Siblings may have several owners, and an outcome has only one.
+                // Tables that hide write no outcomes: siblings may have several owners, and an
+                // outcome has only one.
                 let resolves = leads && keeps && state.writable;
                 self.effects.push(Effect::Judge { table: *id, leads: resolves });
             }

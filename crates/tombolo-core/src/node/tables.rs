@@ -27,26 +27,26 @@ pub trait Tables {
     /// The store of the tables' records.
     type Store: Store;
 
-    /// Makes an empty table, or a fragment of one. Of several fragments the first is made last.
+    /// Creates an empty table, or a fragment of one. Fragment 0 is created last.
     fn create(&mut self, new: NewTable<'_>);
 
-    /// Forgets a table that was created: it was dropped, or never opened.
+    /// Removes a table that was dropped, or that never opened.
     fn remove(&mut self, id: TableId);
 
     /// Returns the tables for which [`Table::take_stirred`] was true since the last call. The host
-    /// has to ask that after every step on a table.
+    /// must call that method after every step on a table.
     fn take_stirred(&mut self) -> Vec<TableId>;
 
     /// Runs a short step on a table that was created.
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<Self::Store>) -> R) -> R;
 }
 
-/// A table that is to be made, or a fragment of one.
+/// The description of a table or fragment to create.
 #[derive(Clone, Copy, Debug)]
 pub struct NewTable<'a> {
-    /// The identity of the table between nodes.
+    /// The id of the table or fragment on the wire.
     pub id: TableId,
-    /// The name of the table, whichever fragment it is.
+    /// The name of the table, the same for all its fragments.
     pub name: &'a str,
     /// Number of tables of this name that were dropped before this one.
     pub generation: u32,
@@ -54,15 +54,15 @@ pub struct NewTable<'a> {
     pub fragment: u16,
     /// The declaration of the table.
     pub declaration: &'a Declaration,
-    /// The earlier declarations.
+    /// The earlier declarations of the table.
     pub epochs: &'a Epochs,
 }
 
 /// A table, or a fragment of one, as the node knows it. The fragments of a table are always
-/// declared equally here, are altered in one step, and open in one.
+/// declared equally here, and are altered and opened together.
 #[derive(Debug)]
 pub(super) struct TableState {
-    /// The name of the table, whichever fragment it is.
+    /// The name of the table, the same for all its fragments.
     pub(super) name: String,
     generation: u32,
     /// The number of the fragment.
@@ -72,7 +72,8 @@ pub(super) struct TableState {
     pub(super) declaration: Declaration,
     pub(super) epochs: Epochs,
     pub(super) created: Millis,
-    /// The linked peers that declare it as we do, with whether a sync with them was completed.
+    /// The linked peers that replicate the table, each with true once a sync with the peer has
+    /// completed.
     pub(super) peers: BTreeMap<Incarnation, bool>,
     /// The linked peers whose declaration cannot be altered into this one, nor this one into
     /// theirs.
@@ -80,21 +81,21 @@ pub(super) struct TableState {
     /// The linked peers whose table is kept apart from ours.
     pub(super) held: BTreeMap<Incarnation, Held>,
     pub(super) writable: bool,
-    /// The peers that each send a part of an empty table's first filling, and true once all parts
-    /// have arrived.
+    /// The peers that are still sending their part of an empty table's first filling.
     pub(super) parts: BTreeSet<Incarnation>,
+    /// True once the first filling has begun, or the table was restored from a snapshot.
     pub(super) filled: bool,
     /// True if a sync was ever completed.
     pub(super) synced: bool,
-    /// The peers whose answer under way began when their copy was open.
+    /// The peers whose copy was open when their current sync response began.
     pub(super) open_at_begin: BTreeSet<Incarnation>,
     /// True if the table was synced with an open copy. It then has the content of the whole
     /// cluster.
     pub(super) filled_by_open: bool,
-    /// The peers that were told our whole `seen`, in the beginning of an answer or because they are
-    /// held, with the fingerprint that they were told last.
+    /// The peers that were sent our whole `seen`, at the start of a sync response or because they
+    /// are held, each with the last fingerprint sent.
     pub(super) told: BTreeMap<Incarnation, u64>,
-    /// The `seen` and the fingerprint of other members, as each peer was told last.
+    /// The `seen` and the fingerprint of other members, as last relayed to each peer.
     pub(super) reported: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
     /// The peers that have seen the same writes and yet have another fingerprint. For each, the
     /// time at which this was noticed, and the number of values that had expired by then.
@@ -135,7 +136,7 @@ impl TableState {
         }
     }
 
-    /// The table as it is declared here, to tell a peer.
+    /// The message that declares this table to a peer.
     pub(super) fn declare(&self) -> Message {
         Message::Declare {
             name: fragment::full_name(&self.name, self.generation, self.fragment),
@@ -144,12 +145,12 @@ impl TableState {
         }
     }
 
-    /// Returns true if it is being filled from the peers it has, and does not speak for itself yet.
+    /// Returns true if the table has peers, but has neither completed a sync nor opened yet.
     pub(super) fn is_filling(&self) -> bool {
         !self.synced && !self.writable && !self.peers.is_empty()
     }
 
-    /// A peer begins to answer a sync.
+    /// Notes that a peer's sync response has begun.
     pub(super) fn on_begin(&mut self, peer: Incarnation) {
         if self.leadership.is_ready(peer) {
             self.open_at_begin.insert(peer);
@@ -168,13 +169,14 @@ impl TableState {
         self.leadership.unlinked(peer);
     }
 
-    /// Returns true if nothing passes between the table and that of a linked peer.
+    /// Returns true if the table is not replicated with a linked peer, because of a mismatch or a
+    /// hold.
     pub(super) fn is_apart_from(&self, peer: Incarnation) -> bool {
         self.mismatches.contains_key(&peer) || self.held.get(&peer).is_some_and(Held::is_apart)
     }
 
-    /// The linked peers with which the table still has to be synced. They include peers of which it
-    /// is not known yet if the table is held apart from theirs.
+    /// The linked peers with which the table still has to be synced, including peers whose hold is
+    /// still undecided.
     pub(super) fn missing<'a>(
         &'a self,
         linked: impl Iterator<Item = Incarnation> + 'a,
@@ -209,7 +211,8 @@ impl<T: Tables> Node<T> {
             }
             return Ok((id, core::mem::take(&mut self.effects)));
         }
-        // Tables of peers are always taken over: every node must have the same.
+        // This limit applies only to local declarations. Peers' tables have a higher one, because
+        // all nodes need the same tables.
         if self.tables.len() + usize::from(declaration.fragments) > DeclareError::MOST {
             return Err(DeclareError::TooMany(name.into()));
         }
@@ -219,7 +222,7 @@ impl<T: Tables> Node<T> {
         Ok((id, core::mem::take(&mut self.effects)))
     }
 
-    /// Makes a table, all its fragments at once, and declares them to every peer.
+    /// Creates a table with all its fragments, and declares them to every peer.
     pub(super) fn add_table(
         &mut self,
         now: Millis,
@@ -291,7 +294,7 @@ impl<T: Tables> Node<T> {
             return;
         }
         if generation < self.generation(base) {
-            // The peer has not heard yet that the table was dropped.
+            // The peer has not learned yet that the table was dropped.
             return;
         }
         self.learn_drop(None, Dropped { name: base.into(), generations: generation });
@@ -319,8 +322,8 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Compares a peer's declaration of a table with ours. The one that holds is taken over here,
-    /// or will be there. False if neither can become the other.
+    /// Compares a peer's declaration of a table with ours. The winning declaration is adopted here,
+    /// or will be adopted by the peer. Returns false if the two are incompatible.
     fn agree(
         &mut self,
         now: Millis,
@@ -338,18 +341,18 @@ impl<T: Tables> Node<T> {
         if !epochs.outlasts(declaration, &known.epochs, &known.declaration) {
             let may_give_way = fits || !epochs.is_settled();
             if known.epochs.is_settled() && known.declaration != *declaration && may_give_way {
-                // The peer may have been told before the table was in use here, and so take its own
-                // declaration for the one that holds.
+                // Declare again: the peer may have received our declaration before it was in use,
+                // and so believe that its own declaration wins.
                 self.effects.push(Effect::Send { to: from, message: known.declare() });
             }
             return fits;
         }
-        // Records were written here that have no place in a table of the other kind.
+        // The table was in use here, and its records do not fit the peer's declaration.
         if !fits && known.epochs.is_settled() {
             return false;
         }
         if known.declaration == *declaration && known.epochs.past() == epochs.past() {
-            // The declaration is the same here. The only news is that it is in use.
+            // The declarations are equal. The only new fact is that the declaration is in use.
             for id in self.fragments(home).iter() {
                 self.tables.get_mut(id).into_iter().for_each(|state| state.epochs.settle());
             }
@@ -384,13 +387,13 @@ impl<T: Tables> Node<T> {
         declaration: &Declaration,
         epochs: &Epochs,
     ) {
-        // Nothing is lost: no fragment of it was ever open for writes.
+        // Nothing is lost: no fragment of the table was ever open for writes.
         self.remove_table(home);
         self.add_table(now, name, declaration, epochs);
     }
 
-    /// A peer declares a table so that neither declaration can become the other: nothing of any
-    /// fragment passes between the two, and no write here waits for the peer.
+    /// Handles a peer whose declaration is incompatible with ours: no fragment is replicated
+    /// between the two nodes, and no write here waits for the peer.
     fn on_mismatch(
         &mut self,
         from: Incarnation,
@@ -407,7 +410,7 @@ impl<T: Tables> Node<T> {
                 self.host.with(*id, |table| table.detach(from));
             }
             state.mismatches.insert(from, theirs.clone());
-            // A declaration that was never in use gives way, so that is no conflict for long.
+            // Report only a declaration that is in use: an unused one is soon replaced by ours.
             if tell && epochs.is_settled() && *id == home {
                 let table = state.name.clone();
                 let ours = state.declaration.clone();
@@ -436,7 +439,7 @@ impl<T: Tables> Node<T> {
             let peers = self.sources(id);
             let state = self.tables.get_mut(&id).expect("it was there above");
             state.filled = true;
-            // A single peer sends all in one join, which also claims it.
+            // With a single peer, one ordinary sync brings all records and also advances `seen`.
             if peers.len() == 1 {
                 self.ask_first(now, id);
                 continue;
@@ -449,7 +452,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Asks one peer for all that is left of a first filling, if nobody is asked already.
+    /// Asks one peer for the rest of a first filling, unless a sync is under way already.
     pub(super) fn ask_first(&mut self, now: Millis, id: TableId) {
         let Some(state) = self.tables.get(&id).filter(|state| state.parts.is_empty()) else {
             return;
@@ -473,8 +476,8 @@ impl<T: Tables> Node<T> {
         if open.is_empty() { closed } else { open }
     }
 
-    /// True if some peers have said that their copy is open, and others still may. A new node that
-    /// does not wait for the others is filled by one peer alone, which takes longer.
+    /// True if some peers have announced an open copy, and others may still do so. Without waiting
+    /// for the others, a new node would be filled by one peer alone, which takes longer.
     fn is_early(&self, state: &TableState, now: Millis) -> bool {
         if self.joined {
             return false;
@@ -486,7 +489,7 @@ impl<T: Tables> Node<T> {
         !open.is_empty() && closed.into_iter().any(|peer| self.links.get(peer).is_some_and(is_new))
     }
 
-    /// True if some linked peer has not yet said how it has the table, and still may.
+    /// True if some linked peer has not declared the table yet, and may still do so.
     pub(super) fn is_silent(&self, state: &TableState, now: Millis) -> bool {
         self.links.iter().any(|(peer, link)| {
             // While a hold is undecided, the peer may turn out to be the one that fills this table.
@@ -496,8 +499,8 @@ impl<T: Tables> Node<T> {
                     .held
                     .get(peer)
                     .is_some_and(|held| held.is_apart() || !state.peers.is_empty());
-            // A peer reports how far it has joined after it has sent all its declarations. Until
-            // then it may have the table. A peer that sends nothing at all loses its link.
+            // A peer sends its join state after all its declarations, so until then it may have the
+            // table. A peer that sends nothing at all loses its link.
             let since = link.since.max(state.created);
             link.join.is_none() || !known && now.since(since) < self.settings.patience
         })
@@ -505,10 +508,10 @@ impl<T: Tables> Node<T> {
 
     pub(super) fn on_attach(&mut self, now: Millis, from: Incarnation, id: TableId, seq: u64) {
         use crate::table::Arrival;
-        // An attachment says that the peer does not hold its table apart from ours any more.
+        // An `Attach` message implies that the peer no longer holds its table apart from ours.
         self.on_join(now, from, id);
-        // The peer also attaches after it dropped a full queue, and with it perhaps replies to
-        // requests of this node.
+        // The peer also attaches after dropping a full queue, which may have held replies to this
+        // node's requests.
         self.ask_again(now, from, Some(id));
         let gap = self
             .tables
@@ -552,8 +555,8 @@ impl<T: Tables> Node<T> {
 
     pub(super) fn may_open(&self, state: &TableState, now: Millis) -> bool {
         let silent = self.is_silent(state, now);
-        // Nobody to be filled from: no peer was ever met, all that are linked declare it otherwise,
-        // or the link broke before the first sync was over and nobody came back.
+        // No peer can fill the table: no peer was ever linked, all linked peers declare the table
+        // differently, or the link broke during the first sync and no peer came back.
         let nobody = state.peers.is_empty()
             && (!self.links.is_empty()
                 || self.apart_since.is_none_or(|since| now.since(since) >= self.settings.patience));

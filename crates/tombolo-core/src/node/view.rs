@@ -14,16 +14,16 @@ use alloc::vec::Vec;
 pub struct LinkView {
     /// The peer.
     pub peer: NodeId,
-    /// Since when.
+    /// The time at which the link came up.
     pub since: Millis,
 }
 
-/// A table as the node knows it; its contents are asked of the table itself.
+/// The node machine's view of a table. The table itself reports on its content.
 #[derive(Clone, Debug)]
 pub struct TableView {
     /// The id of the table or fragment.
     pub id: TableId,
-    /// Its name, whichever fragment it is.
+    /// The name of the table, the same for all its fragments.
     pub name: String,
     /// Number of the fragment, from 0. A table without fragments is fragment 0.
     pub fragment: u16,
@@ -31,17 +31,17 @@ pub struct TableView {
     pub declaration: Declaration,
     /// True if the table accepts writes.
     pub writable: bool,
-    /// The linked peers with which the table is not synced yet. Without any, the table is complete.
+    /// The linked peers with which the table is not synced yet. Empty if the table is complete.
     pub missing: Vec<Incarnation>,
     /// The linked peers that declare the table differently, with their declarations.
     pub mismatches: Vec<(Incarnation, Declaration)>,
-    /// The linked peers that it is kept apart from.
+    /// The linked peers that the table is held apart from.
     pub held: Vec<HeldView>,
     /// Number of alterations of the table.
     pub epoch: u8,
-    /// The linked peers that have it too.
+    /// The linked peers that also have the table.
     pub carried_by: Vec<Incarnation>,
-    /// True while it is paused.
+    /// True while the table is paused.
     pub paused: bool,
 }
 
@@ -50,9 +50,9 @@ pub struct TableView {
 pub struct HeldView {
     /// The peer.
     pub peer: Incarnation,
-    /// Since when.
+    /// The time at which the hold began.
     pub since: Millis,
-    /// True if it is certain that the two are two islands.
+    /// True if the two nodes are known to be in different islands.
     pub apart: bool,
     /// The last preview of a join here, with its time.
     pub preview: Option<(Preview, Millis)>,
@@ -65,7 +65,7 @@ impl<T: Tables> Node<T> {
         links.map(|link| LinkView { peer: link.peer.clone(), since: link.since }).collect()
     }
 
-    /// The tables, each fragment for itself.
+    /// The views of all tables, one for each fragment.
     pub fn table_views(&self) -> Vec<TableView> {
         self.tables.iter().map(|(id, state)| self.view(*id, state)).collect()
     }
@@ -111,8 +111,7 @@ impl<T: Tables> Node<T> {
         &self.leader().name
     }
 
-    /// True once the node has joined, or has tried for long enough every address that it knew at
-    /// its start.
+    /// True once the node has joined, or has tried all its initial addresses for long enough.
     pub fn has_started(&self) -> bool {
         self.joined || self.started
     }

@@ -6,18 +6,17 @@ use alloc::vec::Vec;
 
 /// The effect of the last change of a key.
 ///
-/// The replica fills the same delta again and again, because a new one would cost each write an
-/// allocation.
+/// The replica reuses one delta, because a new one would cost each write an allocation.
 #[derive(Default, Debug)]
 pub struct Delta {
     /// The dots that were removed, or that an outcome supersedes.
     removed: Vec<Dot>,
-    /// The shares of those dots in the fingerprint; none for a tombstone.
+    /// The share of each removed dot in the fingerprint; `None` for a tombstone.
     prints: Vec<Option<u64>>,
     discarded: Vec<Discarded>,
     values_before: usize,
     values_after: usize,
-    /// The values before and after, while somebody watches the table.
+    /// The key's values before and after the change, recorded only while the table is watched.
     recorded: Option<(Vec<Entry>, Vec<Entry>)>,
 }
 
@@ -25,11 +24,11 @@ pub struct Delta {
 /// outcome.
 #[derive(Debug)]
 pub struct Discarded {
-    /// The event that replaced them. `None` for a delete.
+    /// The event that replaced the discarded events. `None` for a delete.
     pub kept: Option<Entry>,
-    /// The events that went.
+    /// The events that were discarded.
     pub lost: Vec<Entry>,
-    /// True if they were siblings, and an outcome replaced them.
+    /// True if the discarded events were siblings that an outcome replaced.
     pub by_outcome: bool,
 }
 
@@ -76,7 +75,7 @@ impl Delta {
         (before != after).then_some((before, after))
     }
 
-    /// Records the values of each key that changes from now on.
+    /// Starts recording the values of each key that changes.
     pub fn start_recording(&mut self) {
         self.recorded.get_or_insert_default();
     }
@@ -111,7 +110,7 @@ impl Delta {
         self.removed.iter().copied().zip(self.prints.iter().copied())
     }
 
-    /// Names all dots that an outcome supersedes, also those that are not here.
+    /// Sets all dots that an outcome supersedes, including those that this replica does not hold.
     pub(super) fn supersede(&mut self, dots: Vec<Dot>) {
         self.removed = dots;
     }

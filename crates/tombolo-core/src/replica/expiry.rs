@@ -11,29 +11,29 @@ use alloc::vec::Vec;
 /// The result of one step of a sweep.
 #[derive(Debug)]
 pub struct Swept {
-    /// The events that are to be removed.
+    /// The events to remove, each with its key and the reason.
     pub found: Vec<(Box<[u8]>, Dot, End)>,
     /// The start of the next step; none at the end of the store.
     pub next: Option<u64>,
-    /// Number of records that the step looked at.
+    /// Number of records that the step examined.
     pub looked_at: usize,
 }
 
-/// The reason for which a sweep removes an event.
+/// The reason why a sweep removes an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// Its value expired.
+    /// The value expired.
     Expired,
-    /// A newer process took the place of its owner.
+    /// The record's owner was superseded by a newer process.
     Purged,
 }
 
-/// Notes if there may be values with an expiry. A sweep that met none from the beginning to the end
-/// of the store was the last one, until another is added.
+/// Tracks if the table may hold values with an expiry. After a full sweep that finds none, sweeps
+/// stop until such a value is added.
 #[derive(Default, Debug)]
 pub(super) struct Expiring {
     may_be_there: bool,
-    /// True if one was added or met since the sweep began.
+    /// True if a value with an expiry was added or found since the sweep began.
     met: bool,
 }
 
@@ -48,7 +48,7 @@ impl Expiring {
 }
 
 impl<S: Store> Replica<S> {
-    /// Returns true if a sweep may find something.
+    /// Returns true if a sweep may find records to remove.
     pub fn needs_sweep(&self) -> bool {
         self.expiring.may_be_there || self.owners.purges_any()
     }
@@ -61,11 +61,13 @@ impl<S: Store> Replica<S> {
         let mut looked_at = 0;
         let me = self.me();
         let Replica { store, owners, expiring, .. } = self;
+        // A sweep starts at position 0, and has then found no expiring value yet.
         expiring.met &= from > 0;
         let next = store.walk(from, &mut |key, entry| {
             looked_at += 1;
             expiring.note(&entry);
-            // Readers on a node whose clock is behind may still see the value until then (rule 9).
+            // Wait `max_drift` longer: readers on a node whose clock is behind may still see the
+            // value (rule 9).
             let is_over = entry.expires.is_some_and(|at| time >= at.plus(max_drift))
                 && (!only_own || entry.dot.origin == me);
             if owners.purges(entry.owner()) {
@@ -82,15 +84,15 @@ impl<S: Store> Replica<S> {
 
     /// Removes the value `dot` of `key`, which has expired.
     ///
-    /// Where the last writer wins it becomes a tombstone, the same event with the same dot and
-    /// stamp, so that no older value shows in its place. Elsewhere it is removed.
+    /// Under last-writer-wins the value becomes a tombstone with the same dot and stamp, so that no
+    /// older value can reappear. Under other policies the value is removed.
     pub fn expire(&mut self, key: &[u8], dot: Dot) {
         self.delta.clear();
         let mut expired = None;
         let mut values = 0;
         self.store.entries(key, &mut |entry| {
             values += usize::from(entry.value.is_some());
-            // A tombstone has no fingerprint, so no event ends twice.
+            // A tombstone has no fingerprint, so no event expires twice.
             if let Some(print) = fingerprint_of(key, &entry).filter(|_| entry.dot == dot) {
                 expired = Some((EntryRef { value: None, ..entry }.to_entry(), print));
             }
@@ -102,7 +104,8 @@ impl<S: Store> Replica<S> {
             return;
         }
         self.stirred = true;
-        // Not by `substitute`, which would take the dot for dead. It stays live, without its value.
+        // Bypass `substitute`, which would mark the dot as dead. The dot stays live, without its
+        // value.
         self.delta.remove(dot, Some(print));
         self.record_values(key, None);
         self.store.replace(key, &[dot], Some(tombstone.as_ref()));

@@ -1,8 +1,9 @@
-//! The replica: the records of one table, and all that is derived from them.
+//! The replica: the records of one table, and all state that is derived from them.
 //!
-//! It holds the store, the causal context ([`Origins`]), the clock, the tombstones, the owners and
-//! the rules of each epoch, which one function changes together. No other module changes the store.
-//! Each change of a key leaves a [`Delta`], from which the ledger and the feed learn of it.
+//! The replica holds the store, the causal context ([`Origins`]), the clock, the tombstones, the
+//! owners and the rules of each epoch, which one function changes together. No other module changes
+//! the store. Each change of a key leaves a [`Delta`], from which the ledger and the feed learn of
+//! the change.
 
 mod delta;
 mod expiry;
@@ -38,13 +39,13 @@ pub struct Replica<S> {
     tombstones: Tombstones,
     owners: Owners,
     precedence: Precedence,
-    /// The cluster time that the last step was given.
+    /// The cluster time that was passed to the last step.
     time: Millis,
     /// Number of keys that hold a value.
     keys: usize,
     /// Values with an expiry. Without any, a sweep has nothing to find.
     expiring: Expiring,
-    /// Number of values that a sweep has ended.
+    /// Number of expired values that this process has removed.
     expired: u64,
     /// True if records, their owners or `seen` changed.
     stirred: bool,
@@ -76,17 +77,17 @@ impl<S: Store> Replica<S> {
         self.precedence = Precedence::new(declaration, epochs);
     }
 
-    /// This process.
+    /// The incarnation of this process.
     pub fn me(&self) -> Incarnation {
         self.me
     }
 
-    /// The records.
+    /// The store that holds the records.
     pub fn store(&self) -> &S {
         &self.store
     }
 
-    /// The records, for care of their memory. Their content must stay as it is.
+    /// Mutable access to the store, for memory maintenance only. The records must not change.
     pub fn store_mut(&mut self) -> &mut S {
         &mut self.store
     }
@@ -106,22 +107,22 @@ impl<S: Store> Replica<S> {
         self.origins.seen(self.me)
     }
 
-    /// Number of keys that hold a value. An expired value counts until a sweep ends it.
+    /// Number of keys that hold a value. An expired value counts until a sweep removes it.
     pub fn keys(&self) -> usize {
         self.keys
     }
 
-    /// Number of values that have expired and were ended by this process.
+    /// Number of expired values that this process has removed.
     pub fn expired(&self) -> u64 {
         self.expired
     }
 
-    /// The cluster time that the last step was given.
+    /// The cluster time that was passed to the last step.
     pub fn time(&self) -> Millis {
         self.time
     }
 
-    /// Sets the cluster time, by which readers see values that expire.
+    /// Sets the cluster time, which decides if a value has expired.
     pub fn set_time(&mut self, time: Millis) {
         self.time = time;
     }
@@ -157,7 +158,7 @@ impl<S: Store> Replica<S> {
         self.origins.take_news()
     }
 
-    /// Stores origins compactly that are not `present` and have nothing live.
+    /// Stores those origins compactly that are not `present` and have no live dots.
     pub fn settle_origins(&mut self, present: &BTreeSet<Incarnation>) {
         self.origins.settle(present);
     }
@@ -172,7 +173,7 @@ impl<S: Store> Replica<S> {
         self.store.commit();
     }
 
-    /// The last change of a key.
+    /// The effect of the last change of a key.
     pub fn delta(&self) -> &Delta {
         &self.delta
     }
@@ -223,7 +224,7 @@ impl<S: Store> Replica<S> {
     /// Removes the events `replaces` from `key` and adds `new`, unless the replica refuses it.
     /// Readers see both in one step.
     ///
-    /// `exact` says that `replaces` are the very dots that the writer of `new` superseded.
+    /// `exact` says that `replaces` are exactly the dots that the writer of `new` superseded.
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
         let new = new.filter(|event| !self.origins.refuses(event.dot));
@@ -232,7 +233,8 @@ impl<S: Store> Replica<S> {
             self.origins.remember_removed(event.dot);
         }
         let new = new.filter(|_| banned.is_none());
-        // A delete that leaves no tombstone is not put. What it replaces goes all the same.
+        // A delete that leaves no tombstone is not stored, but still removes the entries that it
+        // replaces.
         let put = new.and_then(|event| self.precedence.to_keep(event));
         let by_outcome = exact && new.is_some_and(|event| event.mark.outcome);
         let mut kept = 0;
@@ -246,8 +248,8 @@ impl<S: Store> Replica<S> {
             let loses = put.is_some_and(|event| precedence.beats(&event, &entry));
             if replaced || loses {
                 delta.remove(entry.dot, fingerprint_of(key, &entry));
-                // An event that the writer had seen was overwritten. One that it had not seen is a
-                // conflict, and so is one that an outcome replaces.
+                // An event that the writer had seen is simply overwritten. The ledger gets only
+                // unseen events, and those that an outcome replaces.
                 if !replaced || by_outcome {
                     lost.push(entry.to_entry());
                 }
@@ -261,7 +263,7 @@ impl<S: Store> Replica<S> {
                 beaten_by = Some(entry.to_entry());
             }
         });
-        // These have not arrived yet, and are refused when they do (rule 3).
+        // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
             self.origins.remember_removed(*dot);
         }
@@ -277,14 +279,14 @@ impl<S: Store> Replica<S> {
         self.substitute(key, kept, put.filter(|_| beaten_by.is_none()));
     }
 
-    /// Removes the dots of the delta from `key` and adds `new`, in the store and in all that counts
-    /// dots. `kept` is the number of values of the key that stay.
+    /// Removes the dots of the delta from `key` and adds `new`, in the store and in all derived
+    /// state. `kept` is the number of the key's values that stay.
     fn substitute(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
         if self.delta.removed().is_empty() && new.is_none() {
             return;
         }
         self.stirred = true;
-        // The two calls above read the old entries, so the store changes after them.
+        // The next two calls read the old entries, so they must run before the store changes.
         self.record_values(key, new);
         self.owners.count(&self.store, key, self.delta.removed(), new);
         let mut before = kept;
@@ -312,14 +314,13 @@ impl<S: Store> Replica<S> {
         self.store.replace(key, self.delta.removed(), new);
     }
 
-    /// Counts keys after one had `before` values and has `after` now.
+    /// Updates the key count after a key went from `before` to `after` values.
     fn recount(&mut self, before: usize, after: usize) {
         self.keys = self.keys + usize::from(after > 0) - usize::from(before > 0);
         self.delta.count_values(before, after);
     }
 
-    /// Notes the values of `key` before and after the change that is about to be made, if the delta
-    /// is to have them.
+    /// Records the values of `key` before and after the pending change, if the table is watched.
     fn record_values(&mut self, key: &[u8], new: Option<EntryRef<'_>>) {
         if self.delta.is_recording() {
             let before = self.values(key);
@@ -327,7 +328,7 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Removes events of `key` that lose against other events of it by the present rules.
+    /// Removes the events of `key` that lose against its other events under the current rules.
     pub fn judge_anew(&mut self, key: &[u8]) {
         self.delta.clear();
         let mut entries: Vec<Entry> = Vec::new();
@@ -341,13 +342,13 @@ impl<S: Store> Replica<S> {
         if !lost.is_empty() {
             let dots: Vec<Dot> = lost.iter().map(|entry| entry.dot).collect();
             self.merge(key, &dots, None, false);
-            // Noted after `merge`, which clears the delta.
+            // Record the discard after `merge`, which clears the delta.
             self.delta.discard(entries.last().map(Entry::as_ref), lost, false);
         }
     }
 
-    /// Repairs an event whose content differs between two nodes. Of the two contents the greater
-    /// one stays on both, so `theirs` replaces the event here if it is greater.
+    /// Repairs an event whose content differs between two nodes. The greater content wins on both,
+    /// so `theirs` replaces the local event if it is greater.
     pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
         self.delta.clear();
         let mut kept = 0;
@@ -359,7 +360,7 @@ impl<S: Store> Replica<S> {
                 kept += usize::from(mine.value.is_some());
             }
         });
-        // Beyond `seen`, an ordinary sync brings the event.
+        // Repair only dots that `seen` covers. An ordinary sync brings the others.
         let is_seen = theirs.dot.seq <= self.origins.seen(theirs.dot.origin);
         if let Some(print) = worse.filter(|_| is_seen) {
             self.delta.remove(theirs.dot, print);
@@ -368,8 +369,8 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Returns true if `one` is the content that stays of two under one dot. Tombstones are left alone:
-/// a value that expired on one node only is no damage.
+/// Returns true if `one` wins over `other`, two contents of the same dot. Tombstones are ignored: a
+/// value that has expired on only one node is not damaged.
 fn is_greater(one: &EntryRef<'_>, other: &EntryRef<'_>) -> bool {
     one.value.is_some()
         && other.value.is_some()

@@ -17,12 +17,12 @@ pub(super) struct Owners {
     up: Option<BTreeSet<Incarnation>>,
     /// Owners that a newer process of the same name has replaced. Their records are refused.
     superseded: BTreeSet<Incarnation>,
-    /// Superseded owners that still have something live here, which a sweep removes.
+    /// Superseded owners that still have live records here, which a sweep must remove.
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
     lent: usize,
-    /// By process: the number of live records that it owns, less the number that it wrote. Entries
-    /// of 0 are left out.
+    /// By process: the number of live records that the process owns, minus the number that it
+    /// wrote. Entries of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
 }
 
@@ -32,9 +32,9 @@ impl Owners {
         self.up.as_ref().is_some_and(|up| !up.contains(&owner))
     }
 
-    /// Returns true if nothing of `owner` is let in any more.
+    /// Returns true if records of `owner` are refused, because the owner is superseded.
     pub(super) fn refuses(&self, owner: Incarnation) -> bool {
-        // Asked for every op, and most tables have no superseded owner.
+        // This runs for every op, and most tables have no superseded owner.
         !self.superseded.is_empty() && self.superseded.contains(&owner)
     }
 
@@ -48,7 +48,7 @@ impl Owners {
         !self.purged.is_empty()
     }
 
-    /// Counts a change that is about to be made: `removed` leaves `key`, and `new` is added.
+    /// Updates the owner counts for a pending change: `removed` leaves `key`, and `new` is added.
     pub(super) fn count<S: Store>(
         &mut self,
         store: &S,
@@ -56,7 +56,8 @@ impl Owners {
         removed: &[Dot],
         new: Option<EntryRef<'_>>,
     ) {
-        // Most tables have no record whose owner is not its origin, and need not be read again.
+        // Usually every record is owned by its origin, and then the removed entries need not be
+        // read.
         if self.lent > 0 && !removed.is_empty() {
             store.entries(key, &mut |entry| {
                 if removed.contains(&entry.dot) {
@@ -72,8 +73,8 @@ impl Owners {
     fn count_one(&mut self, entry: &EntryRef<'_>, by: i64) {
         let Some(owner) = entry.mark.owner else { return };
         self.lent = self.lent.saturating_add_signed(by as isize);
-        // `owned` begins with the live dots of an origin. This record is among those of its writer,
-        // and belongs to the owner.
+        // `owned` starts from an origin's live dots, so move this record from its writer's count to
+        // its owner's.
         for (process, by) in [(owner, by), (entry.dot.origin, -by)] {
             let surplus = self.surplus.entry(process).or_default();
             *surplus += by;
@@ -96,18 +97,18 @@ impl<S: Store> Replica<S> {
         let hidden: BTreeSet<Incarnation> = self.hidden_owners().collect();
         self.store.show_owners(up.as_ref());
         if up.is_none() {
-            // The table was altered: records do not go with their owners any more.
+            // The table no longer has `owner_down=hide`, so records of superseded owners are kept.
             self.owners.superseded.clear();
             self.owners.purged.clear();
         }
         self.owners.up = up;
-        // Watchers hear only of owners that changed sides.
+        // Watchers are told only about owners whose visibility changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
         self.stirred = true;
         hidden.symmetric_difference(&hides).copied().collect()
     }
 
-    /// Returns true if no write of `owner` is let in, because a newer process took its place.
+    /// Returns true if writes of `owner` are refused, because a newer process superseded the owner.
     pub fn refuses_owner(&self, owner: Incarnation) -> bool {
         self.owners.refuses(owner)
     }
@@ -118,8 +119,8 @@ impl<S: Store> Replica<S> {
         Some(entry.as_ref().owner()).filter(|owner| !self.owners.hides(*owner))
     }
 
-    /// Removes the records of `owner`, whose place a newer process took, with the next sweeps. None
-    /// is let in any more. The records that they replaced stay replaced.
+    /// Marks `owner` as superseded: the next sweeps remove its records, and new ones are refused.
+    /// Records that the owner had replaced do not come back.
     pub fn supersede(&mut self, owner: Incarnation) {
         if self.owners.superseded.insert(owner) && self.owned(owner) > 0 {
             self.owners.purged.insert(owner);
@@ -134,7 +135,7 @@ impl<S: Store> Replica<S> {
         hidden.into_iter().map(|owner| self.owned(owner)).sum()
     }
 
-    /// Forgets the superseded owners that have nothing live here any more.
+    /// Takes the superseded owners that have no live records left off the purge list.
     pub fn forget_purged(&mut self) {
         let mut purged = core::mem::take(&mut self.owners.purged);
         purged.retain(|owner| self.owned(*owner) > 0);

@@ -27,7 +27,8 @@ impl Precedence {
         one.wins_over(other) && self.last_writer_won(other.mark.epoch, one.mark.epoch)
     }
 
-    /// Returns true if an event written now removes those of `epoch`, seen by its writer or not.
+    /// Returns true if an event written now removes the events of `epoch`, even those that its
+    /// writer has not seen.
     pub(super) fn removes_unseen(&self, epoch: u8) -> bool {
         self.last_writer_won(epoch, self.epochs.current())
     }
@@ -37,8 +38,8 @@ impl Precedence {
         self.last_writer_won(0, epoch)
     }
 
-    /// The event as a replica keeps it. A delete is only kept where it must remove older events
-    /// that arrive later.
+    /// Returns the event if a replica must store it. A delete is stored only where it must remove
+    /// older events that arrive later.
     pub(super) fn to_keep<'a>(&self, event: EntryRef<'a>) -> Option<EntryRef<'a>> {
         let keeps = event.value.is_some() || self.removes_older(event.mark.epoch);
         keeps.then_some(event)

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 /// The tombstones of a table. There may be millions while a member is away.
 #[derive(Default, Debug)]
 pub struct Tombstones {
-    /// The key of each, to find it in the store when it is stable.
+    /// The key of each tombstone, to find the tombstone in the store once it is stable.
     keys: BTreeMap<Dot, Box<[u8]>>,
     /// The dots of all tombstones, as sets that are quickly compared with those of a peer.
     all: Dots,
@@ -28,7 +28,7 @@ impl Tombstones {
         }
     }
 
-    /// Forgets `dot`. Returns whether it was a tombstone.
+    /// Forgets `dot`. Returns true if the dot was a tombstone.
     pub(super) fn remove(&mut self, dot: Dot) -> bool {
         let known = take(&mut self.all, dot);
         if known {
@@ -54,7 +54,7 @@ impl Tombstones {
     }
 
     /// At most `most` tombstones that are stable. `stable` returns the sequence number up to which
-    /// the dots of an origin are.
+    /// the dots of an origin are stable.
     pub fn stable(
         &self,
         stable: impl Fn(Incarnation) -> u64,
@@ -75,7 +75,7 @@ impl Tombstones {
     }
 }
 
-/// Takes `dot` out of `dots`. Returns whether it was in there.
+/// Removes `dot` from `dots`. Returns true if the dot was present.
 fn take(dots: &mut Dots, dot: Dot) -> bool {
     let Some(of_origin) = dots.get_mut(&dot.origin) else { return false };
     let known = of_origin.remove(dot.seq);

@@ -7,18 +7,18 @@ use crate::store::Store;
 use crate::time::{Millis, Stamp};
 use alloc::vec::Vec;
 
-/// A local write, as its op must go to the peers.
+/// A local write, with the fields that its op carries to the peers.
 #[derive(Debug)]
 pub struct Written<'a> {
     /// The identity of the write.
     pub dot: Dot,
-    /// Its stamp.
+    /// The stamp of the write.
     pub stamp: Stamp,
-    /// Epoch and owner of the write, and true for an outcome.
+    /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
-    /// The time from which it counts as deleted.
+    /// Expiry time of the value.
     pub expires: Option<Millis>,
-    /// The dots that it supersedes.
+    /// The dots that the write supersedes.
     pub replaces: &'a [Dot],
 }
 
@@ -40,9 +40,9 @@ impl<S: Store> Replica<S> {
         store.entries(key, &mut |entry| {
             let hidden = owners.hides(entry.owner());
             if hidden && !precedence.removes_unseen(entry.mark.epoch) {
-                // The writer does not see this value, so its write does not replace it. If the last
-                // writer wins in the value's epoch, it is removed all the same, because every other
-                // node will remove it.
+                // The writer does not see this hidden value, so the write keeps it. Under
+                // last-writer-wins the value is removed anyway, because every other node will
+                // remove it.
                 kept += usize::from(entry.value.is_some());
                 return;
             }
@@ -53,22 +53,23 @@ impl<S: Store> Replica<S> {
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
             Change::Renew { expires, owner, .. } => (expires, Some(owner), newest),
-            // Only the delta was filled until here. The table is as it was.
+            // Only the delta has changed so far, so returning leaves the table untouched.
             Change::Delete if !visible => return None,
-            // A tombstone wins over renewals by its own stamp.
+            // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
+            // the original.
             Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),
         };
         let mark = Mark { owner, original, ..Mark::default() };
         let event = self.new_event(now, change.value(), expires, mark);
-        // `merge` would decide nothing: no event of the key has a higher stamp. `seen` advances
-        // last, because a dot that is covered and not live counts as dead.
+        // No need for `merge`: no event of the key has a higher stamp. `seen` advances last,
+        // because a dot that is covered and not live counts as dead.
         self.substitute(key, kept, self.precedence.to_keep(event));
         self.origins.advance(self.me, event.dot.seq);
         Some(event)
     }
 
-    /// Writes `value`, or a delete, in the place of the siblings `dots` of `key`. `mark` gives its
-    /// owner and its original.
+    /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `mark` supplies the
+    /// owner and the original.
     pub fn write_outcome<'v>(
         &mut self,
         now: Millis,
@@ -80,15 +81,16 @@ impl<S: Store> Replica<S> {
     ) -> EntryRef<'v> {
         self.time = now;
         let event = self.new_event(now, value, expires, Mark { outcome: true, ..mark });
-        // `seen` advances afterwards, because `merge` refuses a dot that it covers.
+        // Advance `seen` after the merge, because `merge` refuses a dot that `seen` covers.
         self.merge(key, &dots, Some(event), true);
         self.origins.advance(self.me, event.dot.seq);
-        // `merge` left in the delta only the dots that the key held. The op must name all.
+        // `merge` recorded only the dots that the key held here, but the op must name all replaced
+        // dots.
         self.delta.supersede(dots);
         event
     }
 
-    /// The last local write, `event`, as its op must go to the peers.
+    /// The last local write, `event`, with the fields that its op carries to the peers.
     pub fn written(&self, event: &EntryRef<'_>) -> Written<'_> {
         let EntryRef { dot, stamp, mark, expires, .. } = *event;
         Written { dot, stamp, mark, expires, replaces: self.delta.removed() }
@@ -102,12 +104,12 @@ impl<S: Store> Replica<S> {
         expires: Option<Millis>,
         mark: Mark,
     ) -> EntryRef<'v> {
-        // In tables with siblings, dots alone say what a write replaces. So stamps can return to
-        // the present after a wrong clock, and do not have to wait for the time that it showed.
+        // In tables with siblings, dots alone say what a write replaces. So the clock may rewind
+        // after a stamp from the far future.
         if !self.precedence.removes_unseen(self.precedence.epoch()) {
             self.clock.rewind_to(now);
         }
-        // The dot names this process already.
+        // Omit the owner if it is this process, which the dot names already.
         let owner = mark.owner.filter(|owner| *owner != self.me);
         EntryRef {
             dot: Dot { origin: self.me, seq: self.last_written() + 1 },

@@ -1,10 +1,9 @@
 //! Repair of damaged records: both nodes have the same write, and its content differs.
 //!
-//! The protocol makes no such difference, and checksums guard messages; faulty memory is left.
-//! Both nodes have seen the same writes, so that an ordinary sync brings nothing. But the end of
-//! its response names the origins whose records have another sum. The next request to that peer
-//! reads the records of these origins again, and of two contents of one write the greater stays, on
-//! both nodes.
+//! The protocol cannot cause such a difference, and checksums guard messages; that leaves faulty
+//! memory. Both nodes have seen the same writes, so an ordinary sync brings nothing. But the end of
+//! the response names the origins whose checksum differs. The next request to that peer fetches the
+//! records of these origins again, and the greater of two contents wins on both nodes.
 
 use crate::clock::VersionVector;
 use crate::content::Content;
@@ -14,23 +13,23 @@ use crate::replica::Replica;
 use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The origins whose writes have other content at a peer than here.
+/// For each peer, the origins whose records differ in content from those here.
 #[derive(Default, Debug)]
 pub(super) struct Damage {
     found: BTreeMap<Incarnation, BTreeSet<Incarnation>>,
-    /// The difference of the fingerprints when a peer's records were read again last. Records under
-    /// another key cannot be repaired, and reading them twice would change nothing.
+    /// The fingerprint difference at the last repair attempt with each peer. A record with a
+    /// damaged key cannot be repaired, so an unchanged difference is not tried again.
     read_again: BTreeMap<Incarnation, u64>,
 }
 
 impl Damage {
-    /// Forgets `peer`, whose link is gone. On the next one everything may be tried again.
+    /// Forgets `peer`, whose link is gone. Repairs may be tried again on the next link.
     pub(super) fn forget(&mut self, peer: Incarnation) {
         self.found.remove(&peer);
         self.read_again.remove(&peer);
     }
 
-    /// Notes the origins whose dots are the same at `peer` as here, while the sums over their
+    /// Notes the origins whose dots are the same at `peer` as here, while the checksums of their
     /// values differ.
     ///
     /// `asked` is our `seen` at the request, `seen` that of the peer at its capture.
@@ -45,7 +44,7 @@ impl Damage {
         let origins = replica.origins();
         let has_same_dots = |theirs: &&LiveSet| {
             let reach = origins.seen(theirs.origin);
-            // While one side has seen more, different sums are no damage.
+            // While one side has seen more, different checksums do not indicate damage.
             let same_reach =
                 seen.reach(theirs.origin) == reach && asked.reach(theirs.origin) == reach;
             same_reach && origins.live(theirs.origin) == Some(&theirs.live)
@@ -56,7 +55,8 @@ impl Damage {
     }
 
     /// Takes the origins whose records must be read again from `peer`, if there still is a
-    /// `difference` of fingerprints. A sync beside writes may have found some by mistake.
+    /// `difference` of fingerprints. A sync with concurrent writes may have reported false
+    /// positives.
     pub(super) fn take(
         &mut self,
         peer: Incarnation,

@@ -13,16 +13,16 @@ use alloc::vec::Vec;
 /// The effect of a sync on the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncReport {
-    /// Number of entries that came.
+    /// Number of entries received.
     pub brought: u64,
     /// Number of values that were removed here because the peer had seen that they were deleted or
     /// replaced.
     pub removed: u64,
-    /// Number of keys that got siblings by the sync.
+    /// Number of keys that gained siblings through the sync.
     pub conflicts: u64,
 }
 
-/// A response that is being merged.
+/// A sync response that is being merged.
 pub(super) struct Join {
     /// True if the response also contains records that this table has, to repair damaged ones.
     repairs: bool,
@@ -45,14 +45,16 @@ impl Join {
         chunk: &Chunk,
         seen: &VersionVector,
     ) {
-        // Before the entries: a sync that is cut off must leave no write whose request is unknown.
+        // Record the requests before the entries: an interrupted sync must leave no write whose
+        // request is unknown.
         content.executed_mut().learn_all(&chunk.requests);
         let siblings = content.conflicts().len();
         let mut replaced: BTreeMap<usize, Vec<Dot>> = BTreeMap::new();
         for (number, dots) in chunk.batches.iter().flat_map(|batch| &batch.keys) {
             replaced.entry(*number as usize).or_default().extend(dots);
         }
-        // Keys of a batch must show together. Others need not, and cost less one by one.
+        // The keys of a batch must become visible together. Other keys are cheaper to apply one by
+        // one.
         let is_batch = !chunk.batches.is_empty();
         if is_batch {
             content.replica_mut().begin();
@@ -81,7 +83,7 @@ impl Join {
     }
 }
 
-/// Ends a join: this table has now seen all that the responder had seen.
+/// Completes a join: advances this table's `seen` to that of the responder.
 pub(super) fn claim<S: Store>(
     content: &mut Content<S>,
     peers: &mut Peers,
@@ -94,7 +96,7 @@ pub(super) fn claim<S: Store>(
     }
     // Rule 4d: `seen` moves last, when nothing is left to remove.
     let me = replica.me();
-    // Only this process knows its own last write.
+    // Skip this node's own component: only local writes advance it.
     for (origin, seq) in seen.iter().filter(|(origin, _)| *origin != me) {
         replica.advance(origin, seq);
     }
@@ -115,7 +117,8 @@ fn merge<S: Store>(
     content.replica().store().entries(&found.key, &mut |entry| {
         let listed = found.lists(entry.dot);
         let gone = seen.covers(entry.dot) && !listed || replaced.contains(&entry.dot);
-        // As at the end of a sync, tombstones are left to stability if no newer event comes.
+        // If no new entry arrives for the key, keep its tombstones until they are stable, as at the
+        // end of a sync.
         if gone && !(all_known && entry.value.is_none()) {
             dead.push((entry.dot, entry.expires.is_some()));
         }
@@ -126,14 +129,15 @@ fn merge<S: Store>(
         // be added in the same step.
         dead.iter().for_each(|(dot, expires)| remove(content, &found.key, *dot, *expires));
     } else {
-        // Removed together with each new entry, so that readers never find the key empty. Removing
-        // a dot twice does no harm.
+        // Remove the dead dots together with each new entry, so that readers never find the key
+        // empty. Removing a dot twice does no harm.
         let dots: Vec<Dot> = dead.into_iter().map(|(dot, _)| dot).collect();
         for entry in &found.entries {
             content.merge(&found.key, &dots, Some(entry.as_ref()));
         }
     }
-    // Ops that the batch replaced may still be on their way, and must not show beside it.
+    // Ops that the batch replaced may still be in flight, and must not become visible beside the
+    // batch.
     for dot in replaced {
         if !content.replica().origins().refuses(*dot) {
             content.replica_mut().remember_removed(*dot);
@@ -144,8 +148,8 @@ fn merge<S: Store>(
 
 fn remove<S: Store>(content: &mut Content<S>, key: &[u8], dot: Dot, expires: bool) {
     if expires {
-        // The value expired at the responder. It must leave a tombstone here as well, or an older
-        // value would show.
+        // The value may have expired at the responder. Expire it here too, so that a tombstone
+        // keeps older values from reappearing.
         content.expire(key, dot);
     } else {
         content.merge(key, &[dot], None);

@@ -1,8 +1,8 @@
-//! Anti-entropy: a sync brings to one node what another has (rule 4).
+//! Anti-entropy: a sync brings one node the writes that another node has (rule 4).
 //!
-//! The node that lacks something sends a request, and the other streams a response. The request
-//! chooses a sink for the response: [`join`] merges it, [`preview`] only counts what a join would
-//! change, and [`overriding`] collects the writes that the other island made alone.
+//! The asker sends a request, and the responder streams a response. The request chooses a sink for
+//! the response: [`join`] merges it, [`preview`] only counts what a join would change, and
+//! [`overriding`] collects the writes that the other island made alone.
 
 mod damage;
 mod join;

@@ -1,5 +1,5 @@
-//! The sink of a sync that looks for the exclusive writes of another island. This island then
-//! overrides them (rule 8).
+//! The sink of a sync that finds exclusive writes: those that only the other island made. This
+//! island then overrides them (rule 8).
 
 use crate::clock::Dot;
 use crate::conflict::Resolved;
@@ -28,18 +28,19 @@ pub struct ExclusiveWrite {
 pub(super) struct Overriding {
     /// The exclusive writes that were found, kept for the ledger.
     exclusive: BTreeMap<Dot, Entry>,
-    /// The peers that are being overridden, with the last op seen of each before that began.
+    /// The peers that are being overridden, each with its last op that was seen before the override
+    /// began.
     peers: BTreeMap<Incarnation, u64>,
 }
 
 impl Overriding {
     /// Begins to override the exclusive writes of `peer`, whose ops were seen up to `seen`.
     pub(super) fn begin(&mut self, peer: Incarnation, seen: u64) {
-        // A request that is repeated keeps the first number, or later ops would be overridden too.
+        // A repeated request keeps the first sequence number, or later ops would be overridden too.
         self.peers.entry(peer).or_insert(seen);
     }
 
-    /// Ends it: all exclusive writes of `peer` were found.
+    /// Ends the override of `peer`, after all its exclusive writes were found.
     pub(super) fn end(&mut self, peer: Incarnation) {
         self.exclusive.clear();
         self.peers.remove(&peer);
@@ -72,7 +73,7 @@ impl Overriding {
             if content.replica().origins().refuses(entry.dot) {
                 continue;
             }
-            // The event that overrides it must have a higher stamp.
+            // The overriding write must get a higher stamp than this entry.
             content.replica_mut().observe(entry.stamp);
             self.exclusive.insert(entry.dot, entry.clone());
             writes.push(entry.dot);
@@ -80,9 +81,8 @@ impl Overriding {
         (!writes.is_empty()).then(|| ExclusiveWrite { key: found.key.clone(), writes })
     }
 
-    /// Writes the value of `key` anew, or a delete if there is none, in the place of the writes
-    /// `exclusive` of the other island and of an exclusive delete. Returns also the entry that was
-    /// written again.
+    /// Rewrites the value of `key`, or writes a delete if there is none, to override the other
+    /// island's writes `exclusive` or its delete. Also returns the entry that was rewritten.
     pub(super) fn write<'c, S: Store>(
         &mut self,
         content: &'c mut Content<S>,
@@ -91,8 +91,7 @@ impl Overriding {
         exclusive: &[Dot],
     ) -> Option<(Written<'c>, Option<Entry>)> {
         let replica = content.replica();
-        // Later writes of the other island are not overridden. They and the present write are
-        // concurrent.
+        // Later writes of the other island are not overridden: they are concurrent with this write.
         let is_later = |dot: Dot| self.peers.get(&dot.origin).is_some_and(|seen| dot.seq > *seen);
         let mut mine = replica.visible(key, now);
         mine.retain(|entry| !is_later(entry.dot));
@@ -113,7 +112,7 @@ impl Overriding {
             _ => Resolved::Delete,
         };
         let owner = shown.as_ref().and_then(|entry| replica.owner_of_copy(entry));
-        // The ledger is to show what the other island loses.
+        // Record the other island's discarded writes in the ledger.
         let lost = exclusive.iter().filter_map(|dot| self.exclusive.remove(dot)).collect();
         let kept = shown.as_ref().map(Entry::as_ref);
         if let Some(discarded) = Discarded::new(kept, lost, true) {

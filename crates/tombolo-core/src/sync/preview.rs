@@ -9,7 +9,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Limit of keys of each kind that a preview names.
+/// Maximum number of keys of each kind that a preview lists.
 const NAMED: usize = 100;
 
 /// The changes that a join with a peer would make here.
@@ -19,14 +19,14 @@ pub struct Preview {
     pub adds: u64,
     /// Number of keys whose value would be replaced by writers that had seen it.
     pub updates: u64,
-    /// Number of keys that would go.
+    /// Number of keys that would be deleted.
     pub deletes: u64,
     /// Number of keys that both sides wrote without having seen the other's write, with different
     /// values. The policy decides them.
     pub conflicts: u64,
-    /// The first keys that would come.
+    /// The first keys that would be added.
     pub added: Vec<Box<[u8]>>,
-    /// The first keys that would go.
+    /// The first keys that would be deleted.
     pub deleted: Vec<Box<[u8]>>,
     /// The first keys in conflict.
     pub conflicting: Vec<Box<[u8]>>,
@@ -46,7 +46,7 @@ impl Preview {
     }
 }
 
-/// A response of which a preview is made.
+/// A sync response that is being turned into a preview.
 #[derive(Default)]
 pub(super) struct Previewing {
     preview: Preview,
@@ -71,7 +71,7 @@ impl Previewing {
         }
     }
 
-    /// Counts keys that hold nothing but events that are dead at the responder.
+    /// Counts as deleted the keys whose values are all dead at the responder.
     pub(super) fn on_dead<S: Store>(&mut self, replica: &Replica<S>, found: &[Dead]) {
         let dots: BTreeSet<Dot> = found.iter().map(|dead| dead.dot).collect();
         let mut last: Option<&[u8]> = None;

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 /// The search for events that are live here and dead at the responder, in steps of a walk.
 pub(super) struct Removals {
-    /// The live dots of the responder at its capture.
+    /// The live dots of the responder at the start of its response (the capture).
     live: Vec<LiveSet>,
     removed_ahead: Vec<Dot>,
     /// The dead dots that the walk has not found yet.
@@ -22,7 +22,7 @@ pub(super) struct Removals {
 pub(super) struct Dead {
     pub(super) key: Box<[u8]>,
     pub(super) dot: Dot,
-    /// True if it has an expiry.
+    /// True if the event has an expiry.
     pub(super) expires: bool,
 }
 
@@ -36,14 +36,15 @@ impl Removals {
         self.next != Some(0)
     }
 
-    /// The dots that the responder has seen removed before they arrived there.
+    /// The responder's removed-ahead dots.
     pub(super) fn into_removed_ahead(self) -> Vec<Dot> {
         self.removed_ahead
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
     ///
-    /// `until_none` searches again after each walk, because the table may change beside it.
+    /// With `until_none`, the search repeats after each walk, because the table may change
+    /// meanwhile.
     pub(super) fn step<S: Store>(
         &mut self,
         seen: &VersionVector,
@@ -64,8 +65,8 @@ impl Removals {
     /// The live dots that the responder says are dead: covered by its `seen` and not live at the
     /// capture, or removed ahead there. Computed from the table as it is now.
     ///
-    /// Tombstones are left to stability. Until `seen` has moved, an event older than they are may
-    /// still arrive, and would be shown.
+    /// Tombstones stay until they are stable. Until `seen` has advanced, an older event may still
+    /// arrive, and would become visible without the tombstone.
     fn search<S: Store>(&self, seen: &VersionVector, replica: &Replica<S>) -> Dots {
         let origins = replica.origins();
         let mut dead = Dots::new();
@@ -74,7 +75,7 @@ impl Removals {
                 continue;
             };
             let mut gone: DotSet = mine - &theirs.live;
-            // The responder has not seen dots above its `seen`. They are not dead.
+            // The responder has not seen dots above its `seen`, so those dots are not dead.
             gone.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
             if !gone.is_empty() {
                 dead.insert(theirs.origin, gone);
@@ -90,7 +91,7 @@ impl Removals {
                 *gone -= tombstones;
             }
         }
-        // The search is over when no origin is left.
+        // Drop empty sets: an empty map signals that the search is complete.
         dead.retain(|_, gone| !gone.is_empty());
         dead
     }

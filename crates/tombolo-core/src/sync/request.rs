@@ -24,9 +24,9 @@ const ORIGINS_NAMED: usize = 256;
 /// The aim of a sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Aim {
-    /// Join the two tables.
+    /// Merge the peer's table into this one.
     Join,
-    /// Take over one part of the peer's table, before a join asks for the rest.
+    /// Fetch one part of the peer's table, before a join asks for the rest.
     Fill {
         /// Number of the part, from 0.
         index: u32,
@@ -35,7 +35,7 @@ pub enum Aim {
     },
     /// Show what a join would change.
     Look,
-    /// Finds the exclusive writes of the peer, so that this island can override them.
+    /// Find the writes that only the peer's island made, so that this island can override them.
     Override,
 }
 
@@ -49,41 +49,41 @@ impl Aim {
     }
 }
 
-/// Progress of a response.
+/// Progress of a sync response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncProgress {
     /// Number of entries that the responder announced.
     pub expected: u64,
-    /// Number of entries that came.
+    /// Number of entries received so far.
     pub received: u64,
-    /// The time of the request.
+    /// The time at which the request was sent.
     pub since: Millis,
 }
 
-/// Steps of a sync at the asker. After each of them the sync may break off. What has arrived then
-/// stays, and nothing is claimed before the last step.
+/// Stages of a sync at the asker. A sync may break off after any stage. Entries that have arrived
+/// then stay, and `seen` advances only in the last step.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Checkpoint {
-    /// The request is on its way.
+    /// The request was sent, and no response has arrived yet.
     Asked,
-    /// The responder told its `seen` at the capture.
+    /// The response has begun with the responder's `seen`.
     Begun,
-    /// Some of the entries came.
+    /// Some of the entries have arrived.
     Receiving,
     /// All entries have arrived, and the live dots of the responder. Nothing was removed yet.
     Ended,
     /// Events that are dead at the responder are being removed.
     Removing,
-    /// No sync is open: it is complete, or was given up.
+    /// No sync is open: the last sync completed, or was abandoned.
     Closed,
 }
 
-/// The result of one step of the end of a sync.
+/// The result of one step of a sync's final phase (rule 4d).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finished {
-    /// No response of the peer is complete.
+    /// No complete response from the peer is waiting to be applied.
     Nothing,
-    /// Some keys were walked.
+    /// Some keys were scanned, and more steps follow.
     Walked,
     /// The join is complete: `seen` includes that of the peer at its capture.
     Complete(SyncReport),
@@ -91,7 +91,7 @@ pub enum Finished {
     Filled(SyncReport),
     /// The preview of a join.
     Looked(Preview),
-    /// Keys that the peer deleted exclusively.
+    /// Keys that only the peer's island deleted.
     Exclusive(Vec<ExclusiveWrite>),
     /// All exclusive writes and deletes of the peer were returned.
     Overridden,
@@ -111,32 +111,32 @@ struct Open {
     session: u64,
     aim: Aim,
     sink: Sink,
-    /// The time when a piece of the response came last.
+    /// The time at which the last message of the response arrived.
     heard: Millis,
-    /// `seen` in the request. The response names what differs from it.
+    /// The `seen` that the request carried. The response names only the components that differ.
     asked: VersionVector,
     /// `seen` of the responder at its capture, once the response has begun.
     seen: Option<VersionVector>,
     progress: SyncProgress,
-    /// The removals, once all entries came.
+    /// The pending removals, once all entries have arrived.
     removals: Option<Removals>,
 }
 
-/// The use that is made of a response.
+/// The consumer of a sync response.
 enum Sink {
     Join(Join),
     Fill(Join),
     Preview(Previewing),
-    /// [`Overriding`] has the rest, because it is needed between two syncs as well.
+    /// Finds writes to override. The state is in [`Overriding`], because it outlives a single sync.
     Override,
 }
 
 impl Syncs {
-    /// Requests a sync with `peer`, in place of one that may be open. Returns the session number
-    /// and the request.
+    /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
+    /// request.
     ///
-    /// If there are many origins, those that are gone for good are summed up, but for the digest
-    /// parts that are to be `whole`.
+    /// If there are many origins, those that are gone for good are sent only as a digest, except
+    /// for the digest parts listed in `whole`.
     pub fn request<S: Store>(
         &mut self,
         content: &Content<S>,
@@ -146,7 +146,7 @@ impl Syncs {
         whole: Vec<u8>,
         now: Millis,
     ) -> (u64, SyncBody) {
-        // A new number, so that late pieces of an earlier response are recognised.
+        // Use a new session number, so that late messages of an earlier response are recognised.
         self.last_session += 1;
         let replica = content.replica();
         let damaged = match aim {
@@ -162,11 +162,12 @@ impl Syncs {
                 Sink::Override
             }
         };
-        // The responder takes origins that are not named for equal, so their parts are whole.
+        // The responder assumes that omitted origins are equal, so name the digest parts of damaged
+        // origins in full.
         let parts = damaged.iter().map(|origin| digest_part(*origin) as u8);
         let whole: BTreeSet<u8> = parts.chain(whole).collect();
-        // The question leaves out the damaged origins, so that the responder sends all of their
-        // events again.
+        // The request omits the damaged origins, so that the responder sends all of their events
+        // again.
         let seen = replica.origins().seen_vector();
         let asked: VersionVector =
             seen.iter().filter(|(origin, _)| !damaged.contains(origin)).collect();
@@ -190,7 +191,7 @@ impl Syncs {
         self.last_session
     }
 
-    /// The time when a piece of the open sync with `peer` came last; none if no sync is open.
+    /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
     pub fn heard(&self, peer: Incarnation) -> Option<Millis> {
         self.open.get(&peer).map(|open| open.heard)
     }
@@ -225,12 +226,13 @@ impl Syncs {
         joins.map(|(peer, open)| (*peer, open.progress))
     }
 
-    /// Gives up the sync with `peer`. Entries that came stay, and `seen` has not moved (4e).
+    /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
+    /// 4e).
     pub fn abandon(&mut self, peer: Incarnation) {
         self.open.remove(&peer);
     }
 
-    /// Gives up all syncs.
+    /// Abandons all open syncs.
     pub fn abandon_all(&mut self) {
         self.open.clear();
     }
@@ -268,7 +270,7 @@ impl Syncs {
         now: Millis,
     ) -> Vec<ExclusiveWrite> {
         let Some(open) = self.open.get_mut(&peer) else { return Vec::new() };
-        // Pieces of an earlier session may still arrive after a new request.
+        // Chunks of an earlier session may still arrive after a new request.
         let Some(seen) = open.seen.as_ref().filter(|_| open.session == session) else {
             return Vec::new();
         };
@@ -306,13 +308,13 @@ impl Syncs {
         open.removals = Some(Removals::new(live, removed_ahead));
     }
 
-    /// Returns true if the end of the sync with `peer` is being applied.
+    /// Returns true if the sync with `peer` is in its final phase, applying removals.
     pub fn is_finishing(&self, peer: Incarnation) -> bool {
         self.open.get(&peer).is_some_and(|open| open.removals.is_some())
     }
 
-    /// Does a bounded step of the end of the sync with `peer`. `seen` advances in the last step,
-    /// after nothing was left to remove. So a sync that breaks before has claimed nothing.
+    /// Does a bounded step of the final phase of the sync with `peer`. `seen` advances in the last
+    /// step, once nothing is left to remove. So an interrupted sync leaves `seen` unchanged.
     pub fn finish_step<S: Store>(
         &mut self,
         content: &mut Content<S>,
@@ -324,8 +326,8 @@ impl Syncs {
             return Finished::Nothing;
         };
         match &mut open.sink {
-            // A first filling asks for one part of the keys. It says nothing about the other parts,
-            // so there is nothing to remove or to claim.
+            // A first filling covers only one part of the keys, so it must neither remove entries
+            // nor advance `seen`.
             Sink::Fill(_) => {}
             Sink::Join(join) => {
                 if let Some(dead) = removals.step(seen, content.replica(), true) {
@@ -388,8 +390,8 @@ impl Syncs {
         self.overriding.write(content, now, key, exclusive)
     }
 
-    /// The open sync with `peer`, if a piece that arrived belongs to it: the session numbers must
-    /// be equal.
+    /// The open sync with `peer`, if it has this session number. Also records the time of the
+    /// activity.
     fn session(&mut self, peer: Incarnation, session: u64, now: Millis) -> Option<&mut Open> {
         let open = self.open.get_mut(&peer).filter(|open| open.session == session)?;
         open.heard = now;
@@ -397,7 +399,7 @@ impl Syncs {
     }
 }
 
-/// Makes the question of a node that has seen `asked`.
+/// Builds the sync request of a node that has seen `asked`.
 fn ask<S: Store>(
     content: &Content<S>,
     stability: &Stability,
@@ -410,11 +412,12 @@ fn ask<S: Store>(
     let origins = replica.origins();
     let live_beyond = origins.live_beyond_seen();
     let sums = origins.sums();
-    // The sums that stand for unnamed origins take 2 KiB, which only pays for many of them.
+    // The digest takes 2 KiB, which only pays off with many origins.
     if origins.len() <= ORIGINS_NAMED {
         return Ask { seen: asked.clone(), rest: None, live_beyond, sums, purpose };
     }
-    // The state of these may still change. All others are gone for good, and alike on both sides.
+    // Name the origins whose state may still change. All others are gone for good, and usually
+    // equal on both sides.
     let is_named = |origin: Incarnation| {
         origin == replica.me()
             || origin == peer
@@ -423,9 +426,10 @@ fn ask<S: Store>(
             || whole.contains(&(digest_part(origin) as u8))
     };
     let seen: VersionVector = asked.iter().filter(|(origin, _)| is_named(*origin)).collect();
-    // The responder cannot see that an origin without reach is named.
+    // An origin with sequence number 0 is absent from `seen`, so the responder treats it as
+    // unnamed.
     let digest = origins.digest(|origin| origin == peer || seen.reach(origin) > 0);
-    // The responder adds the others itself, once their digest has proved equal.
+    // The responder fills in the checksums of unnamed origins itself, once the digests match.
     let mut named_sums = sums;
     named_sums.retain(|origin, _| seen.reach(*origin) > 0);
     let rest = Some(Rest { whole, sums: digest });

@@ -14,34 +14,34 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Limit of bytes that are sent as one chunk although they are more than a step: siblings, and keys
-/// of the same batches. A batch has at most half of that when it is written.
+/// Size limit in bytes of data that must stay in one chunk: the siblings of a key, or the keys of
+/// connected batches. A batch has at most half of this size when it is written.
 const GROUP: usize = 8 << 20;
 
 /// The responses that a table is sending, by peer.
 #[derive(Default)]
 pub struct Responses(BTreeMap<Incarnation, Response>);
 
-/// A response under way.
+/// A sync response that is being sent.
 struct Response {
     session: u64,
     purpose: Purpose,
     asker: Context,
     /// `seen` of this table at the capture.
     seen: VersionVector,
-    /// The end of the response, as it was at the capture.
+    /// The final `Done` message, prepared at the capture.
     done: SyncBody,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<u64>,
-    /// Number of executed requests that were gone through.
+    /// Position in the list of executed requests up to which the list was sent.
     requests: u64,
-    /// Keys that the walk found, with something that the asker lacks.
+    /// Keys that the walk found to have entries that the asker lacks.
     todo: Vec<Box<[u8]>>,
     /// Keys that were sent with a batch, and need not be read again.
     grouped: BTreeSet<Box<[u8]>>,
-    /// The first writes of batches that were sent, or found no room in one chunk.
+    /// The first dots of the batches that were sent, or that did not fit into one chunk.
     handled: BTreeSet<Dot>,
-    /// True once the batches were gone through whose keys the walk may not have met.
+    /// True once the batches were checked for keys that the walk may have missed.
     batches_walked: bool,
 }
 
@@ -54,11 +54,11 @@ struct Context {
 /// Result of one step of a response.
 #[derive(PartialEq, Debug)]
 pub enum Answered {
-    /// No response to that peer is under way.
+    /// No response to the peer is under way.
     Nothing,
-    /// Some keys were walked; nothing to send yet.
+    /// Some keys were scanned; there is nothing to send yet.
     Walked,
-    /// A piece to send to the asker under this session number.
+    /// A message to send to the asker, with its session number.
     Send(u64, SyncBody),
 }
 
@@ -68,15 +68,16 @@ impl Responses {
         self.0.contains_key(&peer)
     }
 
-    /// Gives up the response to `peer`.
+    /// Abandons the response to `peer`.
     pub fn close(&mut self, peer: Incarnation) {
         self.0.remove(&peer);
     }
 
-    /// Begins the response to a request of `peer`: captures the state that it speaks of, in one
-    /// step. An older response to the same peer is given up.
+    /// Begins the response to a request of `peer`: captures `seen` and the live dots in one step.
+    /// An older response to the same peer is abandoned.
     ///
-    /// If origins that the request leaves out are not the same here, the asker must name more.
+    /// If the digest of the omitted origins differs here, the reply asks the asker to name more
+    /// origins.
     pub fn begin<S: Store>(
         &mut self,
         content: &Content<S>,
@@ -90,17 +91,19 @@ impl Responses {
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
-                // The next question replaces this one, and must name these origins, too.
+                // The next request replaces this one, so it must again name the parts that were
+                // named in full.
                 parts.extend(&rest.whole);
                 return SyncBody::AskMore { parts };
             }
             complete(replica, peer, &rest, &mut seen, &mut sums);
         }
         let mine = replica.origins().seen_vector();
-        // Captured with S, though sent last. Otherwise the asker would remove a value that was
-        // overwritten behind the walk, and lack the newer one.
+        // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
+        // remove a value that was overwritten behind the walk, and lack the newer one.
         let done = match purpose {
-            // A part claims nothing at its end.
+            // A partial filling neither removes entries nor advances `seen`, so it needs no live
+            // dots.
             Purpose::Fill { .. } => SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() },
             Purpose::Join | Purpose::Look => SyncBody::Done {
                 live: live_sets(replica, &mine, &seen, &sums),
@@ -109,7 +112,7 @@ impl Responses {
         };
         let asker = Context { seen, live_beyond };
         let lacking = match purpose {
-            // Close enough: the parts are of nearly equal size.
+            // An estimate is enough: the parts are of nearly equal size.
             Purpose::Fill { of, .. } => lacking(replica, &asker).div_ceil(u64::from(of)),
             Purpose::Join | Purpose::Look => lacking(replica, &asker),
         };
@@ -120,12 +123,14 @@ impl Responses {
             asker,
             seen: mine,
             done,
+            // Skip the walk if the asker lacks no entry.
             next: (lacking > 0).then_some(0),
             requests: 0,
             todo: Vec::new(),
             grouped: BTreeSet::new(),
             handled: BTreeSet::new(),
-            // Only a join needs that. Parts are followed by one, and a preview shows nothing.
+            // Only a join needs the pass over batches: a filling is followed by a join, and a
+            // preview changes nothing.
             batches_walked: purpose != Purpose::Join,
         };
         self.0.insert(peer, response);
@@ -134,7 +139,7 @@ impl Responses {
         SyncBody::Begin(Begin { seen: changes, clock, fingerprint, lacking })
     }
 
-    /// Does a bounded piece of the response to `peer`: a step of the walk, or one chunk of some
+    /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk of about
     /// `chunk_bytes`.
     pub fn step<S: Store>(
         &mut self,
@@ -145,8 +150,8 @@ impl Responses {
         let Some(response) = self.0.get_mut(&peer) else {
             return Answered::Nothing;
         };
-        // Requests go first, also those executed since the last step: the asker must know them
-        // before it has their writes. Found keys go before the walk finds more.
+        // Executed requests go first, including new ones: the asker must know a request before it
+        // has its write. Keys that the walk found are sent before the walk continues.
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
         } else if !response.todo.is_empty() {
@@ -169,14 +174,14 @@ impl Responses {
 }
 
 impl Response {
-    /// The next executed requests; none if all of them are over.
+    /// The next chunk of executed requests; `None` if no request is left to send.
     fn requests_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
         let (requests, next) = content.executed().after(self.requests, most);
         self.requests = next;
         (!requests.is_empty()).then(|| Chunk { requests, ..Chunk::default() })
     }
 
-    /// Does the step of the walk that begins at `from`: finds keys with something that the asker
+    /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
     /// lacks.
     fn walk<S: Store>(&mut self, store: &S, from: u64) {
         let Response { asker, todo, purpose, .. } = self;
@@ -185,7 +190,7 @@ impl Response {
             Purpose::Join | Purpose::Look => true,
         };
         self.next = store.walk(from, &mut |key, entry| {
-            // The entries of one key are neighbours in the list.
+            // The entries of one key are visited one after the other.
             let is_new = todo.last().is_none_or(|last| **last != *key);
             if is_new && asker.lacks(&entry) && is_wanted(key) {
                 todo.push(key.into());
@@ -206,10 +211,11 @@ impl Response {
         }
     }
 
-    /// The current content of the next keys. `None` if the asker lacks nothing of them.
+    /// A chunk with the current content of the next keys. `None` if the asker lacks none of their
+    /// entries.
     ///
     /// Events newer than the capture are included. A captured event may have been overwritten
-    /// since, and then only the newer one makes up for it.
+    /// since, and then only the newer one can replace it.
     fn keys_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
         let store = content.replica().store();
         let batches = content.batches();
@@ -224,7 +230,8 @@ impl Response {
             // 4c).
             let found = read(store, &self.asker, &key);
             if found.entries.len() > 1 && size(&found) > GROUP {
-                // Siblings that are large together may exceed a message, so each gets its own.
+                // Large siblings may together exceed the size of a message, so each is sent in its
+                // own chunk.
                 if chunk.keys.is_empty() {
                     chunk.keys.push(self.first_of(found));
                 }
@@ -232,7 +239,7 @@ impl Response {
                 break;
             }
             if self.lacks_batch_of(batches, &key) {
-                // A group of keys gets a chunk of its own.
+                // Keys that are connected by batches get a chunk of their own.
                 if chunk.keys.is_empty() {
                     chunk = self.group(store, batches, found);
                 } else {
@@ -255,29 +262,32 @@ impl Response {
     /// Takes one entry of a key to be sent alone. The next read of the key leaves it out.
     fn first_of(&mut self, mut found: ChunkKey) -> ChunkKey {
         let later = found.entries.split_off(1);
-        // They are live too, and the asker must not remove one that comes another way.
+        // List the remaining siblings as live, so that the asker keeps any that arrive from another
+        // node.
         found.others.extend(later.iter().map(|entry| entry.dot));
         for Entry { dot, .. } in &found.entries {
+            // Count the entry as known to the asker, so that the next read skips it.
             self.asker.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
         }
         found
     }
 
-    /// Returns true if the asker lacks `batch`, and is still to get it in one piece.
+    /// Returns true if the asker lacks `batch`, and the batch has not been handled yet.
     fn owes(&self, batch: &Batch) -> bool {
         !self.asker.seen.covers(batch.last()) && !self.handled.contains(&batch.first)
     }
 
-    /// Returns true if the asker lacks a batch that wrote `key`, and joins the table.
+    /// Returns true if the asker lacks a batch that wrote `key`, unless the sync is a preview.
     fn lacks_batch_of(&self, batches: &Batches, key: &[u8]) -> bool {
         // A preview shows nothing to readers, so its keys need not come together.
         self.purpose != Purpose::Look && batches.of_key(key).any(|batch| self.owes(batch))
     }
 
-    /// The content of all keys that batches which the asker lacks connect with `first`.
+    /// A chunk with `first` and all keys that are connected to it through batches that the asker
+    /// lacks.
     ///
-    /// They are read in one step, whether they were sent before or not: since then a batch may have
-    /// come that wrote them, and keys which the walk comes to later.
+    /// All keys are read in one step, even those sent before: a newer batch may have written them
+    /// together with keys that the walk has not reached yet.
     fn group<S: Store>(&mut self, store: &S, batches: &Batches, first: ChunkKey) -> Chunk {
         let mut chunk = Chunk::default();
         let mut bytes = size(&first);
@@ -308,11 +318,11 @@ impl Response {
                 chunk.keys.push(found);
             }
         }
-        // Marks these keys as sent. Otherwise each key that is left, or written later, would bring
-        // most of this chunk again.
+        // Mark the batches as handled. Otherwise each remaining or newly written key would resend
+        // most of this chunk.
         self.handled.extend(lacked.keys());
         chunk.batches.extend(lacked.into_values().filter_map(|batch| {
-            // A batch of which a key found no room here is left out.
+            // A batch is left out if one of its keys did not fit into the chunk.
             let numbered =
                 batch.keys.iter().map(|(key, gone)| Some((*numbers.get(&**key)?, gone.to_vec())));
             let keys = numbered.collect::<Option<Vec<(u32, Vec<Dot>)>>>()?;
@@ -347,7 +357,7 @@ fn size(found: &ChunkKey) -> usize {
 }
 
 /// The digest parts in which unnamed origins differ. The asker and the responder are always named,
-/// even if there is nothing to say about them.
+/// even if they have written nothing.
 fn differing<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -362,8 +372,7 @@ fn differing<S: Store>(
     differing.map(|(part, _)| part as u8).collect()
 }
 
-/// Completes a question: adds the origins that the asker left out because both nodes know the same
-/// of them.
+/// Completes a request: adds the origins that the asker omitted, and that are equal on both nodes.
 fn complete<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -383,7 +392,7 @@ fn complete<S: Store>(
     }
 }
 
-/// The live dots of each origin for which the asker has another set of them.
+/// The live dots of each origin whose `seen` or checksum differs from the asker's.
 fn live_sets<S: Store>(
     replica: &Replica<S>,
     mine: &VersionVector,
@@ -414,7 +423,7 @@ fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
     let count = |origin: Incarnation| {
         let live = replica.origins().live(origin)?;
         let reach = asker.seen.reach(origin);
-        // Most origins bring nothing new, and need no counting.
+        // Most origins have no dots that the asker lacks, and need no counting.
         if live.max()? <= reach {
             return None;
         }

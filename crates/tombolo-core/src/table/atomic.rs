@@ -11,12 +11,13 @@ use alloc::sync::Arc;
 
 impl<S: Store> Table<S> {
     /// Returns true if this node may execute atomic operations: it leads the island of the table
-    /// and holds every lease. In a paused table they wait, as all writes do.
+    /// and holds every lease. In a paused table atomic operations wait, as all writes do.
     pub fn leads(&self) -> bool {
         self.lease.is_held() && !self.paused
     }
 
-    /// Notes if this node leads the table and holds every lease, as the node machine says.
+    /// Sets the flag that this node leads the table and holds every lease. The node machine calls
+    /// this.
     pub fn set_leads(&mut self, leads: bool) {
         self.lease.set_held(leads);
     }
@@ -25,7 +26,7 @@ impl<S: Store> Table<S> {
     ///
     /// # Errors
     ///
-    /// If it has fewer.
+    /// If the island has fewer members than the quorum.
     pub fn quorum(&self) -> Result<(), Refused> {
         self.lease.check_quorum(&self.peers)
     }
@@ -36,9 +37,9 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns the result of a request that has an answer already, or must not be executed here.
-    /// `None` if it is to be executed here and now.
+    /// `None` if the request is to be executed here and now.
     pub fn early_result(&self, id: RequestId) -> Option<Served<'static>> {
-        // The earlier writes of the asker must be here first.
+        // The asker's earlier writes must have arrived before its request is executed.
         if !self.leads() || id.origin != self.me() && !self.is_current(id.origin) {
             return Some(Served::Reply(Reply::Again));
         }
@@ -48,7 +49,7 @@ impl<S: Store> Table<S> {
     /// Executes a request for the change of one key, if this node leads. `shown` is the entry that
     /// readers see of the key: the core does not know the policy.
     ///
-    /// The write must be sent to every contact, like any other.
+    /// The write must be sent to every attached peer, like any other write.
     pub fn serve(
         &mut self,
         now: Millis,
@@ -71,7 +72,7 @@ impl<S: Store> Table<S> {
             Decision::Unmet(holds) => return Served::Reply(Reply::Unmet(holds)),
             Decision::Refused(refused) => return Served::Reply(Reply::Refused(refused)),
         };
-        // The record belongs to the asker, and goes with it where records go with their owner.
+        // The asker owns the record, which matters in tables with `owner_down=hide`.
         let change = match &value {
             Some(value) => Change::Put { value, expires, owner: Some(request.id.origin) },
             None => Change::Delete,
@@ -84,7 +85,7 @@ impl<S: Store> Table<S> {
 
     /// Writes the changes of a procedure as one batch, if this node leads. For each key that the
     /// procedure read, `reads` has the entry that it saw, and the entry that readers see now. If
-    /// two of them differ, the changes rest on old values, and nothing is written.
+    /// any pair differs, the changes are based on stale values, and nothing is written.
     ///
     /// Calls `wrote` as [`Table::write_batch`] does. The op of the first write must carry the
     /// request.

@@ -17,7 +17,7 @@ impl<S: Store> Table<S> {
         self.content.conflicts().ledger()
     }
 
-    /// Adds a value to the ledger that was deleted because another key hid it from readers.
+    /// Records in the ledger a value that was deleted because another key hid it from readers.
     pub fn note_hidden(&mut self, now: Millis, key: &[u8], lost: Entry) {
         let discarded = Discarded { kept: None, lost: Vec::from([lost]), by_outcome: true };
         self.content.note_discarded(now, key, discarded);
@@ -38,13 +38,13 @@ impl<S: Store> Table<S> {
         self.content.conflicts().alarms()
     }
 
-    /// At most `most` keys that wait for a decision, from the key `from` on.
+    /// At most `most` keys that wait for a decision, starting at the key `from`.
     pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
         self.content.conflicts().undecided(from, most)
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Looks at most at `most` keys.
+    /// and raise no alarm. Examines at most `most` keys.
     pub fn resolvable(&mut self, now: Millis, most: usize) -> Vec<Resolvable> {
         if self.paused {
             return Vec::new();
@@ -66,12 +66,12 @@ impl<S: Store> Table<S> {
         self.content.alarm(resolvable, now, cause)
     }
 
-    /// The outcome by which a sibling stays. It is not written anew: a concurrent delete would not
-    /// have seen that write, and the value would be back.
+    /// The outcome that keeps `sibling`. The sibling is normally not rewritten: a concurrent delete
+    /// would miss the new write, and the value would come back.
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolved<'e> {
         match &sibling.value {
-            // Tables that once had a policy with siblings may remember deletes. A later delete of
-            // the other siblings could then remove the chosen one, too, so it is written anew.
+            // A table that was once last-writer-wins still keeps tombstones. The tombstone for the
+            // other siblings could remove the chosen one too, so the chosen one is rewritten.
             Some(value) if self.content.replica().remembers_deletes() => {
                 Resolved::Value { value, expires: sibling.expires }
             }
@@ -79,15 +79,16 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Writes an outcome in the place of siblings, if the key still holds just these. Its op must
-    /// go to every contact like that of any write.
+    /// Writes an outcome that replaces the siblings, if the key still holds exactly those siblings.
+    /// The op must be sent to every attached peer, like that of any write.
     pub fn resolve(
         &mut self,
         now: Millis,
         resolvable: &Resolvable,
         resolved: Resolved<'_>,
     ) -> Option<Written<'_>> {
-        // The policy was asked without the lock. A write in between counts, not the outcome.
+        // The policy ran without the lock. If the key has changed meanwhile, the outcome is
+        // dropped.
         if self.paused || self.visible(&resolvable.key, now) != resolvable.siblings {
             return None;
         }
@@ -103,8 +104,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Deletes the next renewals of a value that another node deleted concurrently (rule 9), and
-    /// returns their key. Call it after ops and pieces of syncs, until it returns `None`. The op
-    /// must go to every contact like that of any write.
+    /// returns their key. Call this after ops and sync messages, until it returns `None`. The op
+    /// must be sent to every attached peer, like that of any write.
     pub fn delete_overtaken(&mut self, now: Millis) -> Option<(Box<[u8]>, Written<'_>)> {
         if self.paused { None } else { self.content.delete_overtaken(now) }
     }
@@ -114,9 +115,8 @@ impl<S: Store> Table<S> {
         self.content.renewals_mut().set_held(is_held);
     }
 
-    /// Writes the value of `key` anew, so that it overrides the writes `exclusive` of another
-    /// island, and an exclusive delete. Returns also the entry that was written again; none in its
-    /// place for a delete.
+    /// Rewrites the value of `key`, to override another island's writes `exclusive` or its delete.
+    /// Also returns the entry that was rewritten, or `None` if a delete was written.
     pub fn override_writes(
         &mut self,
         now: Millis,

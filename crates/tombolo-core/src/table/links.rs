@@ -9,8 +9,8 @@ use crate::time::Millis;
 use alloc::collections::BTreeSet;
 
 impl<S: Store> Table<S> {
-    /// Sends our ops to `peer` from now on. Returns the number to attach with: our last op that
-    /// does not go there.
+    /// Starts sending our ops to `peer`. Returns the number for the `Attach` message: our last op
+    /// that is not sent to the peer.
     pub fn attach(&mut self, peer: Incarnation) -> u64 {
         let base = self.last_written();
         self.peers.attach(peer, base);
@@ -28,8 +28,8 @@ impl<S: Store> Table<S> {
         if dropped { Arrival::Gap } else { Arrival::InOrder }
     }
 
-    /// Forgets what depends on the link to `peer`, which is gone. Events that arrived stay, and so
-    /// do reports: `seen` never shrinks, and a report counts by what it covers.
+    /// Forgets the state of the link to `peer`, which is gone. Events and reports that arrived
+    /// stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
         self.peers.detach(peer);
         self.responses.close(peer);
@@ -41,14 +41,14 @@ impl<S: Store> Table<S> {
         self.peers.iter()
     }
 
-    /// The sequence number to acknowledge to `peer`; none if our ops do not go there.
+    /// The sequence number to acknowledge to `peer`; `None` if the peer is not attached.
     pub fn ack_for(&mut self, peer: Incarnation) -> Option<u64> {
         self.peers.get_mut(peer).map(Progress::ack)
     }
 
     /// Notes that `peer` acknowledged our ops up to `seq`.
     pub fn on_ack(&mut self, peer: Incarnation, seq: u64) {
-        // A broken peer may acknowledge ops that were not written yet.
+        // A faulty peer may acknowledge ops that were not written yet.
         let seq = seq.min(self.last_written());
         if let Some(progress) = self.peers.get_mut(peer) {
             progress.on_ack(seq);
@@ -71,7 +71,8 @@ impl<S: Store> Table<S> {
         self.peers.is_awaited(peer)
     }
 
-    /// Returns true if `peer` has acknowledged all that this node had written at the last call.
+    /// Returns true if `peer` has acknowledged every op that this node had written at the previous
+    /// call.
     pub fn has_caught_up(&mut self, peer: Incarnation) -> bool {
         let last = self.last_written();
         self.peers.get_mut(peer).is_some_and(|progress| progress.has_caught_up(last))
@@ -102,7 +103,7 @@ impl<S: Store> Table<S> {
         peer == dot.origin || self.stability.reach(peer, dot.origin) >= dot.seq
     }
 
-    /// Returns true if one linked peer is known to have all that `seen` covers.
+    /// Returns true if a single linked peer is known to have every write that `seen` covers.
     pub fn is_shared(&self, seen: &VersionVector) -> bool {
         let has_all =
             |peer| seen.iter().all(|(origin, seq)| self.peer_has(peer, Dot { origin, seq }));
@@ -126,11 +127,11 @@ impl<S: Store> Table<S> {
         now: Millis,
     ) -> bool {
         let me = self.me();
-        // The report is about this node. Another node has passed it on.
+        // Ignore a report about this node itself, which another node has relayed.
         if about == me {
             return false;
         }
-        // A report is as good as an acknowledgement.
+        // A report also counts as an acknowledgement of our ops.
         let held = changes.reach(me).min(self.last_written());
         if let Some(progress) = self.peers.get_mut(about) {
             progress.on_held(held);
@@ -147,7 +148,7 @@ impl<S: Store> Table<S> {
         self.stability.reported(peer)
     }
 
-    /// Milliseconds since which `peer` is known to have seen an event that we have not.
+    /// Milliseconds for which `peer` is known to have been ahead of this node.
     pub fn behind(&self, peer: Incarnation, now: Millis) -> u64 {
         self.stability.behind(peer, now)
     }
@@ -157,8 +158,7 @@ impl<S: Store> Table<S> {
         self.stability.is_behind(peer)
     }
 
-    /// Returns true if `peer` has seen exactly what we have, and has another fingerprint all the
-    /// same.
+    /// Returns true if `peer` has the same `seen` as this node, but a different fingerprint.
     pub fn differs(&self, peer: Incarnation) -> bool {
         self.stability.difference(peer, self.content.replica()).is_some()
     }

@@ -35,11 +35,11 @@ pub struct Limits {
     /// Assumed largest difference between two clocks, in milliseconds. An expired record is removed
     /// that much later.
     pub max_drift: u64,
-    /// Number of dots that may be removed ahead before a sync is to fill the gap.
+    /// Number of removed-ahead dots above which the table requests a sync.
     pub removed_ahead: usize,
     /// Bytes of keys and values in one chunk of a sync.
     pub chunk_bytes: usize,
-    /// Bytes of conflicts that the ledger keeps.
+    /// Memory limit of the conflict ledger, in bytes.
     pub ledger_bytes: usize,
     /// Limit of the bytes of changes that are kept for watchers. Nothing is kept before the table's
     /// first watcher.
@@ -114,7 +114,8 @@ impl<S: Store> Table<S> {
         self.content.adopt(declaration, epochs);
         self.lease.adopt(declaration);
         if !self.paused {
-            // Another island may have altered the table differently at the same time, and lost.
+            // Recheck the siblings: they may date from a concurrent alteration on another island,
+            // which lost.
             self.content.judge_anew();
         }
         // Readers follow the new policy also while the table is paused.
@@ -129,7 +130,7 @@ impl<S: Store> Table<S> {
     /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no
     /// value.
     ///
-    /// The op must be sent to every contact, in the order of the writes.
+    /// The op must be sent to every attached peer, in the order of the writes.
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
         self.content.write(now, key, change)
@@ -139,7 +140,8 @@ impl<S: Store> Table<S> {
     /// once. Calls `wrote` for each change that was a write, with its number among the changes. The
     /// dots of the writes follow each other.
     ///
-    /// Their ops must go to every contact together: [`Table::take_in_batch`] takes them.
+    /// The ops of a batch must be sent to every attached peer together: [`Table::take_in_batch`]
+    /// receives them.
     pub fn write_batch<'c>(
         &mut self,
         now: Millis,
@@ -150,8 +152,8 @@ impl<S: Store> Table<S> {
         let mut writes: Vec<(&[u8], Vec<Dot>)> = Vec::new();
         self.content.replica_mut().begin();
         for (number, (key, change)) in changes.into_iter().enumerate() {
-            // A delete of a missing key is no write. It gets no dot, so the dots of the batch stay
-            // without a gap.
+            // A delete of a missing key is not a write and gets no dot, so the dots of the batch
+            // stay consecutive.
             if let Some(written) = self.content.write(now, key, change) {
                 wrote(number, &written);
                 writes.push((key, written.replaces.to_vec()));
@@ -170,7 +172,8 @@ impl<S: Store> Table<S> {
             return Arrival::Paused;
         }
         let seq = op.entry.dot.seq;
-        // Also for an op that is ignored: the stamps of later writes here must be higher (rule 2).
+        // Observe the stamp even if the op is ignored: later local writes must have higher stamps
+        // (rule 2).
         self.content.replica_mut().observe(op.entry.stamp);
         let Some(is_new) = self.peers.on_op(from, seq, self.content.replica()) else {
             // The peer is not attached here yet, so the op was not taken in. A sync brings it.
@@ -197,7 +200,7 @@ impl<S: Store> Table<S> {
             }
         }
         self.content.replica_mut().commit();
-        // Without an attachment no op was taken in, and there is no batch to remember.
+        // If the peer is not attached, no op was taken in, and there is no batch to remember.
         if let Some(first) = ops.first().filter(|_| self.is_attached(from)) {
             let writes = ops.iter().map(|op| (op.key, op.replaces));
             self.content.batches_mut().remember(first.entry.dot, ops.len() as u64, writes);
@@ -206,20 +209,20 @@ impl<S: Store> Table<S> {
     }
 
     /// Pauses the table: neither its live dots nor its `seen` change until [`Table::unpause`]. Ops
-    /// of peers are not taken in, and so not acknowledged. Syncs under way are given up, nothing
-    /// expires, no outcome is written. Responses to others go on.
+    /// of peers are not taken in, and so not acknowledged. Syncs under way are abandoned, nothing
+    /// expires, no outcome is written. Responses to peers continue.
     ///
-    /// Ops that come meanwhile are not remembered, so memory stays bounded: afterwards they are a
-    /// gap like any other, and a sync fills it. The caller must hold back [`Table::write`].
+    /// Ops that arrive during a pause are dropped, so memory stays bounded. Afterwards they form an
+    /// ordinary gap, which a sync fills. The caller must hold back [`Table::write`].
     pub fn pause(&mut self) {
         self.paused = true;
-        // The end of a sync removes records and advances `seen`.
+        // Abandon open syncs, because their final phase would remove records and advance `seen`.
         self.syncs.abandon_all();
     }
 
-    /// Ends a pause. The peers must then be asked for what came meanwhile.
+    /// Ends a pause. The caller must then request a sync from each peer.
     pub fn unpause(&mut self) {
-        // An alteration during the pause has changed the rules, but no record.
+        // An alteration during the pause changed only the rules, so apply them to the records now.
         if core::mem::take(&mut self.paused) {
             self.content.judge_anew();
             self.content.publish_siblings();

@@ -1,10 +1,10 @@
 //! Snapshots: a table is recorded, and later filled from the recording.
 //!
 //! A recording is the response of a sync (rule 4) to a peer that has nothing and reads it later. It
-//! is made in the same short steps beside the same writers. It is taken in by the same code, which
-//! claims the recorded `seen` last. So a restart from a recording keeps the promises of a sync. A
-//! value that was deleted before the recording is not in it. One that was deleted later goes in the
-//! first sync, as on a node that was away.
+//! is made in the same short steps, concurrently with writers. It is replayed by the same code,
+//! which advances `seen` last. So a restart from a recording keeps the guarantees of a sync. A
+//! value that was deleted before the recording is not in it. A value that was deleted later is
+//! removed by the first sync, as on a node that was away.
 
 use super::Table;
 use crate::id::Incarnation;
@@ -14,31 +14,30 @@ use crate::sync::{Aim, Answered, Finished, SyncReport};
 use crate::time::Millis;
 use alloc::vec::Vec;
 
-/// Stands for the asker of a recording, and for the responder in a replay.
+/// The placeholder peer: the asker while a snapshot is recorded, and the responder in a replay.
 const RECORD: Incarnation = Incarnation::NOBODY;
 
-/// Result of taking in one piece of a recording.
+/// Result of replaying one message of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replayed {
-    /// More pieces are to come.
+    /// More messages must follow.
     More,
-    /// The table has all that was recorded, and its `seen` covers it.
+    /// The replay is complete, and the table's `seen` covers the snapshot.
     Complete(SyncReport),
-    /// The pieces are not in the order in which they were recorded. Nothing is claimed.
+    /// The messages are not in the recorded order. `seen` has not advanced.
     Refused,
 }
 
 impl<S: Store> Table<S> {
-    /// Begins a recording: captures the state of the table in one step, and returns the first
-    /// piece. An unfinished recording is dropped.
+    /// Begins recording a snapshot: captures the state of the table in one step, and returns the
+    /// first message. An unfinished recording is dropped.
     pub fn record(&mut self) -> SyncBody {
-        // An empty question stands for a peer that has nothing, so the response contains
-        // everything.
+        // An empty request stands for a peer that has nothing, so the response contains everything.
         self.answer(RECORD, 0, Ask::default())
     }
 
-    /// Does a bounded step of the recording: it looks at some records, or returns one chunk.
-    /// [`SyncBody::Done`] is the last piece.
+    /// Does a bounded step of the recording: scans some records, or returns one chunk.
+    /// [`SyncBody::Done`] is the last message.
     pub fn record_step(&mut self) -> Answered {
         self.answer_step(RECORD)
     }
@@ -48,8 +47,8 @@ impl<S: Store> Table<S> {
         self.responses.close(RECORD);
     }
 
-    /// Takes in a piece of a recording. During a replay nobody else may fill or write the table.
-    /// The last piece costs a walk over the table.
+    /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.
+    /// The last message costs a walk over the table.
     pub fn replay(&mut self, now: Millis, body: SyncBody) -> Replayed {
         let is_open = self.asking(RECORD).is_some();
         // No other sync runs during a replay, so the last session is that of the recording.
@@ -65,7 +64,7 @@ impl<S: Store> Table<S> {
                 Replayed::More
             }
             SyncBody::Done { live, removed_ahead } if is_open => {
-                // Nobody waits for the table yet, so all steps of the end run at once.
+                // No client uses the table yet, so all steps of the final phase run at once.
                 self.on_done(RECORD, session, live, removed_ahead, now);
                 loop {
                     match self.finish_step(RECORD) {
@@ -84,7 +83,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Ends a replay, complete or not. Entries that came stay, and nothing more is claimed.
+    /// Ends a replay, complete or not. Entries that were replayed stay, and `seen` does not advance
+    /// further.
     pub fn drop_replay(&mut self) {
         self.abandon(RECORD);
     }

@@ -11,11 +11,11 @@ use crate::time::Millis;
 use alloc::vec::Vec;
 
 impl<S: Store> Table<S> {
-    /// Requests a sync with `peer`, in place of one that may be open. Returns the session number
-    /// and the request.
+    /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
+    /// request.
     ///
-    /// If there are many origins, those that are gone for good are summed up, but for the digest
-    /// parts that are to be `whole`.
+    /// If there are many origins, those that are gone for good are sent only as a digest, except
+    /// for the digest parts listed in `whole`.
     pub fn ask(
         &mut self,
         peer: Incarnation,
@@ -26,7 +26,7 @@ impl<S: Store> Table<S> {
         self.syncs.request(&self.content, &self.stability, peer, aim, whole, now)
     }
 
-    /// The time when a piece of the open sync with `peer` came last; none if no sync is open.
+    /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
     pub fn asking(&self, peer: Incarnation) -> Option<Millis> {
         self.syncs.heard(peer)
     }
@@ -51,13 +51,14 @@ impl<S: Store> Table<S> {
         self.syncs.progress()
     }
 
-    /// Gives up the sync with `peer`. Entries that came stay, and `seen` has not moved (4e).
+    /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
+    /// 4e).
     pub fn abandon(&mut self, peer: Incarnation) {
         self.syncs.abandon(peer);
     }
 
-    /// Takes in the beginning of a response: the `seen` of `peer` at its capture, as far as it
-    /// differs from ours at the request, its clock, and the number of entries to come.
+    /// Takes in the first message of a response: the peer's `seen` as a difference from ours at the
+    /// request, the peer's clock, and the number of entries to come.
     pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &Begin, now: Millis) {
         // `seen` of the peer may cover a delete whose tombstone is gone. Only its clock still has
         // the stamp, and later writes here must be newer.
@@ -80,7 +81,7 @@ impl<S: Store> Table<S> {
         self.syncs.on_chunk(&mut self.content, peer, session, chunk, now)
     }
 
-    /// Takes in the end of a response. [`Table::finish_step`] applies it.
+    /// Takes in the last message of a sync response. [`Table::finish_step`] applies the message.
     pub fn on_done(
         &mut self,
         peer: Incarnation,
@@ -92,20 +93,21 @@ impl<S: Store> Table<S> {
         self.syncs.on_done(&self.content, peer, session, (live, removed_ahead), now);
     }
 
-    /// Returns true if the end of the sync with `peer` is being applied.
+    /// Returns true if the sync with `peer` is in its final phase, applying removals.
     pub fn is_finishing(&self, peer: Incarnation) -> bool {
         self.syncs.is_finishing(peer)
     }
 
-    /// Does a bounded piece of the end of the sync with `peer`.
+    /// Does a bounded step of the final phase of the sync with `peer`.
     pub fn finish_step(&mut self, peer: Incarnation) -> Finished {
         self.syncs.finish_step(&mut self.content, &mut self.peers, peer)
     }
 
     /// Begins the response to a request of `peer`, and returns its first message. An older response
-    /// to the same peer is given up.
+    /// to the same peer is abandoned.
     ///
-    /// If origins that the request leaves out are not the same here, the asker must name more.
+    /// If the digest of the omitted origins differs here, the reply asks the asker to name more
+    /// origins.
     pub fn answer(&mut self, peer: Incarnation, session: u64, ask: Ask) -> SyncBody {
         self.responses.begin(&self.content, peer, session, ask)
     }
@@ -115,7 +117,7 @@ impl<S: Store> Table<S> {
         self.responses.is_open(peer)
     }
 
-    /// Does a bounded piece of the response to `peer`: a step of the walk, or one chunk.
+    /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk.
     pub fn answer_step(&mut self, peer: Incarnation) -> Answered {
         self.responses.step(&self.content, peer, self.limits.chunk_bytes)
     }

@@ -10,17 +10,18 @@ use alloc::vec::Vec;
 /// Number of rounds over which one sweep of a table is spread.
 const ROUNDS: usize = 16;
 
-/// Limit of records that a round of a sweep looks at, so that a large table at rest costs little.
+/// Maximum number of records that one round of a sweep examines, so that a large idle table costs
+/// little.
 const LOOKED_AT: usize = 100_000;
 
-/// The expired values that a node may remove. The other nodes follow a removal (rule 9).
+/// The expired values that a node may remove. A removal spreads to the other nodes (rule 9).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sweep {
-    /// None.
+    /// No expired value may be removed.
     Nothing,
-    /// Those that this process wrote.
+    /// Only expired values that this process wrote may be removed.
     Own,
-    /// All.
+    /// All expired values may be removed.
     All,
 }
 
@@ -33,17 +34,17 @@ pub(super) struct Upkeep {
     forgets: bool,
     /// The start of the next step of the sweep.
     next: u64,
-    /// Number of records that the current round has yet to look at.
+    /// Number of records that the current round has yet to examine.
     left: usize,
 }
 
 impl<S: Store> Table<S> {
     /// Does one short step of the upkeep: drops stable tombstones, tells watchers about owners that
-    /// came or went, ends expired values. Returns true if the current round has more to do.
+    /// went up or down, removes expired values. Returns true if the current round has more to do.
     ///
-    /// The driver begins a round some ten times a second and calls until the round is over. Between
-    /// two steps it gives the lock back and lets others run. A round drops all stable tombstones,
-    /// so they cannot pile up faster than they go.
+    /// The driver begins a round about ten times a second, and calls this until the round is over.
+    /// Between two steps the driver releases the lock. A round drops all stable tombstones, so they
+    /// cannot pile up.
     ///
     /// `time` is the cluster time, and `may_sweep` the result of
     /// [`Node::may_sweep`](crate::Node::may_sweep).
@@ -55,8 +56,8 @@ impl<S: Store> Table<S> {
         if !self.upkeep.in_round {
             self.begin_round(now);
         }
-        // Watchers come before the sweep: they should not hear late about records that readers do
-        // not see any more.
+        // Notify watchers before sweeping, so that they learn promptly of records that readers no
+        // longer see.
         self.upkeep.in_round = self.forget_stable()
             || self.drop_stable(now) == self.limits.step
             || self.tell_turned()
@@ -64,8 +65,8 @@ impl<S: Store> Table<S> {
         self.upkeep.in_round
     }
 
-    /// Returns true if the table has something that a later round may have to end even if nobody
-    /// writes: tombstones, values that expire, remembered batches and deletes.
+    /// Returns true if the table needs upkeep even without new writes: it has tombstones, values
+    /// that expire, or remembered batches and deletes.
     pub fn needs_upkeep(&self) -> bool {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
@@ -74,9 +75,9 @@ impl<S: Store> Table<S> {
             || self.is_turning()
     }
 
-    /// Does the cheap work of a round.
+    /// Begins a round of upkeep, and does its cheap tasks.
     fn begin_round(&mut self, now: Millis) {
-        // These three forget what no member can need any more.
+        // The next three statements release state that no member needs any more.
         self.content.executed_mut().tick(now);
         self.upkeep.forgets = true;
         self.settle_origins();
@@ -89,18 +90,18 @@ impl<S: Store> Table<S> {
     fn forget_stable(&mut self) -> bool {
         let Table { content, stability, upkeep, limits, .. } = self;
         let stable = |origin, replica: &_| stability.stable(origin, replica);
-        // Not at the later steps of a round: each search looks at all batches that are not stable.
+        // Search only until one step finds no more work: each search scans all batches that are not
+        // stable.
         upkeep.forgets = upkeep.forgets && content.forget_stable(stable, 4 * limits.step);
         upkeep.forgets
     }
 
-    /// Stores the origins that are gone compactly, if there are many.
+    /// Compacts the state of origins that are gone, if there are many.
     fn settle_origins(&mut self) {
         let members = self.stability.members();
-        // The call below walks all origins. That is worth its time once it can settle about half of
-        // them.
+        // Settling scans all origins, which pays off only if about half of them can be settled.
         if self.origins().unsettled() > 2 * (members.len() + 16) {
-            // The `seen` of members and peers moves again soon, and would undo it.
+            // Keep members and peers unsettled: their `seen` will soon advance again.
             let mut present = members.clone();
             present.insert(self.me());
             present.extend(self.peers.iter().map(|(peer, _)| peer));
@@ -108,15 +109,15 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Drops stable tombstones: no member can send an older event any more that they would have to
-    /// remove. Drops at most [`Limits::step`](super::Limits::step), and returns their number.
+    /// Drops stable tombstones, which are unnecessary because no member can still send an older
+    /// event. Drops at most [`Limits::step`](super::Limits::step), and returns their number.
     pub fn drop_stable(&mut self, now: Millis) -> usize {
         if self.paused {
             return 0;
         }
         let Table { content, stability, .. } = self;
         let replica = content.replica();
-        // More reports count now, because this node's own `seen` has advanced since they came.
+        // More reports may count now, because this node's `seen` has advanced since they arrived.
         stability.count(replica, now);
         let stable = |origin| stability.stable(origin, replica);
         let found = replica.tombstones().stable(stable, self.limits.step);
@@ -138,23 +139,23 @@ impl<S: Store> Table<S> {
         next
     }
 
-    /// The records, for care of their memory. Their content must stay as it is.
+    /// Mutable access to the store, for memory maintenance only. The records must not change.
     pub fn store_mut(&mut self) -> &mut S {
         self.content.replica_mut().store_mut()
     }
 
-    /// Does one step of telling watchers about records whose owners came or went. Returns false if
-    /// there was nothing to do.
+    /// Does one step of telling watchers about records whose owners went up or down. Returns false
+    /// if there was nothing to do.
     pub fn tell_turned(&mut self) -> bool {
         self.content.publish_turned(self.limits.chunk_bytes)
     }
 
-    /// Does one step of a sweep: ends values that expired more than `max_drift` ago, and removes
-    /// the records of superseded owners. Returns true if the sweep goes on; if not, the next call
+    /// Does one step of a sweep: removes values that expired more than `max_drift` ago, and the
+    /// records of superseded owners. Returns true if the sweep continues; if not, the next call
     /// begins another one.
     ///
-    /// Readers hid the values from the moment they expired. The wait keeps a node with a fast clock
-    /// from deciding for all (rule 9).
+    /// Readers stop seeing a value at the moment it expires. The delay keeps a node with a fast
+    /// clock from removing the value early for all nodes (rule 9).
     pub fn sweep(&mut self, time: Millis, which: Sweep) -> bool {
         self.set_wall(time);
         if self.paused || which == Sweep::Nothing {

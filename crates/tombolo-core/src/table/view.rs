@@ -12,17 +12,17 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl<S: Store> Table<S> {
-    /// This process.
+    /// The incarnation of this process.
     pub fn me(&self) -> Incarnation {
         self.content.replica().me()
     }
 
-    /// The records.
+    /// The store that holds the records.
     pub fn store(&self) -> &S {
         self.content.replica().store()
     }
 
-    /// Number of keys that hold a value. An expired value counts until a sweep ends it.
+    /// Number of keys that hold a value. An expired value counts until a sweep removes it.
     pub fn len(&self) -> usize {
         self.content.replica().keys()
     }
@@ -62,12 +62,12 @@ impl<S: Store> Table<S> {
         self.content.replica().origins()
     }
 
-    /// The version vector `seen`: all events up to it were taken in.
+    /// The version vector `seen`, which covers the events that were taken in without a gap.
     pub fn seen(&self) -> VersionVector {
         self.origins().seen_vector()
     }
 
-    /// The sequence number up to which the events of `origin` were taken in without a hole.
+    /// The sequence number up to which the events of `origin` were taken in without a gap.
     pub fn seen_of(&self, origin: Incarnation) -> u64 {
         self.origins().seen(origin)
     }
@@ -82,7 +82,7 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().take_news()
     }
 
-    /// A sum over the live values, with key, value and expiry of each. Equal `seen` and equal
+    /// A checksum of the live values, with key, value and expiry of each. Equal `seen` and equal
     /// fingerprint mean equal tables.
     pub fn fingerprint(&self) -> u64 {
         self.origins().fingerprint()
@@ -93,7 +93,7 @@ impl<S: Store> Table<S> {
         self.content.replica().tombstones().len()
     }
 
-    /// Number of values that have expired and were ended by this process.
+    /// Number of expired values that this process has removed.
     pub fn expired(&self) -> u64 {
         self.content.replica().expired()
     }
@@ -109,14 +109,13 @@ impl<S: Store> Table<S> {
         self.content.replica().owner_of_copy(entry)
     }
 
-    /// The remembered batches, some member of which may still lack them: the first write of each,
-    /// and the number of its writes.
+    /// The batches that are not stable yet: the first dot of each, and its number of writes.
     pub fn batches(&self) -> impl Iterator<Item = (Dot, u64)> + '_ {
         self.content.batches().iter().map(|batch| (batch.first, batch.count))
     }
 
-    /// Keeps changes for watchers from now on, as many as [`Limits::feed_bytes`] allows. Returns
-    /// the number of the last one so far.
+    /// Starts recording changes for watchers, as many as [`Limits::feed_bytes`] allows. Returns the
+    /// number of the latest change.
     ///
     /// [`Limits::feed_bytes`]: super::Limits::feed_bytes
     pub fn watch(&mut self) -> u64 {
@@ -127,8 +126,8 @@ impl<S: Store> Table<S> {
     ///
     /// # Errors
     ///
-    /// If they are not kept any more. Then the watcher has to begin with what the table shows after
-    /// another [`Table::watch`].
+    /// If those changes are no longer kept. The watcher must then call [`Table::watch`] again, and
+    /// start from the table's current content.
     pub fn changes_since(&self, number: u64, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
         self.content.feed().since(number, most)
     }
@@ -138,7 +137,7 @@ impl<S: Store> Table<S> {
         self.content.feed_mut().take_changed()
     }
 
-    /// Returns true if changes of records whose owners came or went are still to be published.
+    /// Returns true if changes of records whose owners went up or down are still to be published.
     pub fn is_turning(&self) -> bool {
         self.content.feed().is_turning()
     }
@@ -149,8 +148,8 @@ impl<S: Store> Table<S> {
         self.content.set_owners(up);
     }
 
-    /// Removes the records of `owner`, whose place a newer process took, with the next sweeps. None
-    /// is let in any more. The records that they replaced stay replaced.
+    /// Marks `owner` as superseded: the next sweeps remove its records, and new ones are refused.
+    /// Records that the owner had replaced do not come back.
     pub fn supersede(&mut self, owner: Incarnation) {
         self.content.replica_mut().supersede(owner);
     }
