@@ -12,7 +12,7 @@ use tombolo_core::{
     Operation, Refused, Remembered, Reply, Request, RequestId, RequestRef,
 };
 
-// Messages.
+// Tags of the atomic messages.
 const READY: u8 = 1;
 const WANT: u8 = 2;
 const LEND: u8 = 3;
@@ -22,25 +22,25 @@ const REQUEST: u8 = 6;
 const REPLY: u8 = 7;
 const CALL: u8 = 8;
 
-// Conditions of a request.
+// Tags of a request's conditions.
 const ANYTHING: u8 = 1;
 const ABSENT: u8 = 2;
 const PRESENT: u8 = 3;
 const VALUE: u8 = 4;
 
-// Edits.
+// Tags of a request's edits.
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const APPEND: u8 = 3;
 const ADD: u8 = 4;
 const ADD_FLOAT: u8 = 5;
 
-// Expiry of a value that is put.
+// Tags for the expiry of a written value.
 const DEFAULT: u8 = 1;
 const KEEP: u8 = 2;
 const AT: u8 = 3;
 
-// Replies.
+// Tags of the replies.
 const DONE: u8 = 1;
 const UNMET: u8 = 2;
 const NOT_AN_INTEGER: u8 = 3;
@@ -55,11 +55,11 @@ const PANICKED: u8 = 11;
 const CONTENDED: u8 = 12;
 const MEMORY: u8 = 13;
 
-/// Shortest encoding of a remembered request: a dot, the part that an op has, and a flag.
+/// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
 const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
 
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
-    // The messages about leases differ only in their kind.
+    // The lease messages differ only in their tag.
     let lease = |out: &mut Vec<u8>, kind: u8, lease: u64| {
         out.push(kind);
         write::varint(out, lease);
@@ -94,7 +94,8 @@ pub(crate) fn read_atomic(reader: &mut Reader<'_>) -> Read<AtomicMessage> {
         LEND => Ok(AtomicMessage::GrantLease { lease: reader.varint("lease")? }),
         REFUSE => Ok(AtomicMessage::DenyLease { lease: reader.varint("lease")? }),
         RETURN => Ok(AtomicMessage::ReleaseLease { lease: reader.varint("lease")? }),
-        // Errors in a request name it, and not the group of messages that it belongs to.
+        // Rename the reader, so that errors name the request instead of the whole group of
+        // messages.
         REQUEST => {
             reader.rename("request");
             read_request(reader, read_key_operation).map(AtomicMessage::Request)
@@ -184,7 +185,7 @@ fn write_key_operation(out: &mut Vec<u8>, operation: &KeyOperation) {
             out.push(APPEND);
             write::bytes(out, bytes);
         }
-        // As a varint, a negative number would take ten bytes.
+        // Fixed width, because a negative number would take ten bytes as a varint.
         Edit::Add(by) => {
             out.push(ADD);
             write::u64(out, *by as u64);
@@ -209,7 +210,7 @@ fn read_key_operation(reader: &mut Reader<'_>) -> Read<Operation> {
     let edit = match reader.u8("edit")? {
         PUT => {
             let value: Box<[u8]> = reader.bytes("value")?.into();
-            // The leader will send the record on as an op, which has this limit.
+            // The leader forwards the record as an op, so the size limit of ops applies.
             let length = key.len() + value.len();
             let limit = MAX_RECORD;
             if length > limit {
@@ -229,7 +230,7 @@ fn read_key_operation(reader: &mut Reader<'_>) -> Read<Operation> {
         ADD_FLOAT => {
             let bits = reader.u64("number")?;
             let number = f64::from_bits(bits);
-            // Every later sum would be NaN, too.
+            // Reject NaN, which would make every later sum NaN too.
             if number.is_nan() {
                 return Err(reader.error("number", Problem::Unknown(bits)));
             }
@@ -275,7 +276,7 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
 fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
     match refused {
         Refused::NotANumber(kind) => {
-            // Only the type travels: both sides have the words for it.
+            // Only the number type is sent: both sides have the error text.
             out.push(if *kind == FLOAT { NOT_A_FLOAT } else { NOT_AN_INTEGER });
         }
         Refused::OutOfRange => out.push(OUT_OF_RANGE),
@@ -294,7 +295,7 @@ fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
 }
 
 fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
-    // All refusals are replies that say why nothing was done.
+    // Shorthand for a reply that refuses the request.
     let refused = |refused| Ok(Reply::Refused(refused));
     match reader.u8("answer")? {
         DONE => Ok(Reply::Done(Done {

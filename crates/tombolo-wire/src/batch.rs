@@ -9,16 +9,16 @@ use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{Dot, Incarnation, OpRef, TableId};
 
-/// Kind of a batch's frame.
+/// Frame kind of a batch.
 pub(crate) const BATCH: u8 = 12;
 
-/// Limit of the writes in a batch.
+/// Maximum number of writes in a batch.
 pub const MAX_BATCH_WRITES: usize = 16_384;
 
-/// Limit of the sum of all keys and values in a batch.
+/// Maximum total size of the keys and values in a batch, in bytes.
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// Length of the header, with the kind and without the frame's length.
+/// Length of the batch header, including the kind and excluding the length prefix.
 const HEAD: usize = 13;
 
 /// Appends a frame with a batch. `ops` contains `count` frames, as [`encode_op`](crate::encode_op)
@@ -46,7 +46,7 @@ pub(crate) fn decode_batch<'a>(
     replaces: &'a mut Vec<Dot>,
 ) -> Read<(TableId, Vec<OpRef<'a>>)> {
     let mut reader = Reader::new("batch", frame);
-    // `decode_frame` has chosen this decoder by the kind.
+    // Skip the kind byte, which `decode_frame` has checked already.
     reader.u8("kind")?;
     let table = TableId(reader.u64("table")?);
     let count = reader.u32("count")? as usize;
@@ -59,7 +59,7 @@ pub(crate) fn decode_batch<'a>(
         return Err(reader.error("count", Problem::Many { count, limit }));
     }
     replaces.clear();
-    // The limit above keeps a false count from reserving much.
+    // The limit above keeps a forged count from reserving much memory.
     let mut ops: Vec<(OpRef<'a>, usize)> = Vec::with_capacity(count);
     for _ in 0..count {
         let length = reader.u32("length of an op")? as usize;
@@ -80,8 +80,8 @@ pub(crate) fn decode_batch<'a>(
         ops.push((op, replaces.len()));
     }
     reader.end()?;
-    // `replaces` may have moved in memory while it grew. Only now can the ops borrow their parts of
-    // it.
+    // `replaces` may have been reallocated while it grew, so the ops can borrow their slices only
+    // now.
     let mut start = 0;
     let ops = ops.into_iter().map(|(op, end)| {
         let op = OpRef { replaces: &replaces[start..end], ..op };

@@ -29,10 +29,10 @@ const EVICT_VOLATILE_LFU: u8 = 5;
 const EVICT_VOLATILE_RANDOM: u8 = 6;
 const EVICT_VOLATILE_TTL: u8 = 7;
 
-/// Length of an earlier declaration.
+/// Encoded length of an earlier declaration, in bytes.
 const PAST: usize = 9;
 
-/// Longest word in a policy, in bytes.
+/// Maximum length of a policy's argument, in bytes.
 const MAX_WORD: usize = 200;
 
 pub(crate) fn write_declare(
@@ -56,12 +56,12 @@ pub(crate) fn write_declare(
         Merge::Auto => MERGE_AUTO,
         Merge::Hold => MERGE_HOLD,
     });
-    // 0 stands for no time to live. No table can be declared with 0 itself.
+    // 0 encodes "no time to live". A time to live of 0 cannot be declared.
     write::varint(out, declaration.ttl_millis().unwrap_or(0));
     write::varint(out, declaration.fragments.into());
-    // 0 stands for no quorum, which no table can have either.
+    // 0 encodes "no quorum". A quorum of 0 cannot be declared.
     write::varint(out, declaration.quorum.unwrap_or(0).into());
-    // No table can have a limit of 0 bytes.
+    // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
     write::varint(out, declaration.max_memory.unwrap_or(0));
     out.push(match declaration.evict {
         Evict::NoEviction => NO_EVICTION,
@@ -83,7 +83,7 @@ pub(crate) fn write_declare(
 
 pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
     reader.rename("declare");
-    // Fields are read in the order in which they stand here, which is that of the encoding.
+    // Struct fields are evaluated in source order, which must match the order of the encoding.
     Ok(Message::Declare {
         name: read_table_name(reader, is_full_name)?,
         declaration: Declaration {
@@ -109,8 +109,8 @@ pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
     })
 }
 
-/// Reads a count of any size. The node checks the range later, and can then name the table in its
-/// error.
+/// Reads a 16-bit count without checking its range. The node checks the range later, and can then
+/// name the table in its error.
 fn read_count(reader: &mut Reader<'_>, field: &'static str) -> Read<u16> {
     let count = reader.varint(field)?;
     u16::try_from(count).map_err(|_| reader.error(field, Problem::Unknown(count)))
@@ -180,7 +180,7 @@ fn read_epochs(reader: &mut Reader<'_>) -> Read<Epochs> {
     let count = past.len();
     let limit = Epochs::MOST;
     let settled = reader.flag("in use")?;
-    // The node counts epochs in one byte.
+    // An epoch number must fit into one byte.
     let many = || reader.error("epochs", Problem::Many { count, limit });
     Epochs::from_past(past, settled).ok_or_else(many)
 }

@@ -19,7 +19,7 @@ pub struct DumpAsk {
     pub table: TableId,
     /// Number of the request, which the response repeats.
     pub call: u64,
-    /// Beginning of the part: 0, or `next` of the previous part.
+    /// Cursor at which the part begins: 0, or `next` of the previous part.
     pub cursor: u64,
 }
 
@@ -28,7 +28,7 @@ pub struct DumpAsk {
 pub struct DumpPart {
     /// The table that was read.
     pub table: TableId,
-    /// Number of the request.
+    /// Number of the request that this part answers.
     pub call: u64,
     /// The part, or `None` if the node does not have the table.
     pub page: Option<DumpPage>,
@@ -37,9 +37,9 @@ pub struct DumpPart {
 /// Content of a [`DumpPart`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DumpPage {
-    /// Beginning of the next part. 0 after the last one.
+    /// Cursor of the next part; 0 after the last part.
     pub next: u64,
-    /// The records that a reader on that node sees.
+    /// The records that are visible on the responding node.
     pub records: Vec<DumpRecord>,
 }
 
@@ -54,7 +54,7 @@ pub struct DumpRecord {
     pub expires: Option<Millis>,
 }
 
-/// Appends a frame with a request.
+/// Appends a frame with a dump request.
 pub fn encode_dump_ask(out: &mut Vec<u8>, ask: &DumpAsk) {
     framed(out, DUMP_ASK, |out| {
         write::u64(out, ask.table.0);
@@ -63,14 +63,14 @@ pub fn encode_dump_ask(out: &mut Vec<u8>, ask: &DumpAsk) {
     });
 }
 
-/// Appends a frame with a response.
+/// Appends a frame with a dump response.
 pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
     framed(out, DUMP_PART, |out| {
         write::u64(out, part.table.0);
         write::varint(out, part.call);
         write_option(out, part.page.as_ref(), |out, page| {
-            // The cursor is that of a walk over the store, so the asked node remembers nothing
-            // between two parts.
+            // The cursor is a position in the store, so the responding node keeps no state between
+            // two parts.
             write::varint(out, page.next);
             write::count(out, page.records.len());
             for record in &page.records {

@@ -9,7 +9,7 @@ pub struct DecodeError {
     pub frame: &'static str,
     /// The field with the error.
     pub field: &'static str,
-    /// The error.
+    /// The problem with the field.
     pub problem: Problem,
 }
 
@@ -28,10 +28,10 @@ pub enum Problem {
     /// A variable-length number that exceeds 64 bits, or is not in its shortest form.
     #[error("it is not a number of at most 64 bits in its shortest form")]
     Varint,
-    /// A value without a meaning.
+    /// A value that the protocol does not define for this field.
     #[error("the value {0} is unknown")]
     Unknown(u64),
-    /// A number or a moment that no process can have reached.
+    /// A sequence number or start time that is implausibly large.
     #[error("{0} is beyond what any node can have reached")]
     Beyond(u64),
     /// A string that is not UTF-8.
@@ -40,7 +40,7 @@ pub enum Problem {
     /// A name or address that could move a terminal's cursor, or forge a line of a log.
     #[error("it has control characters")]
     Control,
-    /// A name that users cannot give to a table.
+    /// An invalid table name.
     #[error("it cannot be the name of a table")]
     TableName,
     /// A string above the length limit.
@@ -48,15 +48,15 @@ pub enum Problem {
     Length {
         /// Length of the string.
         length: usize,
-        /// The limit.
+        /// Maximum length in bytes.
         limit: usize,
     },
-    /// Too many items.
+    /// A list with too many items.
     #[error("it has {count} items, more than the {limit} allowed")]
     Many {
         /// Number of items.
         count: usize,
-        /// The limit.
+        /// Maximum number of items.
         limit: usize,
     },
     /// A policy whose text would not parse to the same policy.
@@ -68,7 +68,7 @@ pub enum Problem {
     /// Items that are not in ascending order.
     #[error("its items are not in ascending order")]
     Order,
-    /// Bytes after the last field, with their number.
+    /// Surplus bytes after the last field, with their count.
     #[error("{0} bytes are left over")]
     Trailing(usize),
 }

@@ -13,13 +13,13 @@ pub const MAX_HELLO_FRAME: usize = 64 << 10;
 /// take about 700 KiB.
 pub const MAX_MEMBERS_FRAME: usize = 1 << 20;
 
-/// Size of the length before each frame.
+/// Size of the length prefix of each frame, in bytes.
 pub const LENGTH_BYTES: usize = 4;
 
 /// A frame that is refused because of its length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    /// A frame above the limit.
+    /// A frame above the size limit.
     #[error(
         "a frame of {length} bytes was announced, more than the {limit} allowed here: \
          the sender is no Tombolo node, or is not of this release"
@@ -27,16 +27,16 @@ pub enum FrameError {
     TooLong {
         /// The announced length.
         length: usize,
-        /// The limit.
+        /// Maximum frame length in bytes.
         limit: usize,
     },
-    /// A frame without a kind.
+    /// An empty frame, which lacks even the kind byte.
     #[error("a frame of no bytes was announced: the sender is no Tombolo node")]
     Empty,
 }
 
-/// Splits the first frame off `buffer`. Returns the frame, beginning with its kind, and the number
-/// of bytes that it takes with its length. `None` if the frame is not complete yet.
+/// Splits the first frame off `buffer`. Returns the frame, beginning with its kind, and its size
+/// including the length prefix. `None` if the frame is not complete yet.
 pub fn split(buffer: &[u8], limit: usize) -> Result<Option<(&[u8], usize)>, FrameError> {
     let Some((length, rest)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
@@ -45,7 +45,7 @@ pub fn split(buffer: &[u8], limit: usize) -> Result<Option<(&[u8], usize)>, Fram
     if length == 0 {
         return Err(FrameError::Empty);
     }
-    // Checked before the frame is complete, so that no caller buffers more than the limit.
+    // Check the length before the frame is complete, so that no caller buffers more than the limit.
     if length > limit {
         return Err(FrameError::TooLong { length, limit });
     }
@@ -55,7 +55,7 @@ pub fn split(buffer: &[u8], limit: usize) -> Result<Option<(&[u8], usize)>, Fram
 /// Appends a frame of this kind, with the body that `write` appends.
 pub(crate) fn framed(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    // The length is not known before the body is written, so its place is filled in afterwards.
+    // The length is not known before the body is written, so a placeholder is filled in afterwards.
     out.extend_from_slice(&[0, 0, 0, 0, kind]);
     write(out);
     let length = length_of(out.len() - start - LENGTH_BYTES);

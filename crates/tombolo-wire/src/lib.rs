@@ -14,17 +14,18 @@
 //! |---|---|---|
 //! | 0 | 4 | length of the rest |
 //! | 4 | 1 | kind, 1 |
-//! | 5 | 1 | flags: bit 0 has a value, 1 expires, 2 is an outcome, 3 a request, 4 an owner |
-//! | 6 | 4 | number of dots that it replaces, `r` |
+//! | 5 | 1 | flags: bit 0 value, 1 expiry, 2 outcome, 3 request, 4 owner, 5 original |
+//! | 6 | 4 | number of dots that the op replaces, `r` |
 //! | 10 | 4 | length of the key, `k` |
 //! | 14 | 8 | table |
 //! | 22 | 8 | sequence number of its dot; the origin is the sender |
 //! | 30 | 8 | stamp |
-//! | 38 | 8 | when it expires, in milliseconds; 0 without the flag |
-//! | 46 | 1 | epoch that it was written in |
+//! | 38 | 8 | expiry time, in milliseconds; 0 without the flag |
+//! | 46 | 1 | epoch of the write |
 //! | 47 | 16 r | replaced dots: origin, sequence number |
-//! | then | 8 | the owner, with bit 4; without it that is the sender |
-//! | then | q | the request, with bit 3: asker 8, number 8, floor 8, length 2, what is told |
+//! | then | 8 | the owner, with bit 4; otherwise the sender is the owner |
+//! | then | 16 | the original, with bit 5: stamp 8, origin 8 |
+//! | then | q | the request, with bit 3: asker 8, number 8, floor 8, length 2, result |
 //! | then | k | key |
 //! | the rest | | value; nothing without the flag |
 //!

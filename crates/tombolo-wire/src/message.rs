@@ -1,4 +1,4 @@
-//! Frames of a linked peer: all except ops, and the function that decodes any of them.
+//! Encoding of the frames on a link other than ops, and the decoder for all frames.
 
 use crate::atomic::{read_atomic, write_atomic};
 use crate::batch::{BATCH, decode_batch};
@@ -39,7 +39,7 @@ const DROPPED: u8 = 22;
 /// Shortest encoding of a dropped table: an empty name and a number.
 const LEAST_DROPPED: usize = 2;
 
-/// A frame of a linked peer.
+/// A frame received from a linked peer.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Frame<'a> {
     /// An op, borrowed from the frame.
@@ -60,7 +60,7 @@ pub enum Frame<'a> {
     Message(Message),
     /// A ping, to be returned at once as a pong. Measures the round-trip time.
     Ping {
-        /// Time of sending in microseconds, by a clock that only the sender uses.
+        /// Send time in microseconds, by a clock that only the sender uses.
         sent: u64,
     },
     /// The response to a ping.
@@ -108,7 +108,7 @@ pub fn decode_frame<'a>(
 }
 
 fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
-    // Errors name the kind of the frame, which is not known yet. Each arm gives its name.
+    // Errors name the kind of the frame, which is not known yet. Each match arm sets the name.
     let mut reader = Reader::new("unknown kind", frame);
     let kind = reader.u8("kind")?;
     let frame = match kind {
@@ -152,7 +152,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
             Frame::Message(Message::AskClock { asked })
         }
         CLOCK => Frame::Message(read_clock(&mut reader)?),
-        // The content belongs to the membership protocol, which checks it.
+        // The membership protocol validates the payload itself.
         SWIM => Frame::Message(Message::Swim(reader.remainder().to_vec())),
         PING => Frame::Ping { sent: read_number(&mut reader, "ping", "sent")? },
         PONG => Frame::Pong { sent: read_number(&mut reader, "pong", "sent")? },
@@ -243,7 +243,7 @@ pub fn encode_taken(out: &mut Vec<u8>, bytes: u64) {
     framed(out, TAKEN, |out| write::u64(out, bytes));
 }
 
-/// Reads a frame that has no more than one number.
+/// Reads a frame that consists of a single number.
 fn read_number(reader: &mut Reader<'_>, frame: &'static str, field: &'static str) -> Read<u64> {
     reader.rename(frame);
     reader.u64(field)

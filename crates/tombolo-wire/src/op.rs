@@ -14,19 +14,19 @@ use tombolo_core::{
     TableId,
 };
 
-/// Kind of an op's frame.
+/// Frame kind of an op.
 pub(crate) const OP: u8 = 1;
 
-/// Length of the fields with a fixed size, with the kind and without the frame's length.
+/// Length of an op's fixed-size fields, including the kind and excluding the length prefix.
 const HEAD: usize = 43;
 
-/// Length of a replaced dot.
+/// Encoded length of a replaced dot, in bytes.
 const DOT: usize = 16;
 
 /// Flag of an op that executes a request.
 const REQUEST: u8 = 8;
 
-/// Returns the length of the owner and the original, which only ops with their flags have.
+/// Returns the length of the optional owner and original fields that `flags` announce.
 fn marks_length(flags: u8) -> usize {
     8 * usize::from(flags & OWNER != 0) + 16 * usize::from(flags & ORIGINAL != 0)
 }
@@ -35,11 +35,11 @@ fn marks_length(flags: u8) -> usize {
 pub(crate) struct Answered;
 
 impl Answered {
-    /// Length of the fields with a fixed size: request, floor, and length of the result.
+    /// Length of the fixed-size fields: request id, floor, and length of the result.
     pub(crate) const LEAST: usize = 26;
-    /// Length that stands for no result.
+    /// Reserved length that means "no result".
     const NOTHING: u16 = u16::MAX;
-    /// Length that stands for a result that is lost.
+    /// Reserved length that means "the result is lost".
     const LOST: u16 = u16::MAX - 1;
 
     fn length(request: &RequestRef<'_>) -> usize {
@@ -50,7 +50,7 @@ impl Answered {
 /// Appends the request that an op executes, with its result.
 pub(crate) fn write_answered(out: &mut Vec<u8>, request: &RequestRef<'_>) {
     let length = match request.told {
-        // The two largest lengths are free for this, because `TOLD_BYTES` is far below them.
+        // The two largest lengths can serve as markers, because `TOLD_BYTES` is far below them.
         _ if request.lost => Answered::LOST,
         None => Answered::NOTHING,
         Some(told) => told.len() as u16,
@@ -68,7 +68,7 @@ pub(crate) fn read_answered<'a>(reader: &mut Reader<'a>) -> Read<RequestRef<'a>>
     let id = RequestId { origin, number: reader.u64("number")? };
     let floor = reader.u64("floor")?;
     let length = reader.u16("told")?;
-    // Two lengths that no result can have stand for none, and for a lost one.
+    // Two reserved lengths mean "no result" and "the result is lost".
     let (told, lost) = match length {
         Answered::NOTHING => (None, false),
         Answered::LOST => (None, true),
@@ -82,7 +82,7 @@ pub(crate) fn read_answered<'a>(reader: &mut Reader<'a>) -> Read<RequestRef<'a>>
     Ok(RequestRef { id, floor, told, lost })
 }
 
-/// Appends a frame with an op. The origin of its dot is left out, because it is the sender.
+/// Appends a frame with an op. The origin of its dot is left out, because the origin is the sender.
 ///
 /// The record must not exceed [`MAX_RECORD`](crate::MAX_RECORD) bytes. Larger ones are refused when
 /// a client writes them.
@@ -94,8 +94,8 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     let marks = marks_length(flags);
     let length = HEAD + marks + answered + op.replaces.len() * DOT + op.key.len() + value.len();
 
-    // All fixed fields go into an array whose length is known at compile time, so that writing them
-    // needs no checks.
+    // All fixed fields go into an array whose length is known at compile time, so that the writes
+    // need no bounds checks.
     let mut head = [0; LENGTH_BYTES + HEAD];
     head[0..4].copy_from_slice(&length_of(length));
     head[4] = OP;
@@ -108,7 +108,7 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     head[38..46].copy_from_slice(&entry.expires.unwrap_or_default().0.to_le_bytes());
     head[46] = entry.mark.epoch;
 
-    // The buffer grows at most once for an op.
+    // Reserve the full length, so that the buffer grows at most once per op.
     out.reserve(LENGTH_BYTES + length);
     out.extend_from_slice(&head);
     for dot in op.replaces {
@@ -145,7 +145,7 @@ pub fn op_key(frame: &[u8]) -> Option<(TableId, &[u8])> {
     let marks = marks_length(head[1]);
     let mut rest = rest.get(replaces.checked_mul(DOT)?.checked_add(marks)?..)?;
     if head[1] & REQUEST != 0 {
-        // The answer has a variable length, and must be read to find the key behind it.
+        // The request's result has a variable length, and must be parsed to find the key after it.
         let mut reader = Reader::new("op", rest);
         read_answered(&mut reader).ok()?;
         rest = reader.remainder();
@@ -157,8 +157,8 @@ pub fn op_key(frame: &[u8]) -> Option<(TableId, &[u8])> {
 /// Decodes a complete frame with an op from `from`. `replaces` is a buffer. Pass the same list
 /// every time, so that decoding needs no allocation.
 ///
-/// Inlined: otherwise the op is returned through memory, and reading it has to wait for all earlier
-/// stores. That took 100 ns for each overwritten record.
+/// Inlined, because otherwise the op is returned through memory, and loading it waits for all
+/// earlier stores. That cost 100 ns for each overwritten record.
 #[inline]
 pub fn decode_op<'a>(
     frame: &'a [u8],
@@ -170,8 +170,8 @@ pub fn decode_op<'a>(
     Ok((table, OpRef { replaces, ..op }))
 }
 
-/// Decodes a complete frame with an op. The replaced dots are appended to `replaces`, and missing
-/// in the op itself.
+/// Decodes a complete frame with an op. The replaced dots are appended to `replaces`, and left out
+/// of the returned op.
 #[inline]
 pub(crate) fn read_op<'a>(
     frame: &'a [u8],
@@ -189,7 +189,7 @@ pub(crate) fn read_op<'a>(
     if flags & EXPIRES == 0 && expires != 0 {
         return Err(reader.error("expires", Problem::Unknown(expires)));
     }
-    // A product that overflows becomes a length that no frame can have, and fails below.
+    // On overflow the product saturates to an impossible length, which `take` rejects below.
     let dots = u32_at(head, 2).saturating_mul(DOT);
     // The length is a multiple of `DOT`, so nothing is left over.
     let (dots, _) = reader.take("replaces", dots)?.as_chunks::<DOT>();
@@ -206,8 +206,8 @@ pub(crate) fn read_op<'a>(
         _ => Some(read_answered(&mut reader)?),
     };
     let key = reader.take("key", u32_at(head, 6))?;
-    // The value has no length of its own: it is the rest of the frame. Without a value `end`
-    // refuses a rest.
+    // The value has no length field: it is the rest of the frame. For an op without a value, `end`
+    // rejects surplus bytes.
     let value = (flags & HAS_VALUE != 0).then(|| reader.remainder());
     reader.end()?;
 
@@ -233,7 +233,7 @@ pub(crate) fn read_op<'a>(
     Ok((TableId(u64_at(head, 10)), op))
 }
 
-/// The number at an offset that is valid for this array.
+/// Reads a little-endian `u64` at offset `at`, which must lie within the array.
 fn u64_at<const N: usize>(bytes: &[u8; N], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);

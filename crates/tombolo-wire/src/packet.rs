@@ -1,6 +1,6 @@
-//! Packets: frames on their way between two linked nodes, behind a checksum.
+//! Packets: groups of frames between two linked nodes, protected by a checksum.
 //!
-//! TCP's own checksum has only 16 bits, and memory on the way may be faulty. A flipped bit in a
+//! TCP's own checksum has only 16 bits, and memory along the path may be faulty. A flipped bit in a
 //! value would leave two nodes with different values under one dot, and no sync looks for that. So
 //! all bytes of a link travel in packets, and a packet with a wrong checksum ends the link.
 //!
@@ -10,17 +10,18 @@
 use crate::frame::{MAX_FRAME, split};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Length of a packet's head: the length of the frames, the same with every bit inverted, and the
-/// checksum.
+/// Length of a packet's header: the length of the frames, that length with every bit inverted, and
+/// the checksum.
 ///
 /// The length is sent twice, because a receiver with a wrong length would wait for bytes that never
 /// come, instead of finding the error.
 pub const PACKET_HEAD: usize = 12;
 
-/// Largest sum of the frames in a packet: a batch that ends with a record of the largest size.
+/// Maximum total size of the frames in a packet: a group of frames that ends with a record of the
+/// largest size.
 pub const MAX_PACKET: usize = MAX_FRAME + (1 << 20);
 
-/// Error for a packet that changed on its way. The connection cannot be used any further.
+/// Error for a corrupt or invalid packet. The connection cannot be used any further.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PacketError {
     /// The checksum or the length is wrong.
@@ -29,10 +30,11 @@ pub enum PacketError {
          between the two nodes, and what relays the connection"
     )]
     Damaged,
-    /// The checksum is right, and the frames do not fill the packet: the sender made it so.
+    /// The checksum is right, but the frames do not fill the packet exactly: the sender is at
+    /// fault.
     #[error("a packet's frames are longer or shorter than the packet")]
     Frames,
-    /// The length is intact, but above the limit.
+    /// The packet's length is intact, but above the limit.
     #[error("a packet of {0} bytes was announced, more than the {MAX_PACKET} allowed")]
     TooLong(usize),
 }
@@ -40,26 +42,27 @@ pub enum PacketError {
 /// Appends a packet with the frames that `write` appends. Returns their size in bytes.
 pub fn packet(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
     let start = out.len();
-    // The head needs the length and the checksum of the frames, so `seal` fills it in behind them.
+    // The header needs the length and the checksum of the frames, so `seal` fills it in afterwards.
     out.extend_from_slice(&[0; PACKET_HEAD]);
     write(out);
     seal(&mut out[start..]);
     out.len() - start - PACKET_HEAD
 }
 
-/// Fills in the head of a packet: the first [`PACKET_HEAD`] bytes of `packet`, before its frames.
+/// Fills in the header of a packet: the first [`PACKET_HEAD`] bytes of `packet`, before its frames.
 pub fn seal(packet: &mut [u8]) {
     let Some((head, frames)) = packet.split_first_chunk_mut::<PACKET_HEAD>() else { return };
     debug_assert!(frames.len() <= MAX_PACKET, "{} bytes would be refused", frames.len());
-    // The receiver refuses the largest length, instead of misreading what follows.
+    // Saturate on overflow: the receiver rejects the maximum length, instead of misreading the
+    // stream.
     let length = u32::try_from(frames.len()).unwrap_or(u32::MAX);
     head[0..4].copy_from_slice(&length.to_le_bytes());
     head[4..8].copy_from_slice(&(!length).to_le_bytes());
     head[8..12].copy_from_slice(&checksum(frames).to_le_bytes());
 }
 
-/// Splits the first packet off `buffer`. Returns its frames, and its size with the head. `None` if
-/// it is not complete yet.
+/// Splits the first packet off `buffer`. Returns its frames, and its size with the header. `None`
+/// if the packet is not complete yet.
 ///
 /// # Errors
 ///
@@ -70,7 +73,7 @@ pub fn split_packet(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, PacketError
     let length = word(0);
     let inverted = word(4);
     let sum = word(8);
-    // Tested before the limit, so that damage on the way does not pass for a fault of the sender.
+    // Check this before the limit, so that corruption in transit is not blamed on the sender.
     if length != !inverted {
         return Err(PacketError::Damaged);
     }
@@ -79,7 +82,7 @@ pub fn split_packet(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, PacketError
         return Err(PacketError::TooLong(length));
     }
     let Some(frames) = rest.get(..length) else { return Ok(None) };
-    // The checksum does not cover the length, because its inverted copy has proved it.
+    // The checksum need not cover the length, which its inverted copy has verified.
     if checksum(frames) != sum {
         return Err(PacketError::Damaged);
     }
@@ -98,7 +101,7 @@ pub fn frames<'a>(mut packet: &'a [u8], mut each: impl FnMut(&'a [u8])) -> Resul
     Ok(())
 }
 
-/// The lower half of XXH3. It detects changes as well as any other checksum of 32 bits.
+/// The lower 32 bits of XXH3, which detect corruption as well as any other 32-bit checksum.
 pub fn checksum(bytes: &[u8]) -> u32 {
     xxh3_64(bytes) as u32
 }

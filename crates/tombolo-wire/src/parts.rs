@@ -11,31 +11,31 @@ use tombolo_core::{
     Original, Stamp, TableId, VersionVector,
 };
 
-/// Longest name of a node or cluster, and longest address, in bytes. Unauthenticated ones appear in
-/// logs.
+/// Maximum length in bytes of a node name, cluster name or address. These strings appear in logs
+/// even before authentication.
 pub const MAX_NAME: usize = 512;
 
-/// Largest sequence number. A process that writes a million records a second gets there after
-/// 70,000 years. Below it, no sum of a few such numbers overflows.
+/// Largest sequence number. A process that writes a million records a second reaches it after
+/// 70,000 years. Below this limit, no sum of a few such numbers overflows.
 pub(crate) const LAST_SEQ: u64 = u64::MAX >> 3;
 
-/// Most members in a message. A node believes others in fewer, however many they tell of.
+/// Maximum number of members in a message. A node accepts even fewer members from gossip.
 const MAX_MEMBERS: usize = 4_096;
 
-/// Flag of an op or an entry: it has a value, which may be empty. Without this flag, it is a
+/// Flag for an op or entry that has a value, which may be empty. Without this flag, the event is a
 /// delete.
 pub(crate) const HAS_VALUE: u8 = 1;
 
-/// Flag of an op or an entry: it has an expiry time.
+/// Flag for an op or entry that has an expiry time.
 pub(crate) const EXPIRES: u8 = 2;
 
-/// Flag of an op or an entry: it is the outcome of a conflict.
+/// Flag for an op or entry that is the outcome of a conflict.
 pub(crate) const OUTCOME: u8 = 4;
 
-/// Flag of an op or an entry: its record belongs to another process than its dot's origin.
+/// Flag for an op or entry whose owner is not the origin of its dot.
 pub(crate) const OWNER: u8 = 16;
 
-/// Flag of an op or an entry: it names the write whose value it renews or deletes.
+/// Flag for an op or entry that names the write whose value it renews or deletes.
 pub(crate) const ORIGINAL: u8 = 32;
 
 /// Flag of an entry that was written after an alteration of its table. Few tables are ever altered.
@@ -55,15 +55,15 @@ const LEFT: u8 = 1;
 const FORGOTTEN: u8 = 2;
 const MOST_FORGOTTEN: u64 = u32::MAX as u64;
 
-/// The least bytes of a member: two empty strings, its start, the flags, a count, the version.
+/// Shortest encoding of a member: two empty strings, start time, flags, a count and a version.
 pub(crate) const LEAST_MEMBER: usize = 13;
 
 pub(crate) fn read_table(reader: &mut Reader<'_>) -> Read<TableId> {
     reader.u64("table").map(TableId)
 }
 
-/// Reads the name of a table, and checks it with `is_name`. A made-up one could be that of another
-/// table's fragment.
+/// Reads the name of a table, and validates it with `is_name`. A forged name could collide with a
+/// fragment of another table.
 pub(crate) fn read_table_name(
     reader: &mut Reader<'_>,
     is_name: impl Fn(&str) -> bool,
@@ -79,8 +79,8 @@ pub(crate) fn read_seq(reader: &mut Reader<'_>, field: &'static str) -> Read<u64
     }
 }
 
-/// Reads the start of a process. A start beyond every clock is refused: the process would replace
-/// all others of its name.
+/// Reads the start time of a process. An implausibly late time is refused: that process would
+/// supersede all others of its name.
 pub(crate) fn read_start(reader: &mut Reader<'_>, field: &'static str) -> Read<u64> {
     match reader.u64(field)? {
         started @ ..=LATEST_START => Ok(started),
@@ -164,7 +164,7 @@ pub(crate) fn read_option<'a, T>(
     if reader.flag(field)? { read_value(reader).map(Some) } else { Ok(None) }
 }
 
-/// Writes values by their origin.
+/// Writes a map from origins to values.
 pub(crate) fn write_map<T>(
     out: &mut Vec<u8>,
     map: &BTreeMap<Incarnation, T>,
@@ -177,7 +177,8 @@ pub(crate) fn write_map<T>(
     }
 }
 
-/// Reads values by their origin. The origins must be in ascending order, so that none occurs twice.
+/// Reads a map from origins to values. The origins must be in ascending order, so that none occurs
+/// twice.
 pub(crate) fn read_map<'a, T>(
     reader: &mut Reader<'a>,
     field: &'static str,
@@ -199,10 +200,10 @@ pub(crate) fn read_map<'a, T>(
 /// Writes a set in the portable format of Roaring treemaps. Most sets are long runs with a few
 /// holes, and are encoded as runs. Their size then depends on the number of holes, not of dots.
 pub(crate) fn write_set(out: &mut Vec<u8>, set: &DotSet) {
-    // Finding the runs changes a set, and this one is the caller's.
+    // Clone the set, because run-length optimisation modifies it.
     let mut set = set.clone();
     set.optimize();
-    // An empty part says nothing, and the decoder refuses it.
+    // Skip empty parts: they carry no information, and the decoder rejects them.
     let parts = || set.bitmaps().filter(|(_, bitmap)| !bitmap.is_empty());
     out.reserve(set.serialized_size());
     write::u64(out, parts().count() as u64);
@@ -214,18 +215,18 @@ pub(crate) fn write_set(out: &mut Vec<u8>, set: &DotSet) {
 
 /// Reads a set in the portable format of Roaring treemaps.
 ///
-/// The library's own decoder accepts treemaps with duplicate, unsorted or empty parts. So only the
-/// single parts are left to the library.
+/// The library's own decoder accepts treemaps with duplicate, unsorted or empty parts. So the
+/// library only decodes the individual parts.
 pub(crate) fn read_set(reader: &mut Reader<'_>, field: &'static str) -> Read<DotSet> {
     let count = reader.u64(field)?;
     let mut parts: Vec<(u32, RoaringBitmap)> = Vec::new();
-    // A false count does no harm: the loop ends with the bytes.
+    // A forged count does no harm: the loop fails when the bytes run out.
     for _ in 0..count {
         let high = reader.u32(field)?;
         if parts.last().is_some_and(|(last, _)| *last >= high) {
             return Err(reader.error(field, Problem::Order));
         }
-        // The checked decoder of the library, because a peer may send anything.
+        // Use the library's validating decoder, because a peer may send anything.
         match reader.through(|rest| RoaringBitmap::deserialize_from(rest)) {
             Ok(bitmap) if !bitmap.is_empty() => parts.push((high, bitmap)),
             _ => return Err(reader.error(field, Problem::Set)),
@@ -311,8 +312,8 @@ pub(crate) fn write_member(out: &mut Vec<u8>, member: &Member) {
     }
 }
 
-/// Reads a name or an address, under the rule that nodes have for their own: at most [`MAX_NAME`]
-/// bytes, and no control characters.
+/// Reads a name or an address, which must have at most [`MAX_NAME`] bytes and no control
+/// characters.
 pub(crate) fn read_name(reader: &mut Reader<'_>, field: &'static str) -> Read<String> {
     let name = reader.short_string(field, MAX_NAME)?;
     if name.chars().any(char::is_control) {
@@ -331,13 +332,14 @@ pub(crate) fn read_member(reader: &mut Reader<'_>) -> Read<Member> {
     }
     let forgotten = match flags & FORGOTTEN {
         0 => 0,
-        // The number 0 is written without the flag.
+        // A count of 0 is encoded by omitting the flag, so an explicit 0 is invalid.
         _ => match reader.varint("member's forgotten")? {
             number @ 1..=MOST_FORGOTTEN => number as u32,
             other => return Err(reader.error("member's forgotten", Problem::Unknown(other))),
         },
     };
-    // Fields are read in the order in which they stand here. The encoding has the version first.
+    // Struct fields are evaluated in source order, and the encoding has the version before the
+    // links.
     Ok(Member {
         id,
         address,

@@ -67,8 +67,8 @@ impl<'a> Reader<'a> {
         for shift in (0..64).step_by(7) {
             let byte = self.u8(field)?;
             let group = u64::from(byte & 0x7f);
-            // Refused are bits beyond the 64th, and a last group of zeros, which the shortest form
-            // leaves out.
+            // Reject bits beyond the 64th, and a trailing zero group, which the shortest form
+            // omits.
             if (group << shift) >> shift != group || (byte == 0 && shift > 0) {
                 return Err(self.error(field, Problem::Varint));
             }
@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
     /// Reads a length and that number of bytes.
     pub(crate) fn bytes(&mut self, field: &'static str) -> Read<&'a [u8]> {
         let length = self.varint(field)?;
-        // A length that this machine cannot address fails like every other that exceeds the frame.
+        // A length beyond `usize` fails like any other length that exceeds the frame.
         self.take(field, usize::try_from(length).unwrap_or(usize::MAX))
     }
 
@@ -117,7 +117,8 @@ impl<'a> Reader<'a> {
     pub(crate) fn count(&mut self, field: &'static str, least: usize) -> Read<usize> {
         let count = self.varint(field)?;
         match usize::try_from(count) {
-            // A small frame cannot make the decoder reserve memory for millions of items.
+            // Bound the count by the remaining bytes, so that a small frame cannot reserve memory
+            // for millions of items.
             Ok(items) if items <= self.rest.len() / least => Ok(items),
             _ => Err(self.error(field, Problem::Count { count })),
         }
@@ -134,7 +135,7 @@ impl<'a> Reader<'a> {
         mut item: impl FnMut(&mut Reader<'a>) -> Read<T>,
     ) -> Read<Vec<T>> {
         let count = self.count(field, least)?;
-        // A peer may claim any count. It gets no more memory than its frame is long.
+        // A peer may claim any count, so reserve no more memory than the frame has bytes left.
         let affordable = self.rest.len() / size_of::<T>().max(1);
         let mut items = Vec::with_capacity(count.min(affordable));
         for _ in 0..count {
@@ -155,7 +156,7 @@ impl<'a> Reader<'a> {
 
     /// Fails unless the whole frame has been read.
     pub(crate) fn end(&self) -> Read<()> {
-        // With bytes to spare, one message would have many encodings.
+        // Reject surplus bytes, so that each message has exactly one encoding.
         match self.rest.len() {
             0 => Ok(()),
             left => Err(self.error("end", Problem::Trailing(left))),

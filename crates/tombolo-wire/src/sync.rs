@@ -1,4 +1,4 @@
-//! Encoding of the steps of a sync.
+//! Encoding of the messages of a sync.
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::error::Problem;
@@ -14,14 +14,14 @@ use tombolo_core::{
     Stamp, SyncBody,
 };
 
-// Steps of a sync.
+// Tags of the sync messages.
 const ASK: u8 = 1;
 const BEGIN: u8 = 2;
 const CHUNK: u8 = 3;
 const DONE: u8 = 4;
 const ASK_MORE: u8 = 5;
 
-// Purposes of a request.
+// Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
 const FILL: u8 = 2;
 const LOOK: u8 = 3;
@@ -69,7 +69,8 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
 pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
     match reader.u8("step")? {
         ASK => {
-            // An error then names the step, not only the kind of the frame.
+            // Rename the reader, so that an error names the sync message and not only the frame
+            // kind.
             reader.rename("sync ask");
             read_ask(reader).map(SyncBody::Ask)
         }
@@ -119,7 +120,7 @@ fn write_ask(out: &mut Vec<u8>, ask: &Ask) {
 
 fn write_rest(out: &mut Vec<u8>, rest: &Rest) {
     write::bytes(out, &rest.whole);
-    // Always `DIGEST_PARTS` sums, so no count is needed.
+    // There are always `DIGEST_PARTS` checksums, so no count is needed.
     rest.sums.iter().for_each(|sum| write::u64(out, *sum));
 }
 
@@ -129,10 +130,10 @@ fn read_rest(reader: &mut Reader<'_>) -> Read<Rest> {
     Ok(Rest { whole, sums: sums.collect::<Read<Vec<u64>>>()? })
 }
 
-/// Reads a list of origin groups, each of which may occur once.
+/// Reads a list of digest parts (groups of origins), at most one byte for each part.
 fn read_parts(reader: &mut Reader<'_>) -> Read<Vec<u8>> {
     let parts = reader.bytes("parts")?;
-    // Each part is a byte, so a longer list repeats some of them.
+    // Each part is one byte, so a longer list must contain duplicates.
     if parts.len() > DIGEST_PARTS {
         let count = parts.len();
         let limit = DIGEST_PARTS;
@@ -160,7 +161,7 @@ fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
             let index = reader.u32("part")?;
             let of = reader.u32("parts")?;
             match (index, of) {
-                // A key is assigned to a part by its hash modulo this number.
+                // Reject zero parts: keys are assigned to parts by their hash modulo this number.
                 (_, 0) => Err(reader.error("parts", Problem::Unknown(0))),
                 _ if index >= of => Err(reader.error("part", Problem::Unknown(index.into()))),
                 _ => Ok(Purpose::Fill { index, of }),
@@ -173,7 +174,7 @@ fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
 
 fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_vector(out, &chunk.seen_since);
-    // Before the batches, which name these keys by their numbers.
+    // The keys come before the batches, which refer to keys by their index.
     write::count(out, chunk.keys.len());
     for key in &chunk.keys {
         write::bytes(out, &key.key);

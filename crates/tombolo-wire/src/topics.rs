@@ -1,4 +1,4 @@
-//! Frames of the topics lane: published messages, and who subscribes to them.
+//! Frames of the topics lane: published messages, and subscriber counts.
 
 use crate::frame::framed;
 use crate::read::{Read, Reader};
@@ -14,7 +14,7 @@ pub struct Subscribers<'a> {
     pub name: &'a [u8],
     /// True if the name is a pattern.
     pub pattern: bool,
-    /// Present number of subscribers. 0 after the last one has gone.
+    /// Current number of subscribers; 0 after the last one has gone.
     pub count: u64,
 }
 

@@ -22,7 +22,7 @@ const REFUSE: u8 = 36;
 const CONFIRM: u8 = 37;
 const SEALED: u8 = 38;
 
-// Reasons for a refusal.
+// Tags of the refusal reasons.
 const NOT_TOMBOLO: u8 = 1;
 const OTHER_PROTOCOL: u8 = 2;
 const OTHER_CLUSTER: u8 = 3;
@@ -51,7 +51,7 @@ pub fn encode_handshake(out: &mut Vec<u8>, message: &Handshake) {
     match message {
         Handshake::Hello(hello) => framed(out, HELLO, |out| write_hello(out, hello)),
         Handshake::Welcome(welcome) => framed(out, WELCOME, |out| write_welcome(out, welcome)),
-        // Proofs have a fixed length, so only their number is written.
+        // Proofs have a fixed length, so only their count is written.
         Handshake::Prove { proofs } => framed(out, PROVE, |out| {
             write::count(out, proofs.len());
             proofs.iter().for_each(|proof| out.extend_from_slice(proof));
@@ -88,7 +88,7 @@ pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
     let message = match reader.u8("kind")? {
         HELLO => {
             reader.rename("hello");
-            // Checked first: the fields behind it may differ in another version.
+            // Check the version first: the remaining fields may differ in another version.
             check_protocol(&mut reader)?;
             Handshake::Hello(read_hello(&mut reader)?)
         }
@@ -117,7 +117,7 @@ pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
             Handshake::Refuse(read_refusal(&mut reader)?)
         }
         SEALED => {
-            // The records are opened by the caller, who has the key.
+            // The caller has the key, and decrypts the records.
             reader.rename("sealed");
             Handshake::Sealed { records: reader.remainder().to_vec() }
         }
@@ -148,7 +148,7 @@ pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
 
 fn read_hello(reader: &mut Reader<'_>) -> Read<Hello> {
     Ok(Hello {
-        // `check_protocol` has read the version, and found it to be the same.
+        // `check_protocol` has already read and verified the version.
         protocol: PROTOCOL,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
@@ -178,7 +178,7 @@ pub(super) fn write_welcome(out: &mut Vec<u8>, welcome: &Welcome) {
 
 fn read_welcome(reader: &mut Reader<'_>) -> Read<Welcome> {
     Ok(Welcome {
-        // `check_protocol` has read the version, and found it to be the same.
+        // `check_protocol` has already read and verified the version.
         protocol: PROTOCOL,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
@@ -202,7 +202,7 @@ fn read_names(reader: &mut Reader<'_>, field: &'static str) -> Read<Vec<String>>
     read_few(reader, field, |reader| read_name(reader, field))
 }
 
-/// A list of accepted secrets or cluster names, with at most [`MAX_ACCEPTED`] items.
+/// Reads a list of proofs or cluster names, with at most [`MAX_ACCEPTED`] items.
 fn read_few<'a, T>(
     reader: &mut Reader<'a>,
     field: &'static str,
@@ -218,7 +218,8 @@ fn read_few<'a, T>(
 fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
     match refusal {
         Refusal::NotTombolo => out.push(NOT_TOMBOLO),
-        // The layout is the same in every version, because only other versions get this refusal.
+        // This layout must be the same in every version, because only nodes of other versions get
+        // this refusal.
         Refusal::Protocol { ours, theirs } => {
             out.push(OTHER_PROTOCOL);
             write::u16(out, *ours);
@@ -279,8 +280,7 @@ fn read_refusal(reader: &mut Reader<'_>) -> Read<Refusal> {
         },
         OTHER_SECRET => Refusal::Secret,
         NO_CERTIFICATE => Refusal::Certificate,
-        // These fields go into the message for the operator. So does the text of all other
-        // refusals.
+        // The texts of refusals are shown to the operator, so they are validated like names.
         NAME_TAKEN => Refusal::NameTaken {
             name: read_name(reader, "name")?,
             started: reader.u64("start")?,

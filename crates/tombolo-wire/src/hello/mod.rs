@@ -3,33 +3,34 @@
 //! The handshake begins every connection. Each lane of a link has its own connection.
 //!
 //! 1. The dialer sends [`MAGIC`] and a [`Hello`].
-//! 2. The acceptor checks it ([`check_hello`]). It sends [`MAGIC`] and a [`Welcome`].
-//! 3. The dialer checks that ([`check_welcome`]). It sends [`Handshake::Prove`] with a proof for
-//!    each secret that it accepts.
+//! 2. The acceptor checks the hello ([`check_hello`]). It sends [`MAGIC`] and a [`Welcome`].
+//! 3. The dialer checks the welcome ([`check_welcome`]). It sends [`Handshake::Prove`] with a proof
+//!    for each secret that it accepts.
 //! 4. The acceptor looks for a proof of one of its own secrets ([`recognise`]). It sends
 //!    [`Handshake::Prove`] with its proof under that secret, and [`Handshake::Accepted`] with its
 //!    members.
 //! 5. The dialer checks the proof ([`recognise`]). It sends [`Handshake::Confirm`] with its
 //!    members.
 //!
-//! As soon as a side knows the other's proof, it checks the process and its clock ([`check_node`]).
+//! As soon as a side has verified the other's proof, it checks the other process and its clock
+//! ([`check_node`]).
 //!
 //! From step 2 on, either side may send a refusal instead, and then closes the connection.
 //!
 //! Each hello and each welcome contains a key. The two keys encrypt everything that follows, in
-//! [`Handshake::Sealed`]. They do not say who is at the other end. So a stranger between the nodes
-//! could exchange keys with each of them.
+//! [`Handshake::Sealed`]. The keys do not authenticate the other end. So a man in the middle could
+//! exchange keys with each of them.
 //!
-//! The proofs rule that out. A proof is a keyed hash over both hellos, and so over both keys. The
-//! two sides only agree if they have seen the same keys. The key of the hash is the secret, which
-//! is never sent. The dialer proves itself first, so that a stranger who connects gets nothing to
-//! test secrets against. A node names its members only after the other side has proved that it
-//! knows a secret.
+//! The proofs prevent that attack. A proof is a keyed hash over hello and welcome, and so over both
+//! keys. The two sides only agree if they have seen the same keys. The key of the hash is the
+//! secret, which is never sent. The dialer proves itself first, so that a stranger who connects
+//! gets nothing to test secrets against. A node names its members only after the other side has
+//! proved that it knows a secret.
 //!
 //! A node may accept several secrets and cluster names, so that a new one can be introduced in a
-//! running cluster, node by node. One in common is enough. A node without a secret uses the empty
-//! one and sends proofs all the same, so that a node with a secret and one without refuse each
-//! other with a clear error.
+//! running cluster, node by node. One secret and one name in common are enough. A node without a
+//! secret uses the empty one and sends proofs anyway, so that a node with a secret and one without
+//! refuse each other with a clear error.
 //!
 //! This module has the messages and the decisions. Connections, clock, random numbers and
 //! encryption belong to the caller.
@@ -58,8 +59,8 @@ pub const MAX_ACCEPTED: usize = 8;
 /// Key of a dialer for one connection: the first message of the key exchange.
 pub type DialerKey = [u8; 32];
 
-/// Key of an acceptor for one connection, and a tag that only fits the dialer's: the second message
-/// of the key exchange.
+/// Key of an acceptor for one connection, and a tag that is valid only with the dialer's key: the
+/// second message of the key exchange.
 pub type AcceptorKey = [u8; 48];
 
 /// Purpose of a connection in its link.
@@ -67,9 +68,9 @@ pub type AcceptorKey = [u8; 48];
 pub enum Lane {
     /// Ops, acknowledgements and syncs.
     Data,
-    /// Messages that must not wait behind those.
+    /// Control messages, which must not wait behind ops and syncs.
     Control,
-    /// Messages that programs publish, which must hold up neither.
+    /// Messages that programs publish, which must delay neither data nor control messages.
     Topics,
 }
 
@@ -81,42 +82,42 @@ impl Lane {
 /// The first message of a dialer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// Its [`PROTOCOL`].
+    /// The dialer's [`PROTOCOL`] version.
     pub protocol: u16,
     /// Cluster names that the dialer accepts, the preferred one first.
     pub clusters: Vec<String>,
     /// Name and start time of the process.
     pub id: NodeId,
-    /// Address at which it can be dialled.
+    /// Address at which the dialer can be dialled.
     pub address: String,
-    /// Lane that this connection will be.
+    /// The lane that this connection will carry.
     pub lane: Lane,
-    /// Number of the link, chosen by the dialer. All lanes of a link have the same.
+    /// Number of the link, chosen by the dialer. All lanes of a link have the same number.
     pub link: u64,
-    /// Its key for this connection.
+    /// The dialer's key for this connection.
     pub key: DialerKey,
-    /// True if it wants the link encrypted.
+    /// True if the dialer wants the link encrypted.
     pub encrypts: bool,
-    /// Present time by its clock.
+    /// Current time by the dialer's clock.
     pub clock: Millis,
 }
 
 /// The first message of an acceptor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Welcome {
-    /// Its [`PROTOCOL`].
+    /// The acceptor's [`PROTOCOL`] version.
     pub protocol: u16,
     /// Cluster names that the acceptor accepts, the preferred one first.
     pub clusters: Vec<String>,
     /// Name and start time of the process.
     pub id: NodeId,
-    /// Address at which it can be dialled.
+    /// Address at which the acceptor can be dialled.
     pub address: String,
-    /// Its key for this connection.
+    /// The acceptor's key for this connection.
     pub key: AcceptorKey,
-    /// True if it wants the link encrypted.
+    /// True if the acceptor wants the link encrypted.
     pub encrypts: bool,
-    /// Present time by its clock.
+    /// Current time by the acceptor's clock.
     pub clock: Millis,
 }
 
@@ -127,13 +128,13 @@ pub enum Handshake {
     Hello(Hello),
     /// First message of the acceptor.
     Welcome(Welcome),
-    /// Proofs of either side.
+    /// Proofs that the sender knows a secret, sent by both sides.
     Prove {
         /// The dialer's proofs for each secret that it accepts, the preferred one first. The
-        /// acceptor has one, made with the secret that both sides have in common.
+        /// acceptor sends one proof, made with the secret that both sides have in common.
         proofs: Vec<Proof>,
     },
-    /// Consent of the acceptor.
+    /// The acceptor agrees to the link.
     Accepted {
         /// Members that the acceptor knows.
         members: Vec<Member>,
@@ -143,11 +144,11 @@ pub enum Handshake {
         /// The members that the dialer knows.
         members: Vec<Member>,
     },
-    /// A refusal. The connection is closed after it.
+    /// A refusal, after which the connection is closed.
     Refuse(Refusal),
-    /// A later message, encrypted.
+    /// An encrypted message of the handshake.
     Sealed {
-        /// The frame of the message as records of the encryption.
+        /// The frame of the message, as encrypted records.
         records: Vec<u8>,
     },
 }
@@ -195,7 +196,7 @@ impl Identity {
     }
 }
 
-/// Checks a dialer's hello: the protocol must be the same, and one cluster name common.
+/// Checks a dialer's hello: the protocol must be the same, and at least one cluster name shared.
 pub fn check_hello(mine: &Identity, theirs: &Hello) -> Result<(), Refusal> {
     check_cluster(mine, theirs.protocol, &theirs.clusters)
 }
@@ -220,11 +221,12 @@ pub fn common_cluster<'a>(dialer: &'a [String], acceptor: &[String]) -> Option<&
     dialer.iter().find(|name| acceptor.contains(name)).map(String::as_str)
 }
 
-/// Checks the process at the other end, which shows `clock` when this node's clock shows `now`. It
-/// must be another one, and the clocks must not differ by more than `max_drift` milliseconds.
+/// Checks the process at the other end, which shows `clock` when this node's clock shows `now`. The
+/// process must not be this node itself, and the clocks must not differ by more than `max_drift`
+/// milliseconds.
 ///
-/// Call it only after [`recognise`]. A node may set its time by this refusal, and take an address
-/// for its own. So nobody without the secret may cause it.
+/// Call this only after [`recognise`]. These refusals may make a node adjust its time, or treat an
+/// address as its own. So a process without the secret must not be able to cause them.
 ///
 /// Does not check if the name of the process is taken, because that depends on the members.
 pub fn check_node(
@@ -234,7 +236,7 @@ pub fn check_node(
     now: Millis,
     max_drift: u64,
 ) -> Result<(), Refusal> {
-    // Discovery may name the node's own address.
+    // Discovery may return this node's own address.
     if *id == mine.id {
         return Err(Refusal::OneSelf);
     }

@@ -1,4 +1,4 @@
-//! Proofs of knowing the secret without sending it.
+//! Proofs that a node knows the secret, without sending the secret.
 
 use super::codec::{write_hello, write_welcome};
 use super::{Hello, Lane, Refusal, Welcome};
@@ -7,8 +7,8 @@ use sha2::Sha256;
 use std::fmt;
 use subtle::ConstantTimeEq;
 
-/// Work to stretch a secret: KiB of memory, and passes over it. Nobody can then try more than some
-/// dozens a second on a processor. OWASP recommends that as the least for passwords.
+/// Argon2 cost of stretching a secret: KiB of memory, and number of passes. A processor can then
+/// try only a few dozen guesses per second. OWASP recommends this as the minimum for passwords.
 const STRETCHING: (u32, u32) = (19 * 1024, 2);
 
 /// An HMAC-SHA256 whose key is the secret.
@@ -29,8 +29,8 @@ impl Secret {
         !self.0.is_empty()
     }
 
-    /// Makes a key of a secret that people chose, at the cost of some ten milliseconds. Without a
-    /// secret there is nothing to stretch.
+    /// Derives a key from a human-chosen secret, which takes some tens of milliseconds. An empty
+    /// secret stays empty.
     ///
     /// An attacker can test guesses of the secret against the proofs of a node that dials it, and
     /// against the numbers of [`Secret::derive`]. Each guess is as slow as this function.
@@ -50,8 +50,8 @@ impl Secret {
         Secret(key)
     }
 
-    /// Derives a number for `purpose` that only those can compute who know the secret. Without a
-    /// secret everybody can.
+    /// Derives a number for `purpose` that only holders of the secret can compute. Without a
+    /// secret, anybody can compute the number.
     pub fn derive(&self, purpose: &str) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = sign(self, purpose.as_bytes());
         u64::from_le_bytes([a, b, c, d, e, f, g, h])
@@ -76,13 +76,13 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The side that makes a proof. It is included in the proof, so that a node's own proof cannot be
-/// replayed to it.
+/// The side that makes a proof. The role is included in the proof, so that a node's own proof
+/// cannot be replayed to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// The node that dialled.
+    /// The node that dialled the connection.
     Dialer,
-    /// The node that accepted.
+    /// The node that accepted the connection.
     Acceptor,
 }
 
@@ -109,7 +109,7 @@ pub fn recognise(
     claimed: &[Proof],
 ) -> Result<usize, Refusal> {
     let right = prove(secrets, role, hello, welcome);
-    // Stopping at the first match reveals which secret it is, but nothing of its content.
+    // Stopping at the first match reveals which secret matched, but nothing about its content.
     let made = |claimed: &Proof| right.iter().position(|proof| proof.ct_eq(claimed).into());
     claimed.iter().find_map(made).ok_or(Refusal::Secret)
 }

@@ -58,7 +58,7 @@ pub enum Refusal {
         utc(*.started)
     )]
     NameTaken {
-        /// The name.
+        /// The node name that is in use.
         name: String,
         /// Start time of the other node, in microseconds since the Unix epoch.
         started: u64,
@@ -74,7 +74,7 @@ pub enum Refusal {
         utc(*.by)
     )]
     Superseded {
-        /// The name.
+        /// The node name that both processes have.
         name: String,
         /// Start time of the newer process, in microseconds since the Unix epoch.
         by: u64,
@@ -86,7 +86,7 @@ pub enum Refusal {
         if *.ahead { "ahead of" } else { "behind" }
     )]
     ClockDrift {
-        /// Difference in milliseconds.
+        /// Difference between the clocks, in milliseconds.
         millis: u64,
         /// True if the refused node's clock is ahead.
         ahead: bool,
@@ -99,19 +99,19 @@ pub enum Refusal {
          own address out from here on"
     )]
     OneSelf,
-    /// A drill has cut the nodes off from each other.
+    /// A failure drill has cut the nodes off from each other.
     #[error(
         "a drill has cut these two nodes from each other: end it with \
          POST /api/v1/drills/heal on the refusing node"
     )]
     Cut,
-    /// The refusing node's program still cleans up after the refused node, which was down.
+    /// The refusing node's program is still cleaning up after the refused node, which was down.
     #[error(
         "the program on the refusing node still cleans up after the refused node went down: \
          nothing to do, the two link when that is done"
     )]
     CleaningUp,
-    /// The refused node was linked, and broke the protocol.
+    /// The refused node violated the protocol on an earlier link.
     #[error(
         "the refused node sent what no node sends, and is kept out for a minute: the status of \
          the refusing node has the details; run the same release of Tombolo on both"
@@ -126,9 +126,9 @@ pub enum Refusal {
          same release of Tombolo on both nodes"
     )]
     TooLarge {
-        /// Announced length.
+        /// Announced length of the frame, in bytes.
         length: u64,
-        /// Largest allowed length.
+        /// Largest allowed length of a frame, in bytes.
         limit: u64,
     },
     /// The checksum of the handshake is wrong.
@@ -142,7 +142,7 @@ pub enum Refusal {
         "the handshake could not be read ({what}): run the same release of Tombolo on both nodes"
     )]
     Garbled {
-        /// Frame, field and error.
+        /// Description of the invalid frame: its kind, the field and the problem.
         what: String,
     },
 }
@@ -151,7 +151,7 @@ impl Refusal {
     /// True if another attempt can only succeed after an operator has changed something. Such a
     /// refusal is reported at once, and the address is dialled again only rarely.
     pub fn is_final(&self) -> bool {
-        // Every refusal has an arm of its own here, so that the compiler asks about each new one.
+        // No wildcard arm, so that the compiler forces a decision for each new refusal.
         match self {
             Refusal::NotTombolo
             | Refusal::Protocol { .. }
@@ -163,7 +163,8 @@ impl Refusal {
             | Refusal::OneSelf
             | Refusal::TooLarge { .. }
             | Refusal::Garbled { .. } => true,
-            // These may end by themselves: NTP corrects clocks, and damage on the way is rare.
+            // These refusals may clear up by themselves: NTP corrects clocks, and corruption in
+            // transit is rare.
             Refusal::ClockDrift { .. }
             | Refusal::Cut
             | Refusal::CleaningUp
@@ -189,7 +190,7 @@ impl From<FrameError> for Refusal {
 impl From<DecodeError> for Refusal {
     fn from(error: DecodeError) -> Refusal {
         let what = error.to_string();
-        // The other side refuses a longer text, and would not learn the reason.
+        // The other side would reject a longer text, and never learn the reason for the refusal.
         debug_assert!(what.len() <= super::MAX_NAME && super::MAX_NAME < MAX_HELLO_FRAME);
         Refusal::Garbled { what }
     }
