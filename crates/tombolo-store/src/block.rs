@@ -5,7 +5,7 @@
 //! merge and split blocks each time, which touches their neighbours in memory. So each thread keeps
 //! some of the blocks that it frees.
 //!
-//! A block that is reused has long left the processor's caches. Writing to many of these fills the
+//! A reused block has long left the processor's caches. Writing to many such blocks fills the
 //! processor's store buffer and stalls it. So a block is prefetched some time before it is needed.
 
 #![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
@@ -16,14 +16,14 @@ use std::alloc::Layout;
 use std::cell::RefCell;
 use std::ptr::NonNull;
 
-/// Distance between two block sizes. Blocks are 8 bytes longer than a multiple of it, which is how
-/// the heap cuts them.
+/// Spacing of the size classes, in bytes. Blocks are 8 bytes longer than a multiple of this, which
+/// matches the heap's block sizes.
 const STEP: usize = 16;
 
-/// Number of sizes that are kept. Longer blocks go back to the heap.
+/// Number of size classes that a thread caches. Longer blocks go back to the heap.
 const SIZES: usize = 32;
 
-/// Bytes that a thread keeps of each size: 2 MiB for all sizes.
+/// Bytes that a thread caches per size class: 2 MiB for all classes together.
 const KEPT: usize = 64 * 1024;
 
 /// Length from which a block belongs to a large record. On huge pages, such blocks would leave much
@@ -34,10 +34,10 @@ thread_local! {
     static BLOCKS: RefCell<Blocks> = const { RefCell::new(Blocks([const { Vec::new() }; SIZES])) };
 }
 
-/// Number of allocations by which a block is prefetched in advance.
+/// Prefetch distance: a cached block is prefetched this many allocations before its use.
 const AHEAD: usize = 4;
 
-/// The blocks that a thread keeps, by size.
+/// The free blocks that a thread caches, by size class.
 struct Blocks([Vec<NonNull<u8>>; SIZES]);
 
 impl Drop for Blocks {
@@ -69,7 +69,7 @@ fn layout(length: usize) -> Layout {
 /// Allocates a block of at least `length` bytes, aligned for a `u64`.
 pub(crate) fn take(length: usize) -> NonNull<u8> {
     let size = size(length);
-    // A thread that is ending has no blocks any more; `try_with` fails then.
+    // During thread exit the block cache may be destroyed already, and `try_with` then fails.
     let kept = BLOCKS.try_with(|blocks| {
         let blocks = &mut blocks.borrow_mut().0;
         let blocks = blocks.get_mut(size)?;
@@ -86,14 +86,15 @@ pub(crate) fn take(length: usize) -> NonNull<u8> {
     if layout.size() < LARGE { heap::take(layout) } else { heap::take_large(layout) }
 }
 
-/// Allocates a block as [`take`] does, if `compaction` has a better place than that of `old`.
+/// Allocates a block as [`take`] does, if `compaction` wants to move the block `old` and finds
+/// room.
 pub(crate) fn take_better(
     old: NonNull<u8>,
     length: usize,
     compaction: &mut Compaction,
 ) -> Option<NonNull<u8>> {
     let layout = layout(bytes(size(length)));
-    // Large records share no pages with others.
+    // Large records share no pages with other records, so they are never moved.
     if layout.size() < LARGE { compaction.take(old, layout) } else { None }
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn fetch<T>(at: *const T) {
         unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) };
     }
     #[cfg(target_arch = "aarch64")]
-    // SAFETY: As above.
+    // SAFETY: A prefetch is a hint without any effect that a program can observe.
     unsafe {
         core::arch::asm!(
             "prfm pldl1keep, [{at}]",

@@ -25,12 +25,12 @@ const MOST: usize = 960;
 /// Inner nodes with fewer children are never split, however long their keys are.
 const CHILDREN: usize = 4;
 
-/// Size below which a node is merged with a neighbour, if that has room.
+/// Size in bytes below which a node is merged with a neighbour that has room.
 const FEW: usize = MOST / 4;
 
 enum Node {
     Leaf(Keys),
-    /// Boxed, because inner nodes are rare and would make every leaf larger.
+    /// An inner node. Boxed, because inner nodes are rare and would make every leaf larger.
     Inner(Box<Inner>),
 }
 
@@ -41,7 +41,7 @@ struct Inner {
     children: Box<[ArcSwap<Node>]>,
 }
 
-/// Result of an insertion for the parent node.
+/// Result of an insertion, as reported to the parent node.
 enum Put {
     Done,
     /// The node was split. The key is the lower bound of the second part.
@@ -114,7 +114,7 @@ impl Index {
     ) {
         let mut end: Option<Vec<u8>> = None;
         loop {
-            // The tree may change between two leaves. So each search begins with the key that was
+            // The tree may change between two leaves, so each search restarts from the last key
             // reached.
             let to = end.as_deref().map_or(to, Bound::Excluded);
             let (leaf, begin) = self.leaf_before(to);
@@ -301,8 +301,8 @@ fn put_into_leaf(place: &ArcSwap<Node>, keys: Run<'_>, key: &[u8]) -> Put {
         return Put::Done;
     }
     // The middle is the best place to split for random keys. If keys arrive in ascending or
-    // descending order, a split at the new key leaves full leaves behind. That also keeps the long
-    // common prefix of the others.
+    // descending order, a split at the new key leaves full leaves behind. Such a split also
+    // preserves the long common prefix of the other keys.
     let mut ahead = match (before.is_empty(), after.is_empty()) {
         (true, _) => 1,
         (_, true) => at,
@@ -370,7 +370,7 @@ fn join(place: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
     let right = inner.children[first + 1].load_full();
     let (before, after) = inner.lows.all().split(first);
     let (low, after) = after.split(1);
-    // Readers go on with the old children until the new node is in place.
+    // Readers keep using the old children until the new node is in place.
     let joined = if left.is_empty() {
         right
     } else if right.is_empty() {

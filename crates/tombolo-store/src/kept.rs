@@ -4,8 +4,8 @@ use crate::record::Record;
 use std::fmt;
 use tombolo_core::EntryRef;
 
-/// A record to keep. It is shared with the table and with clones, not copied, unless a
-/// [`View`](crate::View) made it of siblings.
+/// A record that outlives a read. The record is shared with the table and with clones, not copied,
+/// unless a [`View`](crate::View) built it from siblings.
 #[derive(Clone)]
 pub struct Kept(pub(crate) Record);
 

@@ -1,13 +1,14 @@
 //! Pages: small collections, each with all its records in one allocation.
 //!
-//! A member that is a record of its own takes more than a hundred bytes beside its name and value:
-//! its version, the key once more, a slot of the map, a place in the index of members. In a page it
-//! takes six.
+//! A member that is a record of its own costs more than a hundred bytes besides its name and value:
+//! its version, the key once more, a slot of the map, a place in the index of members. In a page
+//! the overhead is six bytes.
 //!
 //! A page is the value of a [`Record`] whose key is that of the collection. It begins with the type
 //! of the members and their number. Then come the events in the order of their names, those of the
-//! lifetime first. Their versions are relative to that of the page's record: what was written
-//! together has nearly the same. A change copies the page, so that readers need no lock.
+//! lifetime first. Their versions are relative to that of the page's record: events that were
+//! written together have nearly the same version. A change copies the page, so that readers need no
+//! lock.
 
 use crate::record::Record;
 use std::iter;
@@ -19,7 +20,7 @@ use tombolo_core::{
 /// Size limit of a page in bytes. Larger collections have a record for each member.
 const MOST: usize = 2048;
 
-/// Length of the beginning of a page: one byte for the type, two for the number of members.
+/// Length of a page's header: one byte for the type, two for the number of members.
 const HEAD: usize = 3;
 
 /// Flag: the event is the outcome of a conflict.
@@ -30,7 +31,7 @@ const TOMBSTONE: u8 = 2;
 const EXPIRES: u8 = 4;
 /// Flag: there is an owner, in 8 bytes.
 const OWNER: u8 = 8;
-/// Flag: the origin is not that of the page's record, and follows in 8 bytes.
+/// Flag: the event's origin differs from that of the page's record, and follows in 8 bytes.
 const ORIGIN: u8 = 16;
 /// Flag: the epoch is not 0, and follows in one byte.
 const EPOCH: u8 = 32;
@@ -39,33 +40,33 @@ const LIFETIME: u8 = 64;
 /// Flag: the event is a renewal. Its original follows the owner, in 16 bytes.
 const ORIGINAL: u8 = 128;
 
-/// The reason why a change of a page is refused: the collection needs a record for each member.
+/// Error for a change that does not fit a page: the collection needs a record for each member.
 #[derive(Debug)]
 pub(crate) struct Unfit;
 
-/// A small collection, as its record holds it.
+/// A view of a small collection that is packed into one record.
 #[derive(Clone, Copy)]
 pub(crate) struct Page<'a> {
     key: &'a [u8],
-    /// The version to which those of the events are relative.
+    /// The base dot, to which the dots of the page's events are relative.
     dot: Dot,
     stamp: Stamp,
     bytes: &'a [u8],
 }
 
-/// An event in a page, of which only the name has been read.
+/// An event in a page, of which only the flags and the name are decoded.
 #[derive(Clone, Copy)]
 struct Packed<'a> {
     flags: u8,
     name: &'a [u8],
-    /// The version and the value.
+    /// The encoded version and value of the event.
     rest: &'a [u8],
     /// All bytes of the event.
     whole: &'a [u8],
 }
 
 impl<'a> Packed<'a> {
-    /// The place of the event in its page.
+    /// The sort key of the event in its page.
     fn spot(&self) -> (bool, &'a [u8]) {
         (self.flags & LIFETIME == 0, self.name)
     }
@@ -115,7 +116,8 @@ impl<'a> Page<'a> {
         let Packed { flags, mut rest, .. } = event;
         let has = |flag| flags & flag != 0;
         let origin = if has(ORIGIN) { Incarnation(eight(&mut rest)) } else { self.dot.origin };
-        // Relative to the version of the page, because members are often written together.
+        // Sequence numbers and stamps are stored relative to the page's, because members are often
+        // written together.
         let seq = self.dot.seq.wrapping_add(unfolded(read(&mut rest)));
         let stamp = Stamp(self.stamp.0.wrapping_add(unfolded(read(&mut rest))));
         let epoch = if has(EPOCH) { take(&mut rest, 1)[0] } else { 0 };
@@ -143,7 +145,7 @@ impl<'a> Page<'a> {
         events.filter(move |event| event.spot() == spot).map(move |event| self.entry(event))
     }
 
-    /// A record of the collection, as it would be by itself.
+    /// Unpacks one record of the collection from the page.
     pub(crate) fn record_of(self, part: PartKey<'_>) -> Option<Record> {
         record(&part.to_bytes(), self.events_of(part))
     }
@@ -155,14 +157,14 @@ impl<'a> Page<'a> {
         Some(Record::new(&part.to_bytes(), entry))
     }
 
-    /// The records of the collection, as they would be by themselves.
+    /// Unpacks all records of the collection from the page.
     pub(crate) fn records(self) -> Vec<Record> {
         let mut records = Vec::new();
         self.for_each(|key, events| records.extend(record(key, events.iter().copied())));
         records
     }
 
-    /// The names of the members that have a value, each with its newest one.
+    /// The names of the members that have a value, each with its newest entry.
     pub(crate) fn members(self) -> impl Iterator<Item = (&'a [u8], EntryRef<'a>)> {
         let mut values = self.packed().filter(Packed::is_value).peekable();
         iter::from_fn(move || {
@@ -190,7 +192,7 @@ impl<'a> Page<'a> {
         events.filter_map(|event| Lifetime::parse(self.entry(event).value?)).max()
     }
 
-    /// True if `lifetime`, that of the collection, hides the members at `now`.
+    /// True if the collection's `lifetime` hides the members at `now`.
     pub(crate) fn is_over(self, lifetime: Lifetime, now: Millis) -> bool {
         let first = self.packed().find(Packed::is_value);
         let written = first.map(|event| self.entry(event).stamp.millis());
@@ -211,13 +213,13 @@ impl<'a> Page<'a> {
     pub(crate) fn for_each(self, mut see: impl FnMut(&[u8], &[EntryRef<'a>])) {
         let members = self.members_of().map_or(Role::Lifetime, Role::Member);
         let beginning = PartKey { role: members, key: self.key, name: &[] }.to_bytes();
-        // All keys of a page have the same beginning, so the buffer is used for each of them.
+        // All member keys of a page share a prefix, so one buffer is reused.
         let mut key = beginning.clone();
         let mut events = Vec::new();
         let mut packed = self.packed().peekable();
         while let Some(event) = packed.next() {
             events.push(self.entry(event));
-            // The events of one record follow each other, and are shown together.
+            // The events of one record are adjacent, and are passed to `see` together.
             if packed.peek().is_some_and(|next| next.spot() == event.spot()) {
                 continue;
             }
@@ -263,7 +265,7 @@ pub(crate) fn changed<'c, E: Iterator<Item = EntryRef<'c>>>(
             if events.peek().is_some() {
                 return Err(Unfit);
             }
-            // A page has members of one type. A change for another type concerns no record here.
+            // A page has members of one type, so a removal of another type has nothing to remove.
             continue;
         }
         let spot = (is_member, part.name);
@@ -289,20 +291,20 @@ pub(crate) fn changed<'c, E: Iterator<Item = EntryRef<'c>>>(
 struct Draft {
     version: Option<(Dot, Stamp)>,
     of: Option<CollectionType>,
-    /// True if there are events of members so far.
+    /// True if the draft has an event of a member so far.
     has_members: bool,
     len: usize,
     bytes: Vec<u8>,
 }
 
 impl Draft {
-    /// Adds an event of the page before.
+    /// Copies an unchanged event from the old page.
     fn keep(&mut self, event: Packed<'_>) {
         self.has_members |= event.flags & LIFETIME == 0;
         self.bytes.extend_from_slice(event.whole);
     }
 
-    /// Adds an event of a record behind all others.
+    /// Appends an event of a record to the page.
     fn add(&mut self, part: PartKey<'_>, event: EntryRef<'_>) -> Result<(), Unfit> {
         match part.role {
             Role::Lifetime => {}
@@ -363,7 +365,8 @@ impl Draft {
         let value = Some(&self.bytes[..]);
         let entry = EntryRef { dot, stamp, mark: Mark::default(), expires: None, value };
         let record = Record::new(key, entry);
-        // The members then become records of their own.
+        // If the page is too large or its members expire at different times, each member needs its
+        // own record.
         if self.bytes.len() > MOST || !Page::of(&record).has_one_fate() {
             return Err(Unfit);
         }
@@ -385,7 +388,7 @@ fn eight(bytes: &mut &[u8]) -> u64 {
     take(bytes, 8).try_into().map_or(0, u64::from_le_bytes)
 }
 
-/// Writes a number in as many bytes as it needs, seven bits in each, the lowest first.
+/// Writes a variable-length number: groups of seven bits, lowest first (LEB128).
 fn write(mut number: u64, bytes: &mut Vec<u8>) {
     while number >= 0x80 {
         bytes.push(number as u8 | 0x80);
@@ -407,7 +410,7 @@ fn read(bytes: &mut &[u8]) -> u64 {
     }
 }
 
-/// Makes a small number of a small difference, whatever its sign.
+/// Zigzag encoding: maps a small difference of either sign to a small unsigned number.
 fn folded(difference: u64) -> u64 {
     difference << 1 ^ (difference.cast_signed() >> 63).cast_unsigned()
 }

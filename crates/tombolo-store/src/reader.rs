@@ -1,4 +1,4 @@
-//! The reading end of a table.
+//! The read handle of a table.
 
 use crate::collections::{Collection, Collections};
 use crate::kept::Kept;
@@ -16,10 +16,10 @@ use tombolo_core::{EntryRef, Incarnation, Millis, PartKey, Sum};
 /// Number of keys of a range that are looked up in parallel.
 const BATCH: usize = 8;
 
-/// After how many keys that are not visible a scan ends a call.
+/// Number of invisible keys after which one call of a scan returns.
 const UNSEEN: usize = 4_096;
 
-/// The reading end of a table. Reads take no lock and never wait.
+/// The read handle of a table. Reads take no lock and never wait.
 ///
 /// A reader sees at most one entry per key: the one that the table's [`View`] makes of the visible
 /// siblings. An entry is visible if it has a value, has not expired at `now`, and its owner is not
@@ -44,8 +44,8 @@ impl Reader {
         self.records.lens.set_view(view);
     }
 
-    /// From now on only entries of `owners`, a sorted list, are shown; with none, those of all are.
-    /// A call that is at work goes by the list that it found.
+    /// Restricts readers to the entries of `owners`, a sorted list; `None` shows all entries. Reads
+    /// in progress finish with the old list.
     pub fn show_owners(&self, owners: Option<Arc<[Incarnation]>>) {
         debug_assert!(owners.as_ref().is_none_or(|owners| owners.is_sorted()));
         self.records.lens.show_owners(owners);
@@ -109,11 +109,12 @@ impl Reader {
         self.records.collections.record_in_page(PartKey::parse(key)?)
     }
 
-    /// The number under `key`, with its increments added. `None` if there are no increments, so
-    /// that its record alone counts.
+    /// The value of the counter under `key`, with its increments added. `None` if there are no
+    /// increments, so that the plain record is the value.
     #[inline]
     pub fn number(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<Kept> {
-        // A number that is set anew appears together with the resets of its increments.
+        // Read the base value under the index lock: a new base value becomes visible together with
+        // the resets of the increments.
         let number = |found: &Arc<Collection>| {
             let set = found.is_number().then(|| self.get(key, &now))?;
             found.number(set.as_ref().map(Kept::entry))
@@ -121,8 +122,8 @@ impl Reader {
         self.records.collections.look(key, &now, number).flatten().map(Kept)
     }
 
-    /// The number under `key`, and the name and the sum of the increments that `writer` goes on
-    /// with. `None` if it has to begin a sum.
+    /// The value of the counter under `key`, with the name and the sum that `writer` may extend.
+    /// `None` if the writer must start a new sum.
     pub fn own_sum(
         &self,
         key: &[u8],
@@ -154,21 +155,21 @@ impl Reader {
         }
     }
 
-    /// Number of bytes of all values, with their keys and what the store adds to each.
+    /// Memory use of all values in bytes, including keys and per-record overhead.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.records.bytes.load(Relaxed)
     }
 
-    /// Has reads note which records they use, for [`Reader::review`].
+    /// Turns the tracking of record accesses on or off, for [`Reader::review`].
     pub fn set_notes_use(&self, notes: bool) {
         self.records.notes_use.store(notes, Relaxed);
     }
 
-    /// Looks at the next few hundred records for eviction, from `place`; 0 is the first. Passes
-    /// each visible one to `see` with the level of its use: 0 for none, and one more for each time
-    /// that the number of uses doubles. Then lowers that level by `fade`. Returns the place of the
-    /// next records, 0 after the last ones. Of a small collection only the first record is passed.
+    /// Examines the next few hundred records for eviction, starting at `place` (0 at first). Passes
+    /// each visible record to `see` with its usage level: 0 for unused, plus one for each doubling
+    /// of the access count. Then lowers that level by `fade`. Returns the next place, 0 at the end.
+    /// For a small collection only the first record is passed.
     pub fn review(
         &self,
         place: u64,
@@ -218,7 +219,7 @@ impl Reader {
     }
 
     /// Prefetches the slots of `key`. Useful for a writer that has other work to do before the
-    /// write; it should then call [`Reader::arrive`].
+    /// write; the writer should then call [`Reader::arrive`].
     pub fn approach(&self, key: &[u8]) -> Spot {
         let hash = self.records.map.hash(key);
         self.records.map.pin().approach(hash);
@@ -243,12 +244,11 @@ impl Reader {
         });
     }
 
-    /// Goes on with a scan from `cursor` (0 starts one): shows `at_least` visible keys or some
-    /// more, and returns where to go on, 0 at the end. It shows fewer, maybe none, where most keys
-    /// are tombstones or hidden: a call never takes long.
+    /// Continues a scan from `cursor` (0 starts one): passes `at_least` visible keys or a few more
+    /// to `see`, and returns the next cursor, 0 at the end. A call may pass fewer keys, or none,
+    /// where most keys are tombstones or hidden, so that it never takes long.
     ///
-    /// Records that are there from the start of a scan to its end are shown as often as by
-    /// [`Reader::for_each`].
+    /// Records that exist throughout a scan are passed as often as by [`Reader::for_each`].
     pub fn scan(
         &self,
         cursor: u64,
@@ -302,7 +302,7 @@ impl Reader {
     }
 
     /// A visible key, selected by `dice`. For a random key, pass a random number. Members of small
-    /// collections come only if there is no other key.
+    /// collections are chosen only if there is no other key.
     pub fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
         let look = self.records.lens.look(|| now);
         let pick = |record: &Record| {
@@ -313,7 +313,7 @@ impl Reader {
             look.show_page(page, |key, _| found = Some(key.into()));
             found
         };
-        // The view is asked only for what the dice say, and on from there if it hides that.
+        // Apply the view only to the selected record, and move on to the next if the view hides it.
         let found = self.records.map.any(dice, |record| look.sees_any(record), pick);
         found.or_else(|| self.records.pages.any(dice, |_| true, in_page))
     }
@@ -326,12 +326,12 @@ pub struct Ordered<'a> {
 }
 
 impl Ordered<'_> {
-    /// Shows the visible keys from `from` to `to`, ascending, until `see` breaks off. Bounds that
-    /// contradict each other show nothing.
+    /// Passes the visible keys from `from` to `to` to `see`, in ascending order, until `see`
+    /// breaks. Contradictory bounds give an empty range.
     ///
-    /// Records that are there throughout are shown exactly once; others may be shown or not. The
-    /// first key is found in steps that grow with the logarithm of the table's size; keys whose
-    /// value expired or is hidden cost a lookup each.
+    /// Records that exist throughout the call are passed exactly once; others may be missing.
+    /// Finding the first key takes logarithmic time. Keys whose value is expired or hidden cost a
+    /// lookup each.
     pub fn range(
         &self,
         from: Bound<&[u8]>,
@@ -376,7 +376,8 @@ impl Ordered<'_> {
         let look = self.records.lens.look(|| now);
         let pin = self.records.map.pin();
         while batch.fill(prefix, &mut suffixes) {
-            // All keys of the batch are fetched from memory at once, not one after the other.
+            // Prefetch all keys of the batch in parallel, instead of waiting for memory once per
+            // key.
             pin.touch(batch.keys());
             for key in batch.keys() {
                 look.show(key, pin.get(key).as_deref(), |entry| match entry {

@@ -1,4 +1,4 @@
-//! The writing end of a table.
+//! The write handle of a table.
 
 use crate::collections::Collections;
 use crate::heap::Compaction;
@@ -16,29 +16,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tombolo_core::{Dot, EntryRef, Incarnation, PartKey, RESERVED, Store};
 
-/// Number of shards of a table. A shard that is full is moved to a larger array by the write that
-/// finds it so: at ten million records that moves some 40,000 pointers.
+/// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
+/// ten million records that copies about 40,000 pointers.
 pub const SHARDS: usize = 1 << SHARD_BITS;
 
 const SHARD_BITS: u32 = 8;
 
-/// Number of groups of slots that one step of a walk over records looks at: some 300 records.
+/// Number of slot groups that one step of a walk over records examines: about 300 records.
 const STEP: u64 = 64;
 
-/// The same for pages. Each has up to some hundred records, and 2 KiB.
+/// Number of slot groups that one step of a walk over pages examines. A page has up to a few
+/// hundred records in 2 KiB.
 const PAGES_STEP: u64 = 2;
 
-/// Number of records that a step of a walk looks at before it ends, where the shards are small.
+/// Minimum number of records that a step of a walk examines, even if it must cross small shards.
 const ENOUGH: usize = 256;
 
-/// Number of bytes of removed records that are freed at once. Small records are freed sooner, in
-/// groups of a certain number.
+/// Bytes of removed records after which their memory is freed. Small records are freed sooner, in
+/// groups of a fixed number.
 const REMOVED: usize = 512 << 10;
 
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Order {
-    /// No order.
+    /// Hash order, which is arbitrary.
     #[default]
     Hashed,
     /// Byte order. Adding and removing keys costs more, overwriting does not.
@@ -46,10 +47,11 @@ pub enum Order {
 }
 
 impl Records {
-    /// Creates the memory of an empty table. Returns its writing and its reading end.
+    /// Creates the store of an empty table. Returns its write handle and its read handle.
     ///
     /// The `seed` decides the order of a scan, so that a cursor is valid for every table with the
-    /// same seed. It should be secret: who knows it can find keys that slow the table down.
+    /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
+    /// table down.
     pub fn open(order: Order, seed: u64) -> (ConcurrentStore, Reader) {
         let (writer, map) = Map::open(SHARD_BITS, seed, STEP);
         let (pages_writer, pages) = Map::open(SHARD_BITS, seed, PAGES_STEP);
@@ -74,7 +76,7 @@ impl Records {
     }
 }
 
-/// The writing end of a table. There is only one: the type is not `Clone`, and [`Store::replace`]
+/// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::replace`]
 /// needs exclusive access.
 pub struct ConcurrentStore {
     records: Arc<Records>,
@@ -96,8 +98,8 @@ impl ConcurrentStore {
         self.records.bytes.load(Ordering::Relaxed)
     }
 
-    /// Does the step of a compaction that begins at `from`, at first 0: replaces records by equal
-    /// ones in better places. Returns where the next step begins, or none at the end.
+    /// Does one step of a compaction, starting at `from` (0 at first): moves records to the pages
+    /// that stay in use. Returns the start of the next step, or `None` at the end.
     pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
         let (is_page, position) = walk::split(from);
         let map = if is_page { &mut self.pages } else { &mut self.writer };
@@ -109,7 +111,8 @@ impl ConcurrentStore {
         let copies: Vec<Record> = items.filter_map(|(_, old)| old.moved(compaction)).collect();
         for copy in copies {
             map.place(copy.key()).put(copy.clone());
-            // The index of a large collection refers to the records of its members.
+            // Update the index of a large collection, which refers to the old records of its
+            // members.
             if let Some(part) = PartKey::parse(copy.key()).filter(|_| !is_page) {
                 self.records.collections.change().set(part, true, Some(&copy));
             }
@@ -117,11 +120,12 @@ impl ConcurrentStore {
         if next.is_none() {
             map.free_removed();
         }
+        // A step that ran out of budget may have skipped records, so it is repeated.
         if compaction.is_tired() { Some(from) } else { walk::after(is_page, next) }
     }
 
-    /// Replaces the content of a key by what `change` makes of it. Returns true if the key held
-    /// something.
+    /// Replaces the record of a key with the result of `change`. Returns true if the key had a
+    /// record.
     fn change(
         &mut self,
         key: &[u8],
@@ -156,7 +160,7 @@ impl ConcurrentStore {
         had
     }
 
-    /// Replaces the page of a collection by what `change` makes of it.
+    /// Replaces the page of a collection with the result of `change`.
     fn change_page(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
         let collections = &self.records.collections;
         let place = self.pages.place(key);
@@ -182,7 +186,8 @@ impl ConcurrentStore {
         self.count_bytes(before, after);
     }
 
-    /// Counts the bytes of a key, and frees what was removed if that is much.
+    /// Updates the byte count for a changed key, and frees removed records once enough have
+    /// accumulated.
     fn count_bytes(&mut self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
@@ -194,13 +199,14 @@ impl ConcurrentStore {
         }
     }
 
-    /// The records of a collection are in its page, or will be. The others are by themselves.
+    /// Returns true if the record `part` belongs in a page: its collection is packed or new, and
+    /// the table has no ordered index.
     fn is_packed(&self, part: PartKey<'_>) -> bool {
         let is_new = || !self.records.collections.is_spread(part.key);
         self.records.index.is_none() && (self.pages.get(part.key).is_some() || is_new())
     }
 
-    /// A copy of what a key holds. An open batch has not changed it.
+    /// A copy of the record of `key`, without the changes of an open batch.
     fn held(&self, key: &[u8]) -> Option<Record> {
         if let Some(part) = PartKey::parse(key)
             && let Some(page) = self.pages.get(part.key)
@@ -210,7 +216,7 @@ impl ConcurrentStore {
         self.writer.get(key).as_deref().cloned()
     }
 
-    /// Replaces events of a record that is in a page, or comes into one.
+    /// Replaces events of a record inside its collection's page, and creates the page if needed.
     fn replace_in_page(
         &mut self,
         part: PartKey<'_>,
@@ -225,7 +231,7 @@ impl ConcurrentStore {
         Ok(())
     }
 
-    /// Replaces a page. Readers see that in one step.
+    /// Replaces a page, atomically for readers.
     fn put_page(&mut self, key: &[u8], before: Option<&Record>, after: Option<Record>) {
         let is_there = after.is_some();
         self.records.collections.count_page(key, before, after.as_ref());
@@ -235,7 +241,7 @@ impl ConcurrentStore {
         }
     }
 
-    /// Sorts the changes of a batch into those of records and those of pages.
+    /// Splits the changes of a batch into changes of records and changes of pages.
     fn sort(&self, batch: Batch) -> (Changes, Changes) {
         let mut records = Changes::new();
         let mut packed: BTreeMap<Box<[u8]>, Changes> = BTreeMap::new();
@@ -267,11 +273,11 @@ impl ConcurrentStore {
     }
 }
 
-/// The future content of some keys.
+/// The new records of some keys; `None` removes the key.
 type Changes = Vec<(Box<[u8]>, Option<Record>)>;
 
 impl Default for ConcurrentStore {
-    /// An unordered store without a reading end, which is the same in every run.
+    /// An unordered store without a read handle, with a fixed seed for reproducible runs.
     fn default() -> Self {
         Records::open(Order::Hashed, 0).0
     }
@@ -303,12 +309,14 @@ impl Store for ConcurrentStore {
         };
         if !self.is_packed(part) {
             let records = Arc::clone(&self.records);
-            // Readers of collections wait until the index has the change, too.
+            // Lock the index first, so that readers of collections wait until the index has the
+            // change too.
             let mut collections = records.collections.change();
             let had = self.change(key, |old| Record::replaced(key, old, gone, new));
             collections.set(part, had, self.writer.get(key).as_deref());
         } else if self.replace_in_page(part, gone, new).is_err() {
-            // All records leave the page together.
+            // The change does not fit the page. Use a batch, so that all records leave the page
+            // atomically.
             self.begin();
             self.replace(key, gone, new);
             self.commit();
@@ -324,6 +332,7 @@ impl Store for ConcurrentStore {
         let Some(batch) = self.batch.take() else { return };
         let (changes, pages) = self.sort(batch);
         let page = |store: &ConcurrentStore, key: &[u8]| store.pages.get(key).as_deref().cloned();
+        // Replacing a single page is atomic by itself, and needs no pending records.
         if changes.is_empty() && pages.len() == 1 {
             for (key, after) in pages {
                 self.put_page(&key, page(self, &key).as_ref(), after);
@@ -355,7 +364,7 @@ impl Store for ConcurrentStore {
                 collections.set(part, *had, self.writer.get(key).as_deref());
             }
         }
-        // This store makes all changes of the batch visible at once.
+        // This one atomic store makes all changes of the batch visible at once.
         committed.store(true, Ordering::Release);
         for (key, _) in keys {
             self.change(&key, |record| record.and_then(Record::settled));
@@ -399,7 +408,8 @@ impl Store for ConcurrentStore {
             }
             next = walk::after(is_page, step.next);
         }
-        // Nobody walks over a table across the end of a batch. So its changes may have any place.
+        // No walk spans the commit of a batch, so its pending changes may be visited at any
+        // position.
         for (key, record) in self.batch.iter().flatten() {
             let place = walk::place(false, self.records.map.position(key));
             if place >= from && next.is_none_or(|next| place < next) {

@@ -1,4 +1,5 @@
-//! Places in a walk over a table: first the pages of small collections, then all other records.
+//! Cursors (*places*) of a walk over a table: first the pages of small collections, then all other
+//! records.
 //!
 //! When a collection outgrows its page, its members become records of their own. They then lie
 //! further ahead in a walk, never behind. So a walk may meet a member twice, but never misses one.
@@ -6,20 +7,21 @@
 use crate::map::{Map, Ref, UNWALKED_BITS};
 use crate::record::Record;
 
-/// The first place of the records.
+/// The cursor at which a walk moves from the pages to the records.
 pub(crate) const RECORDS: u64 = 1 << 63;
 
-/// Returns true if a place is among the pages, and the position there or among the records.
+/// Splits a walk cursor into a flag, true for the pages, and the position in that map.
 pub(crate) fn split(place: u64) -> (bool, u64) {
     (place < RECORDS, place << 1)
 }
 
-/// The place of a position. It stands for two positions, but steps begin at even ones.
+/// The walk cursor of a map position. The lowest bit is dropped, which is safe because steps begin
+/// at even positions.
 pub(crate) fn place(is_page: bool, position: u64) -> u64 {
     position >> 1 | if is_page { 0 } else { RECORDS }
 }
 
-/// The place at which a walk goes on whose step ended before the position `next`.
+/// The cursor at which a walk continues after a step that ended before the position `next`.
 pub(crate) fn after(is_page: bool, next: Option<u64>) -> Option<u64> {
     match next {
         Some(next) => Some(place(is_page, next)),
@@ -38,12 +40,12 @@ pub(crate) fn each(map: &Map<Record>, mut see: impl FnMut(&Record)) {
     }
 }
 
-/// Goes on with a scan of a map from `cursor` (0 starts one) until `see` returns true. Returns the
-/// cursor to go on at, 0 at the end. Items with the same cursor, which practically never occur, are
-/// still passed together.
+/// Continues a scan of a map from `cursor` (0 starts one) until `see` returns true. Returns the
+/// next cursor, 0 at the end. Items with the same cursor, which practically never occur, are still
+/// passed together.
 pub(crate) fn scan(map: &Map<Record>, cursor: u64, mut see: impl FnMut(&Record) -> bool) -> u64 {
     let mut enough = false;
-    // A cursor that no scan returned may be too large.
+    // A cursor that did not come from a scan may be too large.
     let mut next = cursor.checked_mul(1 << UNWALKED_BITS);
     while let Some(from) = next.filter(|_| !enough) {
         let pin = map.pin();
@@ -53,7 +55,7 @@ pub(crate) fn scan(map: &Map<Record>, cursor: u64, mut see: impl FnMut(&Record) 
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
         let mut last = None;
         for (cursor, item) in found {
-            // A cursor cannot point between two keys that have the same one.
+            // Do not stop between two keys with the same cursor: no cursor could resume there.
             if enough && last != Some(cursor) {
                 return cursor;
             }

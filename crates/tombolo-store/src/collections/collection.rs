@@ -1,4 +1,4 @@
-//! A collection as it is at one moment.
+//! A consistent snapshot of one collection.
 
 use super::member::Members;
 use super::spread::Spread;
@@ -9,13 +9,14 @@ use std::sync::Arc;
 use tombolo_core::{CollectionType, Dot, EntryRef, Lifetime, Millis, PartKey, Sum};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Bytes that a collection takes beside its page: a slot of the map, and the allocator's.
+/// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
+/// header.
 const PAGE: usize = 24;
 
-/// Bytes that a collection without a page takes beside its members.
+/// Overhead in bytes of an unpacked collection, besides its members.
 const SPREAD: usize = 400;
 
-/// Bytes that a member takes beside its name, its value and the key, if it is in no page.
+/// Overhead in bytes of a member that has its own record, besides name, value and key.
 const MEMBER: usize = 90;
 
 /// All members under one key, and their lifetime.
@@ -34,22 +35,22 @@ impl fmt::Debug for Collection {
 enum Form {
     /// A small collection, whose records are together in a page.
     Packed(Packed),
-    /// Any other, with a record for each member.
+    /// A collection with a separate record for each member.
     Spread(Spread),
 }
 
-/// A collection in a page, at one moment.
+/// A snapshot of a collection that is packed into a page.
 #[derive(Clone)]
 struct Packed {
     page: Record,
     members: Members,
     lifetime: Option<Lifetime>,
-    /// True if the lifetime hides the members. It hides all of them or none.
+    /// True if the lifetime hides the members. In a page, either all members are hidden or none.
     is_over: bool,
 }
 
 impl Packed {
-    /// The members that have a value, with their newest one.
+    /// The members that have a value, each with its newest entry.
     fn entries(&self) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> {
         let page = Page::of(&self.page);
         let part = move |name| PartKey::member(self.members.of(), page.key(), name);
@@ -96,7 +97,7 @@ impl Collection {
         }
     }
 
-    /// The collection with a record for each member, to be changed.
+    /// Converts the collection to one record per member, and returns it for modification.
     pub(super) fn spread_mut(&mut self) -> &mut Spread {
         if let Form::Packed(packed) = &self.0 {
             let page = Page::of(&packed.page);
@@ -114,7 +115,7 @@ impl Collection {
         }
     }
 
-    /// The key.
+    /// The key of the collection.
     pub fn key(&self) -> &[u8] {
         match &self.0 {
             Form::Packed(packed) => packed.page.key(),
@@ -132,18 +133,18 @@ impl Collection {
         }
     }
 
-    /// Returns true if the members are the increments of a number, which is a string.
+    /// Returns true if the members are the increments of a counter, which readers see as a string.
     pub fn is_number(&self) -> bool {
         self.members().is_some_and(|members| members.of() == CollectionType::Counter)
     }
 
-    /// The number that readers see, if the members are increments: the value that was `set` and all
-    /// of them.
+    /// The value that readers see if the collection is a counter: the base value `set` plus all
+    /// increments.
     pub(crate) fn number(&self, set: Option<EntryRef<'_>>) -> Option<Record> {
         self.spread()?.number(set)
     }
 
-    /// Number of types that the members have. Readers see only one.
+    /// Number of collection types that have members under this key. Readers see only one type.
     pub fn types(&self) -> usize {
         self.spread().map_or(self.members().iter().len(), |spread| spread.shown().len())
     }
@@ -168,7 +169,7 @@ impl Collection {
         packed.into_iter().flat_map(Packed::entries).chain(spread)
     }
 
-    /// The keys of these records, each with the sum that the record holds, if it holds one.
+    /// The keys of the members' records, each with the record's sum if it holds one.
     pub fn records(&self) -> impl Iterator<Item = (PartKey<'_>, Option<Sum>)> {
         let sum = |value: Option<&[u8]>| value.and_then(Sum::parse);
         self.entries().map(move |(part, entry)| {
@@ -176,7 +177,7 @@ impl Collection {
         })
     }
 
-    /// Number of bytes that the collection takes, about.
+    /// Approximate memory use of the collection, in bytes.
     pub fn bytes(&self) -> usize {
         let Some(packed) = self.packed() else {
             let size = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
@@ -188,7 +189,8 @@ impl Collection {
         PAGE + packed.page.length()
     }
 
-    /// Notes that the collection was used, for eviction. One record stands for all.
+    /// Records an access to the collection, for eviction. One record represents the whole
+    /// collection.
     pub(crate) fn note_use(&self) {
         match &self.0 {
             Form::Packed(packed) => packed.page.note_use(),
@@ -196,8 +198,8 @@ impl Collection {
         }
     }
 
-    /// A number that changes with each write to the members, and is the same on nodes that have the
-    /// same.
+    /// A hash that changes with each write to the members, and is equal on nodes with the same
+    /// writes.
     pub fn fingerprint(&self) -> u64 {
         let mark = |(_, entry): (PartKey<'_>, EntryRef<'_>)| {
             let Dot { origin, seq } = entry.dot;
@@ -215,7 +217,7 @@ impl Collection {
         packed.flat_map(Packed::entries).map(|(part, _)| part).chain(spread)
     }
 
-    /// Shows what the collection would be at `now` if a record of it held `entry`.
+    /// Changes this snapshot as if the record `part` held `entry` at `now`.
     pub fn apply(&mut self, part: PartKey<'_>, entry: Option<EntryRef<'_>>, now: Millis) {
         let record = entry.map(|entry| Record::new(&part.to_bytes(), entry));
         let spread = self.spread_mut();
@@ -223,14 +225,14 @@ impl Collection {
         spread.settle(now);
     }
 
-    /// Returns true if nothing has changed between two looks at a collection. The caller must hold
+    /// Returns true if two snapshots show that the collection has not changed. The caller must hold
     /// both.
     pub fn is_same(self: &Arc<Collection>, other: &Arc<Collection>) -> bool {
         match (&self.0, &other.0) {
             (Form::Packed(one), Form::Packed(other)) => {
                 one.page.is_same(&other.page) && one.is_over == other.is_over
             }
-            // A change copies a collection that somebody holds.
+            // A write copies a collection that a reader holds, so pointer equality means no change.
             _ => Arc::ptr_eq(self, other),
         }
     }

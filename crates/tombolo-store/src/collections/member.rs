@@ -41,7 +41,7 @@ impl<'a> Member<'a> {
         self.expires
     }
 
-    /// True if the member has not expired by itself.
+    /// True if the member's own expiry has not passed at `now`.
     pub fn is_visible(self, now: Millis) -> bool {
         self.expires.is_none_or(|at| now < at)
     }
@@ -56,11 +56,10 @@ impl<'a> Member<'a> {
     }
 }
 
-/// The record of a member, in a sequence of those of a collection.
+/// The record of a member, as an item of a sorted sequence.
 #[derive(Clone)]
 pub(super) struct Listed {
-    /// First criterion of the order. It is kept here, so that comparing members seldom touches
-    /// their records.
+    /// Primary sort key, stored here so that comparing members seldom touches their records.
     pub(super) order: u64,
     pub(super) record: Record,
 }
@@ -81,7 +80,7 @@ impl Listed {
     }
 }
 
-/// A number whose order is that of the scores.
+/// Maps a score to an integer with the same sort order.
 fn order_of_score(score: f64) -> u64 {
     // Adding zero turns -0 into 0, so that both have the same order.
     let bits = (score + 0.0).to_bits();
@@ -98,16 +97,16 @@ fn order_of_name(of: CollectionType, name: &[u8]) -> u64 {
     }
 }
 
-/// The members of one type under one key.
+/// The members of one collection type under one key.
 #[derive(Clone)]
 pub struct Members {
     of: CollectionType,
-    /// The page that has all members of a small collection. The sequences are then empty.
+    /// The page with all members of a small collection. The sorted sequences are then empty.
     page: Option<Record>,
     /// Number of members in the page.
     in_page: usize,
     by_name: Ranked<Listed>,
-    /// The same members by their scores, if this is a sorted set.
+    /// The members sorted by score, if this is a sorted set.
     by_score: Ranked<Listed>,
     /// The records of those members that have increments.
     summed: Ranked<Summed>,
@@ -131,13 +130,13 @@ impl Members {
         }
     }
 
-    /// The members in the page that a record has.
+    /// The members in the page that `record` holds.
     pub(super) fn of_page(record: &Record, page: Page<'_>) -> Members {
         let of = page.members_of().unwrap_or(CollectionType::Set);
         Members { page: Some(record.clone()), in_page: page.len(), ..Members::new(of) }
     }
 
-    /// No members, for keys that have none.
+    /// An empty set of members, for keys without a collection.
     pub fn none() -> &'static Members {
         static NONE: LazyLock<Members> = LazyLock::new(|| Members::new(CollectionType::Set));
         &NONE
@@ -152,7 +151,7 @@ impl Members {
         self.of
     }
 
-    /// Number of members. Fields that have expired by themselves count until they are swept.
+    /// Number of members. Individually expired fields count until they are swept.
     pub fn len(&self) -> usize {
         self.in_page + self.by_name.len()
     }
@@ -183,7 +182,7 @@ impl Members {
         })
     }
 
-    /// Number of members of a sorted set whose score and name come before these.
+    /// Number of members of a sorted set that sort before `score` and `name`.
     pub fn count_before(&self, score: f64, name: &[u8]) -> usize {
         let spot = (order_of_score(score), name);
         let packed = self.packed();
@@ -214,11 +213,12 @@ impl Members {
         all
     }
 
-    /// Goes on with a scan from `cursor` (0 starts one). Shows some `count` members, and returns
-    /// the next cursor, 0 at the end. Members that are there throughout a scan are shown once. The
-    /// members of a small collection are shown together.
+    /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `see`, and
+    /// returns the next cursor, 0 at the end. Members that exist throughout a scan are passed once.
+    /// The members of a small collection are passed in one call.
     pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(Member<'_>)) -> u64 {
-        // Another node, on which the collection is not packed, may have begun the scan.
+        // Honour the cursor: the scan may have begun on another node, where the collection is not
+        // packed.
         let is_left = |member: &Member<'_>| place_of(order_of_name(self.of, member.name)) >= cursor;
         let packed = self.packed().into_iter();
         packed.filter(|member| cursor == 0 || is_left(member)).for_each(&mut see);
@@ -233,7 +233,7 @@ impl Members {
     fn packed(&self) -> Vec<Member<'_>> {
         let members = self.page().into_iter().flat_map(Page::members);
         let mut members: Vec<_> = members.map(|(name, entry)| Member::new(name, entry)).collect();
-        // As in a large collection, so that all nodes have the same order, packed or not.
+        // Sort like a large collection, so that all nodes have the same order, packed or not.
         match self.of {
             CollectionType::SortedSet => {
                 members.sort_unstable_by(|one, other| by_score(*one).cmp(&by_score(*other)));
@@ -243,13 +243,13 @@ impl Members {
         members
     }
 
-    /// The value of a counter whose own value is `base`.
+    /// The value of a counter: its base value `base` plus all increments.
     pub fn count(&self, base: Option<&[u8]>) -> Vec<u8> {
         let totals = self.by_name.iter().filter_map(|sum| total_of(&sum.record));
         add(base, totals.fold(Total::default(), |one, other| one + other))
     }
 
-    /// The increments of a member that no reset has seen, by their names.
+    /// The sums of a member's increments that no reset has cancelled, with their names.
     pub fn increments(&self, name: &[u8]) -> impl Iterator<Item = (&[u8], Sum)> {
         let summed = self.summed.find((order_of_name(self.of, name), name));
         let sums = summed.into_iter().flat_map(|summed| &summed.sums);
@@ -258,7 +258,7 @@ impl Members {
         })
     }
 
-    /// The value that a member was set to last, without its increments.
+    /// The last value that a member was set to, without its increments.
     pub fn set_value(&self, name: &[u8]) -> Option<&[u8]> {
         match self.summed.find((order_of_name(self.of, name), name)) {
             Some(summed) => summed.base_value(),
@@ -274,7 +274,7 @@ impl Members {
         }
     }
 
-    /// Replaces the record of the name `name` by `record`.
+    /// Replaces the record called `name` with `record`.
     pub(super) fn set(&mut self, role: Role, name: &[u8], record: Option<Record>) {
         let is_sum = matches!(role, Role::Increments(_));
         let member = if is_sum { member_of(name) } else { name };
@@ -306,7 +306,7 @@ impl Members {
         self.show(order, member, shown);
     }
 
-    /// Has readers see `record` for a member.
+    /// Makes `record` the visible record of a member; `None` removes the member.
     fn show(&mut self, order: u64, name: &[u8], record: Option<Record>) {
         let old = match record.clone() {
             Some(record) => self.by_name.insert(Listed { order, record }),
@@ -325,7 +325,7 @@ impl Members {
         }
     }
 
-    /// All records, as they are in the table.
+    /// All records as the table stores them, with increments separate from base values.
     pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
         let plain = self.by_name.iter().map(|listed| &listed.record);
         let is_whole = |record: &&Record| {
@@ -339,25 +339,25 @@ impl Members {
     }
 }
 
-/// The place of a member in the order of scores.
+/// The sort key of a member in score order.
 fn by_score(member: Member<'_>) -> (u64, &[u8]) {
     (order_of_score(member.score()), member.name)
 }
 
-/// The cursor at which a scan meets the items with this number.
+/// The scan cursor for items with this sort number.
 pub(super) fn place_of(number: u64) -> u64 {
     number >> UNWALKED_BITS
 }
 
-/// Shows some `count` items from `cursor` on. Returns the cursor to go on at, 0 at the end. Items
-/// that have the same cursor are shown together.
+/// Passes about `count` items from `cursor` on to `see`. Returns the next cursor, 0 at the end.
+/// Items that have the same cursor are passed in the same call.
 pub(super) fn scan<T: Item>(
     items: &Ranked<T>,
     cursor: u64,
     count: usize,
     mut see: impl FnMut(&T),
 ) -> u64 {
-    // A cursor that no scan returned may be too large.
+    // A cursor that did not come from a scan may be too large.
     let Some(first) = cursor.checked_mul(1 << UNWALKED_BITS) else { return 0 };
     let start = items.rank((first, &[]));
     let mut last = cursor;

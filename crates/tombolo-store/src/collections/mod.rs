@@ -1,10 +1,9 @@
-//! The collections of a table: for each key with members their number, their order and their
-//! lifetime.
+//! The collections of a table: for each key, the count, order and lifetime of its members.
 //!
-//! Each member is a record for the replication (see `tombolo_core::PartKey`). The records of a
-//! small collection lie in one page (`page.rs`), which is all that readers need. The records of a
-//! large one are among those of the table, and have an index, which changes in the same write.
-//! Readers get a collection as it is at one moment, and can keep it for as long as they like.
+//! Each member is replicated as a record (see `tombolo_core::PartKey`). The records of a small
+//! collection lie in one page (`page.rs`), which is all that readers need. The records of a large
+//! one are among those of the table, and have an index, which changes in the same write. Readers
+//! get a collection as a consistent snapshot, and can keep it for as long as they like.
 
 mod collection;
 mod member;
@@ -29,7 +28,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
 use tombolo_core::{Lifetime, Millis, PartKey};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The key of a collection, in the order of scans.
+/// The key of a collection, with its position in scan order.
 #[derive(Clone)]
 struct Placed {
     /// The position that a page of the collection would have.
@@ -47,7 +46,7 @@ impl Item for Placed {
     }
 }
 
-/// A function that is told the key of each collection that got a member.
+/// A callback that receives the key of each collection that gained a member.
 type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The collections of one table.
@@ -57,16 +56,16 @@ pub struct Collections {
     packed: AtomicUsize,
     /// Number of pages with members.
     packed_shown: AtomicUsize,
-    /// The collections that are in no page.
+    /// The index of the collections that are not packed into a page.
     state: RwLock<State>,
-    /// Number of collections that are in no page. Without any, readers are spared the lock.
+    /// Number of collections that are not packed. While it is 0, readers skip the lock.
     spread: AtomicUsize,
     /// Number of records of the table that belong to collections.
     records: AtomicUsize,
     listener: OnceLock<Listener>,
 }
 
-/// Number of maps into which the keys are spread, so that none takes long to grow.
+/// Number of hash maps over which the keys are spread, so that growing one map stays fast.
 const MAPS: usize = 64;
 
 type Map = HashMap<Arc<[u8]>, Arc<Collection>, RandomState>;
@@ -74,11 +73,11 @@ type Map = HashMap<Arc<[u8]>, Arc<Collection>, RandomState>;
 struct State {
     /// The collections, in the map that the hash of their key chooses.
     by_key: [Map; MAPS],
-    /// The same keys, for scans.
+    /// The keys of the indexed collections, in scan order.
     in_order: Ranked<Placed>,
     /// Number of keys with members that readers see.
     shown: usize,
-    /// The keys that have a lifetime, by their deadlines, also those of pages.
+    /// The keys that have a lifetime, sorted by deadline, including those of packed collections.
     due: BTreeSet<(Millis, Box<[u8]>)>,
 }
 
@@ -104,7 +103,8 @@ impl Collections {
     /// True if no key has members.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        // In this order, because a collection that outgrows its page is counted twice for a moment.
+        // Read in this order, because a collection that outgrows its page is briefly counted in
+        // both.
         self.packed() == 0 && self.spread() == 0
     }
 
@@ -114,13 +114,13 @@ impl Collections {
         self.packed.load(Ordering::Acquire)
     }
 
-    /// Number of collections that are in no page.
+    /// Number of collections that are not packed into a page.
     #[inline]
     fn spread(&self) -> usize {
         self.spread.load(Ordering::Acquire)
     }
 
-    /// Number of keys with members. An expired one counts until somebody looks at it.
+    /// Number of keys with members. An expired collection counts until it is next accessed.
     pub fn len(&self) -> usize {
         self.packed_shown.load(Ordering::Relaxed) + self.read(|state| state.shown)
     }
@@ -130,22 +130,23 @@ impl Collections {
         self.records.load(Ordering::Relaxed)
     }
 
-    /// Counts a record that had a value, and has one now.
+    /// Updates the record count for a record that `had` a value before a change, and `has` one
+    /// after it.
     pub(crate) fn count_record(&self, had: bool, has: bool) {
         change(&self.records, had.into(), has.into());
     }
 
-    /// Counts the pages of the table before one is added.
+    /// Increments the page count. Call this before the page is added.
     pub(crate) fn add_page(&self) {
         self.packed.fetch_add(1, Ordering::Release);
     }
 
-    /// Counts the pages of the table after one was removed.
+    /// Decrements the page count. Call this after the page was removed.
     pub(crate) fn remove_page(&self) {
         self.packed.fetch_sub(1, Ordering::Release);
     }
 
-    /// Counts the change of a page.
+    /// Updates the counters and the deadline index for a change of a page.
     pub(crate) fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
         let len = |page: Option<&Record>| page.map_or(0, |page| Page::of(page).len());
         let deadline = |page: Option<&Record>| {
@@ -162,12 +163,12 @@ impl Collections {
         }
     }
 
-    /// Tells the listener that a collection got a member.
+    /// Notifies the listener that a collection gained a member.
     pub(crate) fn tell(&self, key: &[u8]) {
         self.listener.get().into_iter().for_each(|listener| listener(key));
     }
 
-    /// The page of a collection, if it is in one.
+    /// The page of a collection, if the collection is packed.
     #[inline]
     fn page(&self, key: &[u8]) -> Option<Record> {
         if self.packed() == 0 {
@@ -176,17 +177,17 @@ impl Collections {
         self.pages.pin().get(key)?.shown().first().cloned()
     }
 
-    /// A record of a collection, if that is in a page.
+    /// A record of a collection, if the collection is packed into a page.
     pub(crate) fn record_in_page(&self, part: PartKey<'_>) -> Option<Record> {
         Page::of(&self.page(part.key)?).record_of(part)
     }
 
-    /// True if a key has a collection that is in no page.
+    /// True if a key has a collection that is not packed into a page.
     pub(crate) fn is_spread(&self, key: &[u8]) -> bool {
         self.spread() > 0 && self.read(|state| state.find(key).is_some())
     }
 
-    /// True if a key has records of a collection, whatever readers see of them.
+    /// True if a key has records of a collection, visible or not.
     #[inline]
     pub fn has(&self, key: &[u8]) -> bool {
         self.page(key).is_some() || self.is_spread(key)
@@ -201,9 +202,8 @@ impl Collections {
         }
     }
 
-    /// Calls `look` with the collection of a key as it is at `now`. If it is in no page, no member
-    /// changes meanwhile, and no batch that changes members becomes visible. So `look` must be
-    /// short.
+    /// Calls `look` with the unpacked collection of a key as it is at `now`. No member changes
+    /// meanwhile, and no batch that changes members becomes visible. So `look` must be short.
     pub(crate) fn look<R>(
         &self,
         key: &[u8],
@@ -220,22 +220,22 @@ impl Collections {
         if spread.is_settled(now) {
             return (!spread.is_bare()).then(|| look(found));
         }
-        // The lifetime has ended since the last look. The first reader hides the members, for which
-        // it needs the lock to write.
+        // The lifetime has ended since the last read. The first reader hides the members, which
+        // needs the write lock.
         drop(state);
         let mut state = self.write();
         state.change(key, self.pages.position(key), |collection| collection.settle(now));
         state.find(key).map(look)
     }
 
-    /// Goes on with a scan of the keys from `cursor` (0 starts one). Shows some `count` of them,
-    /// and returns the next cursor, 0 at the end. Another node can go on with it, whatever
-    /// collections are in pages there.
+    /// Continues a scan of the collections from `cursor` (0 starts one). Passes about `count` of
+    /// them to `see`, and returns the next cursor, 0 at the end. The cursor is also valid on
+    /// another node, whichever collections are packed there.
     pub fn scan(&self, cursor: u64, count: usize, see: impl FnMut(&Arc<Collection>)) -> u64 {
         let mut found: Vec<Arc<Collection>> = Vec::new();
         let mut left = count;
-        // The pages come first. So a collection that outgrows its page now is shown perhaps twice,
-        // but at least once.
+        // Scan the pages first. A collection that outgrows its page meanwhile may then be seen
+        // twice, but is never missed.
         let packed = walk::scan(&self.pages, cursor, |page| {
             found.extend(as_collection(page));
             left = left.saturating_sub(1);
@@ -246,16 +246,17 @@ impl Collections {
                 found.extend(state.find(&placed.key).cloned());
             })
         });
-        // Each of the two may have gone further than the other. 0 stands for the end.
+        // The two scans may have advanced differently, so continue at the lower cursor. 0 stands
+        // for the end.
         let next = [spread, packed].into_iter().filter(|next| *next > 0).min().unwrap_or(0);
         found.retain(|it| next == 0 || member::place_of(self.pages.position(it.key())) < next);
-        // Without the lock, because `see` may read the table, which then looks into this index.
+        // Call `see` without the lock, because it may read the table, which uses this index.
         found.iter().for_each(see);
         next
     }
 
     /// A collection that `dice` selects. For a random one, pass a random number. `None` if there is
-    /// none, or only the remains of one.
+    /// no collection, or only leftover records of one.
     pub fn any(&self, dice: u64) -> Option<Arc<Collection>> {
         let spread = self.spread();
         let rank = (dice % (self.packed() + spread).max(1) as u64) as usize;
@@ -265,7 +266,7 @@ impl Collections {
         self.pages.any(dice, |page| !page.shown().is_empty(), as_collection)
     }
 
-    /// Some collections whose deadline is `now` or earlier, or whose lifetime was taken away.
+    /// At most `most` collections whose deadline is `now` or earlier, or whose expiry was removed.
     pub fn due(&self, now: Millis, most: usize) -> Vec<Arc<Collection>> {
         if self.is_empty() {
             return Vec::new();
@@ -278,9 +279,9 @@ impl Collections {
         keys.iter().filter_map(|key| self.get(key, || now)).collect()
     }
 
-    /// Registers a function that is told the key of each collection that gets a member from now on.
-    /// It is called while the table is locked. So it must be short and must not use the table. Only
-    /// the first call of this method has an effect.
+    /// Registers a callback that receives the key of each collection that gains a member from now
+    /// on. The callback runs while the table is locked, so it must be short and must not use the
+    /// table. Only the first call of this method has an effect.
     pub fn listen(&self, listener: Listener) {
         let _ = self.listener.set(listener);
     }
@@ -299,14 +300,15 @@ impl Collections {
     }
 }
 
-/// The collection in a page. Whoever asked for it decides if its lifetime is over.
+/// The collection in a page, as it is before its deadline. The caller must check if the collection
+/// has expired.
 fn as_collection(page: &Record) -> Option<Arc<Collection>> {
     let page = page.shown().first()?;
     let before_deadline = || Page::of(page).lifetime().unwrap_or_default().floor;
     Collection::of_page(page.clone(), before_deadline).map(Arc::new)
 }
 
-/// Adds to a counter what is there now, and subtracts what was there before.
+/// Adjusts a counter by the difference between `after` and `before`.
 fn change(counter: &AtomicUsize, before: usize, after: usize) {
     if after != before {
         counter.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
@@ -329,7 +331,7 @@ impl State {
         self.by_key[map_of(key)].get(key)
     }
 
-    /// Changes the collection of a key, and all that is counted about it.
+    /// Changes the collection of a key, and updates the counters and indexes.
     fn change(&mut self, key: &[u8], position: u64, change: impl FnOnce(&mut Spread)) {
         let map = &mut self.by_key[map_of(key)];
         let place = match map.get_mut(key) {
@@ -341,7 +343,7 @@ impl State {
                 map.entry(key).or_insert(Arc::new(new))
             }
         };
-        // Readers may keep the collection as it was. Only then is it copied.
+        // Copy on write: the collection is cloned only if a reader still holds it.
         let collection = Arc::make_mut(place).spread_mut();
         let was_shown = !collection.shown().is_empty();
         let deadline = |collection: &Spread| collection.lifetime().map(|it| it.deadline);
@@ -349,7 +351,7 @@ impl State {
         change(collection);
         let is_shown = !collection.shown().is_empty();
         let after = deadline(collection);
-        // A collection without members stays while records are left that readers do not see.
+        // A collection without visible members stays in the index while hidden records are left.
         let is_gone = collection.records == 0;
         self.shown = self.shown + usize::from(is_shown) - usize::from(was_shown);
         if is_gone {
@@ -373,7 +375,7 @@ fn map_of(key: &[u8]) -> usize {
     xxh3_64(key) as usize % MAPS
 }
 
-/// A change of the index under way. Readers wait for its end.
+/// A write lock on the index of collections. Readers wait until the lock is dropped.
 pub(crate) struct Changing<'a> {
     collections: &'a Collections,
     state: RwLockWriteGuard<'a, State>,
@@ -383,7 +385,7 @@ impl Changing<'_> {
     /// Replaces a record of a collection by `record`. `had` is true if the record was there before.
     pub(crate) fn set(&mut self, part: PartKey<'_>, had: bool, record: Option<&Record>) {
         let PartKey { role, key, name } = part;
-        // In a batch, a record that goes is still there.
+        // During a batch commit, a deleted record remains as a placeholder without events.
         let record = record.filter(|record| !record.events().is_empty());
         let position = self.collections.pages.position(key);
         self.state.change(key, position, |collection| {

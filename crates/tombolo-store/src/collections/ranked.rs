@@ -1,8 +1,8 @@
 //! Sorted sequences that know the rank of each item.
 //!
 //! A sequence is a B+ tree whose nodes count the items below them. Clones share all nodes, and a
-//! change copies only the nodes on its path that are shared. So a reader can keep a sequence as it
-//! is for the price of a pointer, while the writer goes on.
+//! change copies only the nodes on its path that are shared. So a reader can keep a snapshot of a
+//! sequence for the cost of a pointer, while the writer continues.
 
 use std::iter;
 use std::ops::Range;
@@ -15,40 +15,40 @@ const MOST: usize = 64;
 /// leave room for growth.
 const FEW: usize = MOST / 4;
 
-/// The place of an item: numbers first, and bytes among equal numbers. Comparing numbers does not
-/// touch the memory of the items.
+/// The sort key (*place*) of an item: a number, then bytes to break ties. Comparing numbers does
+/// not touch the memory of the items.
 pub type Spot<'a> = (u64, &'a [u8]);
 
 /// An item of a [`Ranked`] sequence.
 pub trait Item: Clone {
-    /// The number of the item's place, which the item itself holds.
+    /// The numeric part of the item's sort key, stored in the item itself.
     fn number(&self) -> u64;
 
-    /// The bytes of the item's place. No two items of a sequence have the same place.
+    /// The bytes of the item's sort key. No two items of a sequence have the same sort key.
     fn name(&self) -> &[u8];
 
-    /// The place of the item.
+    /// The sort key of the item.
     fn spot(&self) -> Spot<'_> {
         (self.number(), self.name())
     }
 
-    /// True if the item is before a place. Looks at the name only if the numbers are equal, because
+    /// True if the item sorts before `spot`. Reads the name only if the numbers are equal, because
     /// each name is a cache miss.
     fn is_before(&self, spot: Spot<'_>) -> bool {
         self.number() < spot.0 || self.number() == spot.0 && self.name() < spot.1
     }
 
-    /// True if the item is at a place.
+    /// True if the item has the sort key `spot`.
     fn is_at(&self, spot: Spot<'_>) -> bool {
         self.number() == spot.0 && self.name() == spot.1
     }
 }
 
-/// A sorted sequence. All operations on one item take steps that grow with the logarithm of its
-/// length.
+/// A sorted sequence. Every operation on one item takes logarithmic time.
 #[derive(Clone, Debug)]
 pub struct Ranked<T> {
-    /// `None` while there are no items: most small collections have sequences without any.
+    /// The root node; `None` while the sequence is empty, as most sequences of small collections
+    /// are.
     root: Option<Arc<Node<T>>>,
     len: usize,
 }
@@ -61,9 +61,9 @@ enum Node<T> {
 
 #[derive(Clone, Debug)]
 struct Child<T> {
-    /// The number of the first item's place.
+    /// The numeric sort key of the first item in the subtree.
     low: u64,
-    /// Number of items below.
+    /// Number of items in the subtree.
     len: usize,
     node: Arc<Node<T>>,
 }
@@ -85,7 +85,7 @@ impl<T: Item> Ranked<T> {
         self.len == 0
     }
 
-    /// Adds an item, or replaces the one at the same place, which it returns.
+    /// Adds an item. Replaces and returns an existing item with the same sort key.
     pub fn insert(&mut self, item: T) -> Option<T> {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
         let (old, split) = insert(root, item);
@@ -97,9 +97,9 @@ impl<T: Item> Ranked<T> {
         old
     }
 
-    /// Removes the item at a place, and returns it.
+    /// Removes and returns the item with the sort key `spot`.
     pub fn remove(&mut self, spot: Spot<'_>) -> Option<T> {
-        // Without this look, a vain call would copy the nodes that are shared.
+        // Look up first: otherwise removing a missing item would copy the shared nodes.
         self.find(spot)?;
         let root = self.root.as_mut()?;
         let old = remove(root, spot);
@@ -115,7 +115,7 @@ impl<T: Item> Ranked<T> {
         old
     }
 
-    /// The item at a place.
+    /// The item with the sort key `spot`.
     pub fn find(&self, spot: Spot<'_>) -> Option<&T> {
         let mut node = self.root.as_ref()?;
         loop {
@@ -128,7 +128,7 @@ impl<T: Item> Ranked<T> {
         }
     }
 
-    /// The item at a place, to change it. Its place must stay as it is.
+    /// Mutable access to the item with the sort key `spot`. The sort key must not change.
     pub fn find_mut(&mut self, spot: Spot<'_>) -> Option<&mut T> {
         let mut node = self.root.as_mut()?;
         loop {
@@ -145,7 +145,7 @@ impl<T: Item> Ranked<T> {
         }
     }
 
-    /// Number of items before a place.
+    /// Number of items that sort before `spot`.
     pub fn rank(&self, spot: Spot<'_>) -> usize {
         let Some(mut node) = self.root.as_ref() else { return 0 };
         let mut before = 0;
@@ -161,7 +161,7 @@ impl<T: Item> Ranked<T> {
         }
     }
 
-    /// The item with a rank.
+    /// The item with this rank.
     pub fn get(&self, rank: usize) -> Option<&T> {
         let (items, at) = self.leaf(rank)?;
         items.get(at)
@@ -256,7 +256,7 @@ impl<T: Item> Child<T> {
         child
     }
 
-    /// Counts the items anew after a change of the node.
+    /// Recomputes the item count and the lowest sort key after a change of the node.
     fn refresh(&mut self) {
         self.len = self.node.len();
         self.low = self.node.first().map_or(0, |first| first.number());
@@ -273,7 +273,7 @@ impl<T: Item> Child<T> {
 
 /// Number of items of a leaf before `spot`.
 fn below<T: Item>(items: &[T], spot: Spot<'_>) -> usize {
-    // Many sequences grow at their end.
+    // Check the last item first, because many sequences grow at their end.
     if items.last().is_none_or(|last| last.is_before(spot)) {
         return items.len();
     }
@@ -298,7 +298,8 @@ fn insert<T: Item>(node: &mut Arc<Node<T>>, item: T) -> Inserted<T> {
             if let Some(old) = items.get_mut(at).filter(|old| old.spot() == item.spot()) {
                 return (Some(std::mem::replace(old, item)), None);
             }
-            // A `Vec` doubles. Most collections are small, so that would be a good part of them.
+            // Grow by a quarter: doubling would waste much of the memory of small collections,
+            // which are the majority.
             if items.len() == items.capacity() {
                 items.reserve_exact(items.len() / 4 + 1);
             }
@@ -321,7 +322,8 @@ fn split<E>(entries: &mut Vec<E>, at: usize) -> Option<Vec<E>> {
     if entries.len() <= MOST {
         return None;
     }
-    // A sequence that grows at one end leaves full nodes behind.
+    // Split next to an insertion at either end, so that a sequence that grows there leaves full
+    // nodes behind.
     let cut = match at {
         0 => 1,
         at if at + 1 == entries.len() => at,

@@ -1,5 +1,5 @@
 //! Collections that have a record for each member: large ones, and those with increments, with
-//! members of several types, or with members that end at different times.
+//! members of several types, or with members that expire at different times.
 
 use super::member::{Listed, Members};
 use super::ranked::Ranked;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tombolo_core::{CollectionType, EntryRef, Lifetime, Millis, PartKey, Role, Sum};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The members under one key, in sequences of their records.
+/// The members of an unpacked collection, as sorted sequences of their records.
 #[derive(Clone)]
 pub(super) struct Spread {
     key: Arc<[u8]>,
@@ -18,8 +18,8 @@ pub(super) struct Spread {
     lifetime: Option<Lifetime>,
     /// Members that were written before this time are hidden.
     cutoff: Millis,
-    /// The latest time at which somebody looked whether members are over. A reader with a slower
-    /// clock does not bring them back.
+    /// The latest time at which a reader checked the members for expiry. A reader with a slower
+    /// clock does not bring expired members back.
     seen_at: Millis,
     /// The time of the latest write to any member.
     newest: Millis,
@@ -28,7 +28,7 @@ pub(super) struct Spread {
     /// The members of earlier collections that expired. They return if it turns out that another
     /// island renewed the collection in time.
     hidden: Vec<Members>,
-    /// Sums of which only the reset is left. Readers see nothing of them.
+    /// Sums whose increments are all cancelled by a reset. Readers do not see them.
     resets: Ranked<Listed>,
 }
 
@@ -60,8 +60,8 @@ impl Spread {
         &self.shown
     }
 
-    /// The number that readers see, if the members are increments: the value that was `set` and all
-    /// of them.
+    /// The value that readers see if the collection is a counter: the base value `set` plus all
+    /// increments.
     pub(super) fn number(&self, set: Option<EntryRef<'_>>) -> Option<Record> {
         let sums = self.shown.first().filter(|it| it.of() == CollectionType::Counter)?;
         let value = sums.count(set.and_then(|set| set.value));
@@ -78,7 +78,7 @@ impl Spread {
         records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry())))
     }
 
-    /// The first record of the members.
+    /// The record of the first visible member.
     pub(super) fn first(&self) -> Option<&Record> {
         self.shown.iter().find_map(|members| members.records().next())
     }
@@ -90,7 +90,7 @@ impl Spread {
         hidden.chain(resets).filter_map(|record| PartKey::parse(record.key()))
     }
 
-    /// Has a record of the collection hold what `record` says.
+    /// Replaces one record of the collection with `record`; `None` removes the record.
     pub(super) fn set(&mut self, role: Role, name: &[u8], record: Option<&Record>) {
         let (Role::Member(of) | Role::Increments(of)) = role else {
             let events = record.into_iter().flat_map(Record::events);
@@ -104,7 +104,7 @@ impl Spread {
         if is_sum {
             self.resets.remove(spot);
         }
-        // A sum without a total only says which increments a reset has seen.
+        // A sum without a total only records which increments a reset has cancelled.
         let is_reset = |record: &Record| is_sum && summed::total_of(record).is_none();
         if let Some(reset) = record.as_ref().filter(|record| is_reset(record)) {
             self.resets.insert(Listed { order: spot.0, record: reset.clone() });
@@ -112,7 +112,7 @@ impl Spread {
         let record = record.filter(|record| !is_reset(record));
         let written = record.as_ref().map_or(Millis(0), |record| record.entry().stamp.millis());
         self.newest = self.newest.max(written);
-        // The lifetime hides members that were written before it.
+        // Members written before the lifetime's cutoff are hidden.
         let (place, other) = match written >= self.cutoff {
             true => (&mut self.shown, &mut self.hidden),
             false => (&mut self.hidden, &mut self.shown),
@@ -121,7 +121,7 @@ impl Spread {
         set(place, role, of, name, record);
     }
 
-    /// The time before which members are hidden now.
+    /// The cutoff at `now`: members that were written before the cutoff are hidden.
     pub(super) fn cutoff_at(&self, now: Millis) -> Millis {
         self.lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(self.latest(now)))
     }
@@ -131,7 +131,7 @@ impl Spread {
         if self.seen_at.is_far_after(now) { now } else { now.max(self.seen_at) }
     }
 
-    /// Hides the members that are over at `now`, and shows the others.
+    /// Hides the members that have expired at `now`, and shows the others.
     pub(super) fn settle(&mut self, now: Millis) {
         let cutoff = self.cutoff_at(now);
         self.seen_at = self.latest(now);
@@ -139,7 +139,7 @@ impl Spread {
             return;
         }
         self.cutoff = cutoff;
-        // Mostly a collection expires as a whole.
+        // Fast path: usually a collection expires as a whole.
         if self.hidden.is_empty() && self.newest < self.cutoff {
             self.hidden = std::mem::take(&mut self.shown);
             return;
@@ -160,7 +160,7 @@ impl Spread {
         }
     }
 
-    /// True if the lifetime hides at `now` what it hid at the last call of [`Spread::settle`].
+    /// True if the cutoff at `now` is the same as at the last call of [`Spread::settle`].
     pub(super) fn is_settled(&self, now: Millis) -> bool {
         self.cutoff == self.cutoff_at(now)
     }
@@ -180,7 +180,7 @@ fn newest(record: &Record) -> Option<Record> {
     values.max_by_key(|event| event.entry().rank()).cloned()
 }
 
-/// The sum that several concurrent events of a record make together.
+/// Merges the concurrent events of a sum's record into one sum.
 fn joined(record: &Record) -> Option<Record> {
     let newest = newest(record)?;
     if record.events().len() < 2 {
@@ -191,7 +191,7 @@ fn joined(record: &Record) -> Option<Record> {
     Some(Record::new(newest.key(), EntryRef { value: Some(&sum), ..newest.entry() }))
 }
 
-/// Replaces a record of one type by `record`.
+/// Replaces a record among the members of type `of` with `record`.
 fn set(
     types: &mut Vec<Members>,
     role: Role,
@@ -204,7 +204,7 @@ fn set(
         if record.is_none() {
             return;
         }
-        // Nearly every key has members of one type. A `Vec` would take room for four.
+        // Nearly every key has members of one type, and a `Vec` would reserve room for four.
         types.reserve_exact(1);
         types.insert(at, Members::new(of));
     }

@@ -30,7 +30,7 @@ impl Summed {
         Summed { order, name: name.into(), base, sums: Vec::new() }
     }
 
-    /// Has the sum called `name` hold what `record` says.
+    /// Replaces the sum called `name` with `record`; `None` removes the sum.
     pub(super) fn set(&mut self, name: &[u8], record: Option<Record>) {
         self.sums.retain(|sum| name_of(sum) != name);
         self.sums.extend(record);
@@ -63,11 +63,12 @@ pub(super) fn value(of: CollectionType, base: Option<&[u8]>, total: Total) -> Ve
     }
     let score = base.and_then(|value| value.try_into().ok()).map_or(0.0, f64::from_be_bytes);
     let sum = score + (total.whole as f64 + total.part);
-    // Infinity less infinity counts as nothing.
+    // Infinity minus infinity is NaN, which counts as zero.
     (if sum.is_nan() { 0.0 } else { sum }).to_be_bytes().to_vec()
 }
 
-/// The number in a text with increments. A text that is no number is shown as it is.
+/// Adds the increments to the number in the text `base`. A text that is not a number is returned
+/// unchanged.
 pub(super) fn add(base: Option<&[u8]>, total: Total) -> Vec<u8> {
     let text = base.unwrap_or(b"0");
     let number = std::str::from_utf8(text).ok();
@@ -83,7 +84,7 @@ pub(super) fn add(base: Option<&[u8]>, total: Total) -> Vec<u8> {
     }
 }
 
-/// The increments in a record that no reset has seen.
+/// The total of a record's increments that no reset has cancelled.
 pub(super) fn total_of(record: &Record) -> Option<Total> {
     Sum::parse(record.entry().value?)?.total()
 }

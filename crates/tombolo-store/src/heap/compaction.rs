@@ -1,25 +1,27 @@
-//! Moving records together, so that the pages between them become free.
+//! Compaction: moving records onto fewer pages, so that the other pages become free.
 //!
-//! A compaction chooses a share of the huge pages, enough for all records. A record elsewhere is
-//! replaced by a copy on one of these. The allocator cannot be asked for a place. So each block
-//! that it offers on another page is held until the end, and it offers the next one.
+//! A compaction chooses a share of the huge pages, enough for all records. A record on another page
+//! is replaced by a copy on a chosen page. The allocator cannot be asked for a specific address. So
+//! each block that it offers on another page is held until the end, which makes it offer a
+//! different one.
 
 use super::pages::{self, HUGE};
 use super::usage;
 use std::alloc::Layout;
 use std::ptr::NonNull;
 
-/// Free bytes between the records below which moving them is not worth the time.
+/// Minimum of free bytes between the records for which a compaction is worth its time.
 const WORTH: usize = 16 << 20;
 
-/// Bytes by which the heap may grow before a compaction gives up. Writers need the memory that it
-/// holds then.
+/// Bytes by which the heap may grow before a compaction gives up. Growth means that writers need
+/// the blocks that the compaction holds.
 const GROWTH: usize = 8 << 20;
 
-/// Number of blocks that one step may hold: some 100 µs.
+/// Maximum number of blocks that one step may allocate and hold, which takes about 100 µs.
 const TRIES: usize = 4_096;
 
-/// A block that is held. They form a list, because a `Vec` of millions would take memory itself.
+/// A free block that the compaction holds. Held blocks form a linked list, because a `Vec` of
+/// millions would take memory itself.
 struct Held {
     next: Option<NonNull<Held>>,
     size: usize,
@@ -32,13 +34,13 @@ pub struct Compaction {
     /// Size of the heap at which the compaction gives up.
     limit: usize,
     held: Option<NonNull<Held>>,
-    /// Blocks that the present step may still hold.
+    /// Number of blocks that the current step may still allocate and hold.
     tries: usize,
 }
 
 impl Compaction {
     /// Begins a compaction if the records fill less than half of the heap's memory. `returned`
-    /// bytes of it belong to the system.
+    /// bytes of the heap were already given back to the system.
     pub(super) fn begin(returned: usize) -> Option<Compaction> {
         let mapped = pages::mapped();
         let resident = mapped.saturating_sub(returned);
@@ -46,7 +48,7 @@ impl Compaction {
         if resident < used + used.max(WORTH) {
             return None;
         }
-        // A quarter more than needed, because not every gap fits a record.
+        // Keep a quarter more pages than needed, because not every gap fits a record.
         let share = (u64::MAX / resident as u64) * (used + used / 4) as u64;
         Some(Compaction { share, limit: mapped + GROWTH, held: None, tries: 0 })
     }
@@ -57,13 +59,13 @@ impl Compaction {
         pages::mapped() <= self.limit
     }
 
-    /// True if the step has used up its time, so that it may have left records out.
+    /// True if the step has used up its budget, so that it may have skipped records.
     pub(crate) fn is_tired(&self) -> bool {
         self.tries == 0
     }
 
     fn stays(&self, block: NonNull<u8>) -> bool {
-        // Fibonacci hashing chooses evenly, at whatever distances the system has put the pages.
+        // Fibonacci hashing selects pages evenly, however the system has spaced them.
         ((block.addr().get() / HUGE) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) < self.share
     }
 

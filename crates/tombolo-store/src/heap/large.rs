@@ -39,7 +39,7 @@ pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
 /// Frees like `std::alloc::dealloc`.
 pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     USED.fetch_sub(layout.size(), Relaxed);
-    // Before the lock is taken, because it can take a while.
+    // Discard the pages before taking the lock, because the system call can take a while.
     discard(block, layout.size());
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.
     unsafe { HEAP.lock().free(block, layout.size(), layout.align()) }
@@ -56,7 +56,7 @@ fn map(size: usize) -> *mut u8 {
     if start == libc::MAP_FAILED {
         return null_mut();
     }
-    // SAFETY: The advice concerns this mapping only. Without it, a system that gives every program
+    // SAFETY: The advice concerns this mapping only. Without the advice, a system with transparent
     // huge pages would touch more than the record needs.
     unsafe { libc::madvise(start, size, libc::MADV_NOHUGEPAGE) };
     start.cast()

@@ -6,7 +6,7 @@
 //! arrays that point to them are allocated together on huge pages of 2 MiB, where the system has
 //! them, and separately from the rest of the program's memory.
 //!
-//! Large records have a part of the heap for themselves, on ordinary pages (`large.rs`).
+//! Large records have their own part of the heap, on ordinary pages (`large.rs`).
 //!
 //! Without the feature `huge-pages` the system's allocator takes the place of this heap. The heap
 //! has a thread and keeps memory in reserve, which a program with small tables does not expect.
@@ -61,7 +61,8 @@ fn counted(layout: Layout, alloc: unsafe fn(Layout) -> *mut u8) -> NonNull<u8> {
 /// The block must have been allocated by [`take`] with this layout, and must not be used any more.
 pub(crate) unsafe fn give(block: NonNull<u8>, layout: Layout) {
     usage::count_given(layout);
-    // SAFETY: The caller guarantees it.
+    // SAFETY: The caller guarantees that `take` allocated the block with this layout, and that the
+    // block is no longer used.
     unsafe { pages::dealloc(block.as_ptr(), layout) };
 }
 
@@ -73,15 +74,16 @@ pub(crate) unsafe fn give(block: NonNull<u8>, layout: Layout) {
 /// more.
 pub(crate) unsafe fn give_large(block: NonNull<u8>, layout: Layout) {
     usage::count_given(layout);
-    // SAFETY: The caller guarantees it.
+    // SAFETY: The caller guarantees that `take_large` allocated the block with this layout, and
+    // that the block is no longer used.
     unsafe { large::dealloc(block.as_ptr(), layout) };
 }
 
-/// Returns free memory between the records to the system. Call it after many were deleted. It takes
-/// about a millisecond for each 10 MB.
+/// Returns free memory between the records to the system. Call this after many records were
+/// deleted. The call takes about a millisecond for each 10 MB.
 ///
-/// If the gaps are many and too small for that, `compact` is called. It should walk all tables with
-/// `ConcurrentStore::compact`.
+/// If the gaps are too many and too small to return, `compact` is called. That function should walk
+/// all tables with `ConcurrentStore::compact`.
 pub fn give_back(compact: impl FnOnce(&mut Compaction)) {
     // The blocks that the compaction holds are free again at the end of this statement.
     let compacted = Compaction::begin(pages::give_back()).map(|mut it| compact(&mut it));
@@ -90,7 +92,7 @@ pub fn give_back(compact: impl FnOnce(&mut Compaction)) {
     }
 }
 
-/// Lets the heap have huge pages again if it has filled since [`give_back`]. Call it now and then.
+/// Re-enables huge pages if the heap has filled up since [`give_back`]. Call this periodically.
 pub fn note_growth() {
     pages::note_growth();
 }
@@ -103,7 +105,7 @@ pub(crate) struct HeapSlice<T> {
 
 // SAFETY: The slice owns its items, like a boxed slice.
 unsafe impl<T: Send> Send for HeapSlice<T> {}
-// SAFETY: As above.
+// SAFETY: The slice owns its items, like a boxed slice.
 unsafe impl<T: Sync> Sync for HeapSlice<T> {}
 
 impl<T> HeapSlice<T> {

@@ -4,8 +4,8 @@
 //! system's allocator, it merges adjacent free pages, returns those at the end of the heap or all
 //! when none is in use, and needs 8 bytes per block.
 //!
-//! Few records that stay can keep the memory of many that were deleted. [`give_back`] returns the
-//! free pages between them, and `compaction.rs` makes more of them free.
+//! A few surviving records can pin the memory of many deleted ones. [`give_back`] returns the free
+//! pages between the records, and `compaction.rs` frees more pages.
 //!
 //! The system clears a page when it is first touched. For a huge page in a virtual machine this can
 //! take milliseconds, in the middle of a client's write. So a thread of this module touches the
@@ -54,7 +54,7 @@ pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
 /// Addresses of the huge pages of the heap.
 static PAGES: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
-/// Returns the bytes that the heap has, free or not.
+/// Returns the bytes that the heap has mapped, free or in use.
 pub(super) fn mapped() -> usize {
     PAGES.lock().len() * HUGE
 }
@@ -79,15 +79,17 @@ pub(super) fn alloc_free(size: usize) -> *mut u8 {
 
 /// Frees a block of [`alloc_free`].
 pub(super) unsafe fn dealloc_free(block: *mut u8, size: usize) {
-    // SAFETY: The caller guarantees that it was allocated with this size, and is not used any more.
+    // SAFETY: The caller guarantees that the block was allocated with this size, and is not used
+    // any more.
     unsafe { HEAP.lock().free(block, size, ALIGN) }
 }
 
-/// True while the system is told to make no huge pages in the heap.
+/// True while huge pages are disabled for the heap.
 static IS_SPARSE: AtomicBool = AtomicBool::new(false);
 
-/// Tells the system if it should make huge pages. It makes one wherever a small page is in use, in
-/// the background. That would take back all that [`give_back`] has returned, some 100 MB a minute.
+/// Disables or enables transparent huge pages for the heap. In the background, the kernel builds a
+/// huge page wherever a small page is in use. That would undo [`give_back`] at about 100 MB a
+/// minute.
 fn set_sparse(is_sparse: bool) {
     let advice = if is_sparse { libc::MADV_NOHUGEPAGE } else { libc::MADV_HUGEPAGE };
     let pages = PAGES.lock();
@@ -108,7 +110,7 @@ pub(super) fn note_growth() {
 /// Sizes of the free blocks that [`give_back`] looks for. The first is nearly a whole huge page.
 const FREE: [usize; 4] = [HUGE - (4 << 10), 512 << 10, 128 << 10, 32 << 10];
 
-/// Returns the free memory between records to the system, and tells how many bytes that were. Their
+/// Returns the free memory between records to the system, and reports the number of bytes. The
 /// addresses stay in the heap.
 pub(super) fn give_back() -> usize {
     set_sparse(true);
@@ -119,26 +121,26 @@ pub(super) fn give_back() -> usize {
             if block.is_null() {
                 break;
             }
-            // Outside of the lock, because it can take a while.
+            // Discard outside of the heap's lock, because the system call can take a while.
             discard(block, size);
             free.push((block, size));
         }
     }
     for (block, size) in &free {
-        // SAFETY: It was allocated above with this size.
+        // SAFETY: The block was allocated above with this size.
         unsafe { dealloc_free(*block, *size) };
     }
-    // Tombstones and the indexes of collections are with the system's allocator. That of glibc
-    // keeps free pages unless it is asked.
+    // Tombstones and the indexes of collections use the system's allocator, and glibc keeps free
+    // pages unless asked to trim.
     #[cfg(target_env = "gnu")]
-    // SAFETY: The call has no conditions.
+    // SAFETY: `malloc_trim` has no preconditions.
     unsafe {
         libc::malloc_trim(0);
     }
     free.iter().map(|(_, size)| size).sum()
 }
 
-/// Returns the pages within a block to the system. Nobody may need the content of the block.
+/// Returns the whole pages within a block to the system. The block's content is lost.
 pub(super) fn discard(block: *mut u8, size: usize) {
     let before = block.align_offset(PAGE);
     let pages = size.saturating_sub(before) / PAGE * PAGE;
@@ -151,7 +153,7 @@ pub(super) fn discard(block: *mut u8, size: usize) {
 pub(super) struct Source {
     /// Returns a mapping, or null if there is none.
     pub(super) take: fn(usize) -> *mut u8,
-    /// Returns the end of a mapping, or all of it, as [`unmap`] does.
+    /// Releases the end of a mapping, or all of it, as [`unmap`] does.
     pub(super) release: fn(*mut u8, usize) -> bool,
 }
 
@@ -187,7 +189,8 @@ unsafe impl Allocator for Source {
     }
 }
 
-/// Returns huge pages. The lock of the heap is held, so no other thread meets the closed heap.
+/// Provides huge pages to the allocator. The heap's lock is held, so only the thread in
+/// `alloc_free` sees `IS_CLOSED` set.
 fn take(size: usize) -> *mut u8 {
     if IS_CLOSED.load(Ordering::Relaxed) {
         return null_mut();
@@ -215,7 +218,7 @@ fn release(start: *mut u8, size: usize) -> bool {
 /// The next huge page, touched in advance. Null if there is none.
 static READY: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 
-/// Takes the prepared page, or null, and has another one prepared.
+/// Takes the prepared page, or null, and wakes the thread that prepares the next one.
 fn take_ready() -> *mut u8 {
     static PREPARER: OnceLock<Option<Thread>> = OnceLock::new();
     let page = READY.swap(null_mut(), Ordering::Acquire);
@@ -246,7 +249,8 @@ fn prepare() {
 
 /// Maps new memory that begins at the boundary of a huge page. Returns null if there is none.
 fn map(size: usize) -> *mut u8 {
-    // One page more than needed, because a mapping can begin anywhere between two boundaries.
+    // Map one extra huge page for alignment, because a mapping can begin anywhere between two
+    // boundaries.
     let mapped = size + HUGE;
     // SAFETY: A new anonymous mapping does not affect existing memory.
     let start = unsafe {

@@ -10,7 +10,7 @@ pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
     unsafe { System.alloc(layout) }
 }
 
-/// Returns nothing: the system's allocator has no such call.
+/// Releases no memory and returns 0: the system's allocator has no such call.
 pub(super) fn give_back() -> usize {
     0
 }

@@ -7,19 +7,19 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 /// Bytes of records and of the arrays that point to them.
 static RECORDS: AtomicUsize = AtomicUsize::new(0);
 
-/// Counters of the bytes that [`CountedSystem`] has given out. With a single one, every allocation
-/// would wait for the cache line that another thread has just written.
+/// Counters of the bytes that [`CountedSystem`] has allocated. With a single counter, every
+/// allocation would wait for the cache line that another thread has just written.
 static REST: [Counter; COUNTERS] = [const { Counter(AtomicUsize::new(0)) }; COUNTERS];
 
 const COUNTERS: usize = 16;
 
-/// Two cache lines, because processors fetch lines in pairs.
+/// A counter padded to two cache lines, because processors fetch lines in pairs.
 #[repr(align(128))]
 struct Counter(AtomicUsize);
 
 thread_local! {
-    /// Number of this thread's counter. It has no destructor, because the allocator is still called
-    /// after destructors have run.
+    /// Index of this thread's counter. The variable has no destructor, because the allocator is
+    /// still called after destructors have run.
     static MINE: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
@@ -34,7 +34,8 @@ pub fn allocated_records() -> usize {
 /// for every write.
 pub fn allocated_elsewhere() -> usize {
     let sum = REST.iter().fold(0usize, |sum, each| sum.wrapping_add(each.0.load(Relaxed)));
-    // One thread may have freed, since its counter was read, what another has allocated after.
+    // The counters are read one by one, so the sum may include a free without its allocation, and
+    // be negative.
     usize::try_from(sum.cast_signed()).unwrap_or(0)
 }
 
@@ -46,13 +47,13 @@ pub(super) fn count_given(layout: Layout) {
     RECORDS.fetch_sub(gross(layout), Relaxed);
 }
 
-/// Bytes that a block takes in the heap. Both allocators put 8 bytes before a block, and cut blocks
-/// at multiples of 16.
+/// Bytes that a block takes in the heap. Both allocators put 8 bytes before a block, and round
+/// blocks up to multiples of 16.
 fn gross(layout: Layout) -> usize {
     (layout.size() + 8).next_multiple_of(16)
 }
 
-/// Adds to this thread's counter. A negative number is one that wraps around.
+/// Adds to this thread's counter. To subtract, pass the wrapping negation.
 #[inline]
 fn count(bytes: usize) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
@@ -62,7 +63,7 @@ fn count(bytes: usize) {
     REST[MINE.get()].0.fetch_add(bytes, Relaxed);
 }
 
-/// The system's allocator, which counts the bytes that it gives out.
+/// A wrapper of the system's allocator that counts the allocated bytes.
 ///
 /// The memory limit of a node covers the whole program if the program declares this type as its
 /// `#[global_allocator]`.
@@ -74,19 +75,19 @@ pub struct CountedSystem;
 unsafe impl GlobalAlloc for CountedSystem {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(gross(layout));
-        // SAFETY: The caller keeps the contract.
+        // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(gross(layout));
-        // SAFETY: As above.
+        // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         count(gross(layout).wrapping_neg());
-        // SAFETY: As above.
+        // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.dealloc(block, layout) }
     }
 
@@ -94,7 +95,7 @@ unsafe impl GlobalAlloc for CountedSystem {
         // SAFETY: The size was checked by the caller; the alignment is that of a layout.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
         count(gross(new).wrapping_sub(gross(layout)));
-        // SAFETY: As above.
+        // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.realloc(block, layout, size) }
     }
 }

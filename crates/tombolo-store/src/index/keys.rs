@@ -6,14 +6,14 @@
 
 use std::cmp::Ordering;
 
-/// Granularity of block sizes. Blocks are 8 bytes shorter than a multiple of it, which is how glibc
-/// cuts memory. With such coarse steps, the block that an insert frees has the size that another
-/// insert needs.
+/// Granularity of block sizes. Blocks are 8 bytes shorter than a multiple of this, which matches
+/// glibc's block sizes. With such coarse steps, the block that an insert frees has the size that
+/// another insert needs.
 const STEP: usize = 64;
 
 /// A set of keys that owns its memory.
 pub(super) struct Keys {
-    /// The ends of the suffixes, then the common prefix, then the suffixes.
+    /// The end offsets of the suffixes, then the common prefix, then the suffixes.
     block: Box<[u8]>,
     /// Length of the common prefix. A `u32`, because this struct is most of the size of a leaf.
     prefix: u32,
@@ -21,7 +21,7 @@ pub(super) struct Keys {
     width: Width,
 }
 
-/// Encoding of the ends of the suffixes.
+/// Encoding of the end offsets of the suffixes.
 #[derive(Clone, Copy)]
 enum Width {
     /// All suffixes have the same length, which is stored once, in four bytes. Keys are often
@@ -33,7 +33,7 @@ enum Width {
 }
 
 impl Width {
-    /// Number of bytes for `count` ends.
+    /// Number of bytes that `count` end offsets take.
     fn of(self, count: usize) -> usize {
         match self {
             Width::Alike => 4 * count.min(1),
@@ -47,14 +47,14 @@ impl Width {
 #[derive(Clone, Copy)]
 pub(crate) struct Run<'a> {
     prefix: &'a [u8],
-    /// The suffixes. The slice can contain those of other keys, too.
+    /// The bytes of the suffixes. The slice may also contain suffixes of keys outside the run.
     suffixes: &'a [u8],
     /// Offset of the first suffix.
     start: usize,
     ends: Ends<'a>,
 }
 
-/// The end of each suffix.
+/// The end offset of each suffix.
 #[derive(Clone, Copy)]
 enum Ends<'a> {
     Alike { length: usize, count: usize },
@@ -62,7 +62,7 @@ enum Ends<'a> {
     Four(&'a [[u8; 4]]),
 }
 
-/// A key as two consecutive parts.
+/// A key split into prefix and suffix.
 type Parts<'a> = (&'a [u8], &'a [u8]);
 
 impl Default for Keys {
