@@ -57,7 +57,7 @@ pub enum Expiry {
 pub enum Edit {
     /// Sets the key to a new value.
     Put {
-        /// The value.
+        /// The new value of the key.
         value: Box<[u8]>,
         /// The expiry of the new value.
         expiry: Expiry,
@@ -105,7 +105,7 @@ pub enum Operation {
 /// A conditional change of one key.
 #[derive(Clone, PartialEq, Debug)]
 pub struct KeyOperation {
-    /// The key.
+    /// The key to change.
     pub key: Box<[u8]>,
     /// The condition that the key must meet.
     pub expect: Expect,
@@ -242,7 +242,7 @@ pub struct Room {
 pub enum Decision {
     /// Write a value.
     Put {
-        /// The value.
+        /// The value to write.
         value: Box<[u8]>,
         /// Expiry time of the value. `None` means the table's default.
         expires: Option<Millis>,

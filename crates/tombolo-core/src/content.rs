@@ -52,7 +52,7 @@ impl<S: Store> Content<S> {
         &mut self.replica
     }
 
-    /// The conflicts.
+    /// The table's conflicts and their ledger.
     pub fn conflicts(&self) -> &Conflicts {
         &self.conflicts
     }

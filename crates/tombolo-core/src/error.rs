@@ -97,7 +97,7 @@ pub enum AlterError {
          create another table with kind={wanted} and move the records"
     )]
     Kind {
-        /// The table.
+        /// The name of the table.
         table: String,
         /// The table's current kind.
         ours: Kind,
@@ -118,7 +118,7 @@ pub enum AlterError {
          create another table with fragments={wanted} and move the records"
     )]
     Fragments {
-        /// The table.
+        /// The name of the table.
         table: String,
         /// The current number of fragments.
         ours: u16,

@@ -40,7 +40,7 @@ pub enum ChangeKind {
 pub struct KeyChange {
     /// Number of the change in the feed. Numbers have no gaps.
     pub number: u64,
-    /// The key.
+    /// The key that changed.
     pub key: Arc<[u8]>,
     /// The kind of the change.
     pub kind: ChangeKind,
@@ -59,7 +59,7 @@ pub struct KeyChange {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooOld;
 
-/// The change feed of one table. It keeps nothing until somebody watches the table.
+/// The change feed of one table, which keeps nothing until the table has a watcher.
 #[derive(Debug)]
 pub struct Feed {
     /// Memory limit of the kept changes, in bytes.

@@ -26,7 +26,7 @@ pub struct Lease {
 pub enum Served<'a> {
     /// The request was executed by a write, which must be sent and waited for.
     Wrote {
-        /// The write.
+        /// The write that executed the request.
         written: Written<'a>,
         /// The value that was written; none for a delete.
         value: Option<Box<[u8]>>,
@@ -35,7 +35,7 @@ pub enum Served<'a> {
     },
     /// The request was executed earlier. The reply must wait until that write is acknowledged.
     Known {
-        /// The write.
+        /// The earlier write that executed the request.
         dot: Dot,
         /// The result to return to the asker.
         told: Option<Arc<[u8]>>,

@@ -23,7 +23,7 @@ const LEFT_SHOWN: usize = 16;
 /// A member as nodes describe it to each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// The process.
+    /// Name and start time of the member's process.
     pub id: NodeId,
     /// The address that the member advertises for dialling.
     pub address: String,
@@ -544,7 +544,7 @@ impl Members {
             left -= usize::from(crowded);
             crowded || now.since(*since) >= forget_after
         });
-        // This cannot fail: each of these members is known and down.
+        // `forget` cannot fail here: each of these members is known and down.
         old.retain(|(_, name, _)| self.forget(name).is_ok());
         !old.is_empty()
     }

@@ -65,7 +65,7 @@ pub enum Message {
         /// The earlier declarations of the table.
         epochs: Epochs,
     },
-    /// These tables were dropped (rule 14). Sent on a new link before the tables are declared, and
+    /// Announces dropped tables (rule 14). Sent on a new link before the tables are declared, and
     /// at every drop.
     Dropped(Vec<Dropped>),
     /// The sender's ops of the table that follow on this lane start after `seq`. Sent again after
@@ -123,7 +123,7 @@ pub enum Message {
     Atomic {
         /// The table.
         table: TableId,
-        /// The message.
+        /// The lease message, request or reply.
         body: AtomicMessage,
     },
     /// The sender's progress in joining its cluster (rule 1). Sent on a new link after all tables
@@ -301,7 +301,7 @@ pub fn part_of(key: &[u8], of: u32) -> u32 {
 /// The live dots of one origin at a capture.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LiveSet {
-    /// The origin.
+    /// The process that wrote the dots.
     pub origin: Incarnation,
     /// The live dots of the origin.
     pub live: DotSet,
@@ -313,7 +313,7 @@ pub struct Chunk {
     /// The components of the responder's `seen` that advanced between the capture and the reading
     /// of this chunk.
     pub seen_since: VersionVector,
-    /// The keys.
+    /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
     /// Requests that the responder knows to be executed. They are sent before their writes, in
     /// separate chunks: an interrupted sync must not leave a write whose request is unknown.

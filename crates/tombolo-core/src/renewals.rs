@@ -42,7 +42,7 @@ struct Deletes {
 /// Renewals of a value that was deleted.
 #[derive(Debug)]
 pub struct Overtaken {
-    /// The key.
+    /// The key that holds the renewals.
     pub key: Box<[u8]>,
     /// The write that made the value.
     pub original: Original,

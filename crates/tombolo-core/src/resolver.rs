@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 /// One of several values of a key, written concurrently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sibling<'a> {
-    /// The value.
+    /// The value of the sibling.
     pub value: &'a [u8],
     /// The time of the write in milliseconds since the Unix epoch, by the hybrid logical clock of
     /// the table. A write is never earlier than a write that it has seen.
@@ -19,8 +19,8 @@ pub struct Sibling<'a> {
 /// The answer of a resolver to a conflict.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Resolution {
-    /// This value replaces all siblings. It expires with the last of them, or never if one of them
-    /// does not expire.
+    /// A value that replaces all siblings. The value expires with the last sibling, or never if one
+    /// sibling does not expire.
     Value(Vec<u8>),
     /// The key is deleted.
     Delete,

@@ -46,7 +46,7 @@ pub enum Frame<'a> {
     Op {
         /// The table.
         table: TableId,
-        /// The op.
+        /// The decoded op.
         op: OpRef<'a>,
     },
     /// Ops that must be applied together, borrowed from the frame.
@@ -79,9 +79,9 @@ pub enum Frame<'a> {
     DumpPart(DumpPart),
     /// A message that was published on the peer, borrowed from the frame.
     Published {
-        /// The topic.
+        /// The topic that the message was published to.
         topic: &'a [u8],
-        /// The message.
+        /// The payload of the published message.
         message: &'a [u8],
     },
     /// Number of subscribers on the peer.

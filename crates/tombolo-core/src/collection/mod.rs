@@ -44,7 +44,7 @@ pub enum CollectionType {
 pub enum Role {
     /// The [`Lifetime`] of the whole collection.
     Lifetime,
-    /// A member.
+    /// A member of the collection.
     Member(CollectionType),
     /// Increments of a member. The record's name is the member's name plus [`SUM_NAME`] more bytes.
     Increments(CollectionType),
@@ -55,7 +55,7 @@ pub enum Role {
 pub enum Merged {
     /// The sibling with this index wins.
     Keep(usize),
-    /// This value replaces all siblings.
+    /// A merged value, which replaces all siblings.
     Value(Vec<u8>),
 }
 

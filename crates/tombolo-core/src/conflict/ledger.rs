@@ -34,7 +34,7 @@ pub struct Conflict {
     pub id: u64,
     /// Cluster time at which this node recorded the merge.
     pub at: Millis,
-    /// The key.
+    /// The key that had the conflict.
     pub key: Box<[u8]>,
     /// The table's policy at the time of the merge.
     pub policy: Arc<str>,

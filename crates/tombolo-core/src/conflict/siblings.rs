@@ -25,7 +25,7 @@ type Alarm = Option<(Millis, Box<str>)>;
 /// A key whose siblings are all stable, so that its conflict may be resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Resolvable {
-    /// The key.
+    /// The key that holds the siblings.
     pub key: Box<[u8]>,
     /// The visible values of the key, the newest last.
     pub siblings: Vec<Entry>,
@@ -42,7 +42,7 @@ impl Resolvable {
 /// A key that waits for a decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Undecided {
-    /// The key.
+    /// The key that holds the siblings.
     pub key: Box<[u8]>,
     /// The time since which the key has been waiting for a decision.
     pub since: Millis,
@@ -55,7 +55,7 @@ pub struct Undecided {
 pub enum Resolved<'a> {
     /// Replaces the siblings with a value.
     Value {
-        /// The value.
+        /// The value that replaces the siblings.
         value: &'a [u8],
         /// Expiry time of the value.
         expires: Option<Millis>,

@@ -200,7 +200,8 @@ impl Declaration {
     /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
     pub fn takes_collections(&self) -> bool {
         self.kind == Kind::Set
-            // Only this policy keeps values that the writer of a delete or of a sum had not seen.
+            // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
+            // seen.
             && self.policy == Policy::Newest
             && self.owner_down == OwnerDown::Keep
             && self.fragments < 2

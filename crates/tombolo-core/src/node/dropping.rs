@@ -17,7 +17,7 @@ impl<T: Tables> Node<T> {
     ///
     /// # Errors
     ///
-    /// [`DropError`].
+    /// [`DropError`], if there is no such table or too many names were dropped.
     pub fn drop_table(&mut self, name: &str) -> Result<Vec<Effect>, DropError> {
         let id = self.id_of(name);
         if self.tables.get(&id).is_none_or(|known| known.name != name) {

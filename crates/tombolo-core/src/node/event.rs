@@ -34,7 +34,7 @@ pub enum Event {
     Received {
         /// The peer.
         from: Incarnation,
-        /// The message.
+        /// The message that arrived.
         message: Message,
     },
     /// A part of a message has arrived. The message is large, or its path is slow.
@@ -51,7 +51,7 @@ pub enum Event {
     },
     /// The membership protocol reports a process as up or down.
     Heard {
-        /// The process.
+        /// The process that the report is about.
         id: NodeId,
         /// The address at which the process can be dialled.
         address: String,
@@ -60,7 +60,7 @@ pub enum Event {
     },
     /// Discovery found these addresses, which replace the earlier ones.
     Discovered {
-        /// The addresses.
+        /// The addresses of other nodes.
         addresses: Vec<String>,
         /// True once every back-end has answered. A back-end's old answer still counts if the
         /// back-end fails later.
@@ -150,7 +150,7 @@ pub enum Effect {
     },
     /// Dial `address`, and report the result with [`Event::Dialled`].
     Dial {
-        /// `HOST:PORT`.
+        /// The address to dial, as `HOST:PORT`.
         address: String,
     },
     /// The table accepts writes from now on.
@@ -196,7 +196,7 @@ pub enum Effect {
         table: TableId,
         /// The process that made the request, which may be this node.
         to: Incarnation,
-        /// The request.
+        /// The atomic request to execute.
         request: Request,
     },
     /// A request of this node was answered.
@@ -295,20 +295,20 @@ pub enum Notice {
     },
     /// A member is up.
     Up {
-        /// The process.
+        /// The process that is up.
         node: NodeId,
     },
     /// A member is down: no node hears it any more, or it left the cluster.
     Down {
-        /// The process.
+        /// The process that is down.
         node: NodeId,
-        /// The cause.
+        /// The reason why the member is down.
         cause: DownCause,
     },
     /// A member was forgotten, because it was down for too long or left a while ago. Stability no
     /// longer waits for the member. If it comes back, it is a member again.
     Forgotten {
-        /// The process.
+        /// The process that was forgotten.
         node: NodeId,
     },
     /// A table was altered, here or elsewhere.

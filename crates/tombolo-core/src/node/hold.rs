@@ -43,7 +43,7 @@ pub(super) struct Held {
 /// The stage of a hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// It is not known yet if both nodes are in one island.
+    /// The two nodes have just met, and may still turn out to be in one island.
     Meeting,
     /// The two nodes are in different islands.
     Apart,

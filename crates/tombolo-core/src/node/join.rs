@@ -49,7 +49,7 @@ pub enum Unready {
     Discovery,
     /// A known address that is not linked, where a process may be.
     Address {
-        /// `HOST:PORT`.
+        /// The address, as `HOST:PORT`.
         address: String,
         /// True if a process answered at the address.
         met: bool,

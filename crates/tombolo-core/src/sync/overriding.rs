@@ -17,7 +17,7 @@ use alloc::vec::Vec;
 /// A key that a peer wrote, or deleted, without having seen what was written here.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExclusiveWrite {
-    /// The key.
+    /// The key that the peer wrote or deleted.
     pub key: Box<[u8]>,
     /// The writes that were not deleted or overwritten on the other island. Empty for a delete.
     pub writes: Vec<Dot>,
