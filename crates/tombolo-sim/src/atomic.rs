@@ -13,7 +13,7 @@ use tombolo_core::{
     Operation, Remembered, Reply, Request, RequestId, Room, Served, Store, TableId,
 };
 
-/// Largest size of a value in bytes.
+/// Size limits for the values that atomic operations write.
 const ROOM: Room = Room { most: 1_000, may_grow: true };
 
 impl<S: Store + Default> World<S> {
@@ -96,7 +96,8 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Records the result of a call, and answers the request or notes that it must be answered.
+    /// Records the result of a call, and either replies or queues the reply until the peers have
+    /// the write.
     fn called(
         &mut self,
         process: usize,
@@ -212,7 +213,7 @@ impl<S: Store + Default> World<S> {
                     self.procs[process].serving.push(one);
                     continue;
                 }
-                // The write arrived beyond a gap, which nobody can fill any more.
+                // The write arrived after a gap that no node can fill any more.
                 _ => {
                     let asked = (one.id, one.attempt);
                     self.reply(process, one.table, one.asker, asked, Reply::Uncertain);
@@ -233,8 +234,7 @@ impl<S: Store + Default> World<S> {
         let table = asked.table;
         if let Reply::Done(tombolo_core::Done { dot: Some(dot), .. }) = &reply {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
-            // All nodes linked with the leader have applied the write. So the process that asked
-            // has it, too, unless its link broke and came back in between.
+            // The reply must name a write that really executed this request.
             if !carried {
                 let slots = vec![self.procs[process].slot];
                 let text = format!("{id:?} is said to be done by {dot:?}, which did not");
@@ -255,7 +255,7 @@ impl<S: Store + Default> World<S> {
     /// same new key the second sees the first.
     ///
     /// An island is recognised by its links: if the leader is linked in both directions with every
-    /// running process, it must know all that any of them has.
+    /// running process, the leader must know every write that any of them has.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
         let invariant = "an atomic operation is done once";
         let asked = &self.requests[&id];

@@ -44,7 +44,7 @@ impl<S: Store + Default> World<S> {
             if keys.len() > 1 {
                 let dots: Vec<Dot> = done.iter().map(|done| done.dot).collect();
                 // A process that knows no other node may forget the batch in the step that writes
-                // it, so the first dot is noted by hand.
+                // it, so record the first dot here.
                 self.procs[process].truth.entry(table).or_default().batches.insert(dots[0]);
                 let batch = Batch { dots, awaited: None };
                 self.oracle.logs.entry(table).or_default().batches.push(batch);

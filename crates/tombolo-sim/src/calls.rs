@@ -1,5 +1,5 @@
-//! Calls of a procedure: transactions that read several keys and write them all. This module plays
-//! the shell of the leader, and lets a write come between the reads and the writes.
+//! Calls of a procedure: transactions that read several keys and write them all. This module
+//! simulates the leader's shell, and injects other writes between a call's reads and its commit.
 
 use crate::oracle::Cause;
 use crate::process::DoneWrite;
@@ -14,9 +14,9 @@ use tombolo_core::{
 /// Number of keys that a call may use.
 const KEYS: usize = 3;
 
-/// Result of a call at the process that was asked.
+/// Result of a call at the process that received it.
 pub(crate) enum Called {
-    /// The call was executed by writes from the first to the last dot.
+    /// The call was executed; carries the first and the last dot of its writes.
     Wrote(Dot, Dot),
     /// The call was not run, or had nothing to write.
     Served(Served<'static>),
@@ -49,7 +49,8 @@ impl<S: Store + Default> World<S> {
                 None => return Called::Served(Served::Reply(Reply::Again)),
             }
             let reads = self.shown(process, table, argument);
-            // A write between the reads and the commit is what calls must notice.
+            // Sometimes inject a write between the reads and the commit, which the call must
+            // detect.
             let disturbed = self.rng.chance(40);
             if disturbed {
                 self.some_write(process);
@@ -61,7 +62,7 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Returns the entries that readers see under keys of one letter.
+    /// Returns the visible entries of the given one-letter keys.
     fn shown(&mut self, process: usize, table: TableId, keys: &[u8]) -> Vec<Option<Entry>> {
         let now = self.local(process);
         let look = |key: &u8| self.procs[process].look(table, |t| t.visible(&[*key], now).pop());

@@ -1,5 +1,5 @@
-//! The simulator for users: it tests a conflict function of their own against the laws that make
-//! all nodes agree, and under seeded network splits.
+//! The simulator for users: tests a user's conflict function against the laws that make all nodes
+//! agree, and under seeded network splits.
 
 mod laws;
 
@@ -14,34 +14,34 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use tombolo_core::{BTreeStore, Entry, Resolution, Resolver, Sibling};
 
-/// A value as the law checks and the simulator give it to the function.
+/// A value as the law checks and the simulator pass it to the conflict function.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Written {
     value: Vec<u8>,
-    /// Its position in time. Higher is later.
+    /// The logical time of the write. Higher is later.
     stamp: u64,
     /// True for the outcome of an earlier conflict.
     outcome: bool,
 }
 
-/// Treatment of a function that is not associative. In a conflict of three sides, such a function
-/// may keep another value depending on the order in which they meet. All nodes still agree on one
+/// Treatment of a conflict function that is not associative. In a three-way conflict, the result of
+/// such a function depends on the order in which the values meet. All nodes still agree on one
 /// value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Associativity {
-    /// Report it as a broken law.
+    /// Report a lack of associativity as a broken law.
     Required,
-    /// Report it in [`CheckedResolver::warnings`].
+    /// Report a lack of associativity in [`CheckedResolver::warnings`].
     #[default]
     Warned,
-    /// Do not test it.
+    /// Do not test associativity.
     Ignored,
 }
 
 /// Settings of [`check_resolver`].
 #[derive(Clone, Debug)]
 pub struct CheckSettings {
-    /// Typical values that the function will get: 3 to 12, as different as possible.
+    /// Typical inputs of the conflict function: 3 to 12 values, as different as possible.
     pub values: Vec<Vec<u8>>,
     /// Number of random schedules to play.
     pub schedules: u64,
@@ -83,7 +83,7 @@ pub struct CheckedResolver {
 /// A law that a conflict function must keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Law {
-    /// The function never panics.
+    /// The conflict function never panics.
     Total,
     /// Equal siblings give an equal result in every call.
     Deterministic,
@@ -92,9 +92,9 @@ pub enum Law {
     Commutative,
     /// An outcome that is resolved again, with itself or with its inputs, stops changing.
     Idempotent,
-    /// Of three values, any two may be resolved first.
+    /// The result for three values does not depend on which two are resolved first.
     Associative,
-    /// An outcome that meets the same values again and again stops growing.
+    /// An outcome that is repeatedly resolved with the same values stops growing.
     Bounded,
     /// In the simulator all nodes end with equal tables, and only values that the function
     /// discarded are missing.
@@ -107,7 +107,7 @@ pub struct LawBroken {
     /// The broken law.
     pub law: Law,
     /// Seed of a schedule that shows the violation, if it was found by the simulator. Set
-    /// [`first_seed`](CheckSettings::first_seed) to it to play that schedule first.
+    /// [`first_seed`](CheckSettings::first_seed) to this seed to play that schedule first.
     pub seed: Option<u64>,
     /// Description of the violation, with the values that show it.
     pub text: String,
@@ -162,7 +162,7 @@ pub fn check_resolver(
 ) -> Result<CheckedResolver, LawBroken> {
     let mut checked = CheckedResolver::default();
     let resolver = Rc::new(resolver);
-    // The laws come first: they name the values that break them, a schedule only a seed.
+    // Check the laws first: a broken law names the values at fault, a failed schedule only a seed.
     laws::check(&|key, siblings| ask(&*resolver, key, siblings), settings, &mut checked)?;
     let judge: Judge = Rc::new(move |key, entries| {
         let siblings: Vec<Written> = entries.iter().map(written).collect();
@@ -176,7 +176,7 @@ pub fn check_resolver(
     });
     for seed in settings.first_seed..settings.first_seed + settings.schedules {
         let mut rng = Rng::new(seed);
-        // The seed also gives the parameters, so that it describes the whole schedule.
+        // The seed also determines the parameters, so that it reproduces the whole schedule.
         let config = Config::for_resolver(&mut rng, settings.steps, &settings.values);
         let mut world: World<BTreeStore> = World::new(config, rng, false);
         world.resolver = Some(Rc::clone(&judge));
@@ -205,7 +205,7 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Res
         })
         .collect();
     siblings.sort_by_key(|sibling| sibling.written);
-    // A panic breaks `Law::Total`. It must not end the check itself.
+    // Catch a panic: it breaks `Law::Total`, but must not abort the check.
     catch_unwind(AssertUnwindSafe(|| resolver.resolve(key, &siblings))).ok()
 }
 

@@ -30,7 +30,7 @@ const LINES: usize = 60;
 /// Number of seeds that are printed for each broken invariant.
 const SEEDS: usize = 5;
 
-/// Number of schedules from which on every kind of fault must have occurred at least once.
+/// Minimum number of schedules for which every kind of fault must have occurred at least once.
 const ENOUGH: u64 = 1500;
 
 struct Arguments {
@@ -143,12 +143,13 @@ fn sweep(arguments: &Arguments) -> ExitCode {
         let first = shown.join(", ");
         println!("broken by {times} schedules, first by the seeds {first}: {invariant}");
     }
-    // The lowest seed, so that repeated runs show the same one if they can.
+    // Show the lowest failing seed, so that repeated runs tend to show the same failure.
     if let Some(first) = broken.values().filter_map(BTreeSet::first).min() {
         show_failure(arguments, *first, LINES);
         return ExitCode::FAILURE;
     }
-    // A run that never met a fault proves nothing about it. Short runs may miss the rare ones.
+    // A run proves nothing about a fault that never occurred. Short runs are exempt, because they
+    // may miss rare faults.
     let missing = counts.faults.missing();
     if counts.schedules >= ENOUGH && !missing.is_empty() {
         println!("FAILED: these faults never fired: {missing:?}");
@@ -187,7 +188,7 @@ fn report(counts: &Counts, begun: Instant, threads: usize) {
         counts.differing,
         counts.schedules as f64 / seconds,
     );
-    // A fault that hardly ever occurs is hardly tested.
+    // Print the counts, because a fault that hardly ever occurs is hardly tested.
     let kinds = FAULTS.iter().map(|fault| format!("{fault:?} {}", counts.faults.of(*fault)));
     println!("faults: {}", kinds.collect::<Vec<_>>().join(", "));
     let kinds = SIGHTS.iter().map(|sight| {
@@ -199,12 +200,12 @@ fn report(counts: &Counts, begun: Instant, threads: usize) {
 
 /// Plays a failed schedule again, this time with a trace, and prints the end of the trace.
 fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
-    // The trace is made only now, because it takes longer than the schedule itself.
+    // Trace only on replay, because tracing takes longer than the schedule itself.
     let Some(failure) = play(arguments, seed, true).failure else {
         println!("VIOLATION with seed {seed}, and none when it is played again: not repeatable");
         return;
     };
-    // After a sweep, the events of other nodes would only hide the cause.
+    // After a run of many seeds, show only the nodes involved: other events would hide the cause.
     let concerned: &[usize] = if most == usize::MAX { &[] } else { &failure.violation.slots };
     for line in failure.trace.last(concerned, most) {
         println!("{}", failure.trace.readable(&line.to_string()));

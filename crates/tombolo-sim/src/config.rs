@@ -14,7 +14,7 @@ pub struct Config {
     pub nodes: usize,
     /// Number of different keys. There are few, so that writes conflict often.
     pub keys: usize,
-    /// Declaration of each table.
+    /// The declaration of each table.
     pub tables: Vec<Declaration>,
     /// Values to write. If empty, values are generated.
     pub values: Vec<Vec<u8>>,
@@ -25,7 +25,7 @@ pub struct Config {
     /// Enables records that expire.
     pub expiry: bool,
     /// Makes nodes forget unreachable members after a short time. An older write may then win over
-    /// a delete that its writer never met, so fewer invariants are checked.
+    /// a delete that its writer never saw, so fewer invariants are checked.
     pub forgetting: bool,
     /// Enables alterations of tables while clients write.
     pub altering: bool,
@@ -41,7 +41,7 @@ pub struct Config {
     pub mute: usize,
     /// The node that receives everything late, if any.
     pub slow: Option<usize>,
-    /// Probability, in thousandths, that a step changes the network.
+    /// Probability, in thousandths, that a step cuts or repairs the network.
     pub flapping: usize,
     /// Largest difference between two clocks, in milliseconds.
     pub max_drift: u64,
@@ -51,7 +51,7 @@ pub struct Config {
     pub whole_at_end: bool,
     /// Enables snapshots on disk, from which restarted nodes read their tables.
     pub snapshots: bool,
-    /// Flips bits of packets on their way between two nodes.
+    /// Enables bit flips in packets between two nodes.
     pub flipped_bits: bool,
     /// Enables programs that declare a table differently from others.
     pub disagree: bool,
@@ -139,7 +139,7 @@ impl Config {
         }
     }
 
-    /// Tests if many nodes join at once. Such a schedule has no other special faults.
+    /// Tests if the schedule has many nodes that all join at once.
     pub fn is_crowd(&self) -> bool {
         self.nodes > 8
     }
@@ -159,7 +159,8 @@ impl Config {
                 after_closed: 20,
                 ..BeginRule::default()
             },
-            // 10,000 in production (rule 13). Here a short schedule has to reach the limit.
+            // The limit is 10,000 in production (rule 13). It is low here, so that a short schedule
+            // reaches it.
             removed_ahead: 6,
             max_drift: self.max_drift,
             clock_interval: 15,
@@ -167,8 +168,8 @@ impl Config {
         }
     }
 
-    /// Largest error of a right clock, ahead or behind. Two clocks with opposite errors still agree
-    /// after the worst measurement that the core accepts.
+    /// Largest error of a correct clock, ahead or behind. Two clocks with opposite errors still
+    /// agree after the worst measurement that the core accepts.
     pub fn clock_bound(&self) -> i64 {
         self.max_drift as i64 / 4
     }
@@ -180,7 +181,7 @@ impl Config {
             removed_ahead: 6,
             chunk_bytes: 1,
             ledger_bytes: self.ledger_bytes,
-            // Room for about three changes in half of the schedules, and for some hundred in the
+            // The feed holds about three changes in half of the schedules, and a few hundred in the
             // others.
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
             step: 1,
@@ -215,7 +216,7 @@ fn some_declaration(rng: &mut Rng) -> Declaration {
 }
 
 fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
-    // Only these two policies divide the objects of a bag.
+    // Only these two policies support a second key in a bag.
     if per.is_some() {
         return if rng.chance(50) {
             Policy::LastVersion(Versioned { field: "/version".to_string(), per })

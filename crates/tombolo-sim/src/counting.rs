@@ -1,5 +1,5 @@
-//! Numbers whose increments add up (`docs/types.md`). This module plays the shell that executes
-//! INCR and SET.
+//! Counters whose concurrent increments add up (`docs/types.md`). This module simulates the shell
+//! that executes INCR and SET.
 
 use crate::process::WantedWrite;
 use crate::sight::Sight;
@@ -9,10 +9,10 @@ use tombolo_core::{
     CollectionType, Kind, Merge, OwnerDown, PartKey, Policy, Role, Store, Sum, TableId, Total,
 };
 
-/// The keys of the numbers.
+/// The keys of the counters.
 pub(crate) const NUMBERS: [&[u8]; 2] = [b"x", b"y"];
 
-/// One sum of a number, as a process holds it.
+/// One sum of a counter, as a process holds it.
 struct FoundSum {
     sum: Sum,
     /// True if every member has the sum.
@@ -20,8 +20,8 @@ struct FoundSum {
 }
 
 impl<S: Store + Default> World<S> {
-    /// Returns the table in whose numbers increments add up in this schedule, if there is one.
-    /// Other tables do not keep what the writer of a reset had not seen.
+    /// Returns the table that can hold counters in this schedule, if there is one. Other tables
+    /// would lose increments that a reset had not seen.
     pub(crate) fn counting_table(&self) -> Option<TableId> {
         if self.config.altering || self.config.forgetting || self.config.disagree {
             return None;
@@ -36,8 +36,8 @@ impl<S: Store + Default> World<S> {
         number.map(|number| TableId::of(&World::<S>::table_name(number)))
     }
 
-    /// Now and then adds to a number or resets it, as a client of `process`. Returns false if it
-    /// did not.
+    /// Sometimes increments or resets a counter, as a client of `process`. Returns false if it did
+    /// neither.
     pub(crate) fn some_count(&mut self, process: usize) -> bool {
         let Some(table) = self.counting_table() else { return false };
         if !self.rng.chance(40) {
@@ -78,7 +78,7 @@ impl<S: Store + Default> World<S> {
         true
     }
 
-    /// Returns the sums of a number that a process has, by their names.
+    /// Returns the sums of a counter that a process holds, by name.
     fn sums(&self, process: usize, table: TableId, key: &[u8]) -> BTreeMap<Vec<u8>, FoundSum> {
         let mut sums: BTreeMap<Vec<u8>, FoundSum> = BTreeMap::new();
         self.procs[process].look(table, |t| {
@@ -89,7 +89,7 @@ impl<S: Store + Default> World<S> {
                 let is_stable = t.stable(entry.dot.origin) >= entry.dot.seq;
                 let found = sums.entry(part.name.to_vec());
                 let found = found.or_insert(FoundSum { sum, is_stable });
-                // Concurrent records of one sum are both here, and count as one.
+                // Concurrent versions of one sum are merged, and count as one.
                 found.sum = found.sum.join(sum);
                 found.is_stable &= is_stable;
             });
@@ -97,14 +97,14 @@ impl<S: Store + Default> World<S> {
         sums
     }
 
-    /// Returns the value of a number on a process.
+    /// Returns the value of a counter on a process.
     pub(crate) fn number(&self, process: usize, table: TableId, key: &[u8]) -> i128 {
         let sums = self.sums(process, table, key);
         sums.values().filter_map(|found| found.sum.total()).map(|total| total.whole).sum()
     }
 }
 
-/// Returns true if a record is a sum of the number under `key`.
+/// Returns true if a record is a sum of the counter under `key`.
 pub(crate) fn is_sum_of(record: &[u8], key: &[u8]) -> bool {
     let part = PartKey::parse(record);
     part.is_some_and(|part| part.key == key && part.role == Role::Member(CollectionType::Counter))

@@ -61,7 +61,8 @@ impl<S: Store + Default> World<S> {
         Some(packet.bytes)
     }
 
-    /// Flips a bit of a packet on its way. The receiver detects that, and ends the link.
+    /// Flips a bit of a packet in transit. The receiver detects the corruption, and closes the
+    /// link.
     fn flip_a_bit(&mut self, channel: Channel, bytes: &[u8]) {
         let mut flipped = bytes.to_vec();
         let bit = self.rng.below(8 * bytes.len());
@@ -71,7 +72,7 @@ impl<S: Store + Default> World<S> {
             Fault::FlippedBit,
             &[self.procs[channel.to].slot, self.procs[channel.from].slot],
         );
-        // A sync over the next link makes up for what was lost.
+        // A sync over the next link recovers the lost ops.
         self.close_end(channel.to, channel.from);
     }
 
@@ -114,7 +115,7 @@ impl<S: Store + Default> World<S> {
         let from = self.procs[channel.from].incarnation;
         let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
         self.trace.say(self.now, &slots, || format!("gets {ops:?}"));
-        // Tables go by the time that was set last. So it is set before each arrival.
+        // Tables use the last time that was set, so set the time before each arrival.
         self.local(channel.to);
         let taken = self.procs[channel.to].look(table, |t| {
             let attached = t.is_attached(from);
@@ -131,7 +132,7 @@ impl<S: Store + Default> World<S> {
             let truth = self.procs[channel.to].truth.entry(table).or_default();
             truth.applied.extend(ops.iter().map(|op| op.entry.dot));
         }
-        // The node then asks the peer for a sync (rule 3).
+        // After a gap, the node asks the peer for a sync (rule 3).
         if arrival == Arrival::Gap {
             self.event(channel.to, Event::Gap { from, table });
         }
@@ -155,20 +156,20 @@ impl<S: Store + Default> World<S> {
         self.dirty.insert(process);
     }
 
-    /// Passes the time to a node. A client's write may run between two steps of the node's work,
+    /// Sends a timer tick to a node. A client's write may run between two steps of the node's work,
     /// because in production the node releases the table's lock between steps.
     pub fn tick(&mut self, process: usize, between: Option<(usize, WantedWrite)>) {
         let now = self.local(process);
         let steady = self.steady();
         let between = between.filter(|(_, w)| self.procs[process].writable.contains(&w.table));
-        // At some ticks only: tables that are woken again and again would hardly ever rest. A write
-        // in between wakes its table rightly.
+        // Check idle tables only at some ticks: the check wakes them, so they would hardly ever be
+        // idle. Skip it with an interleaved write, which legitimately wakes its table.
         let checks = between.is_none() && self.now.is_multiple_of(4);
         let resting = if checks { self.procs[process].node.wake_resting() } else { Vec::new() };
         if let Some((steps, wanted)) = between {
             self.procs[process].node.tables().plan(steps, now, wanted);
         }
-        // That a member was forgotten shows only in the number of awaited ones.
+        // A forgotten member is detected by a drop in the number of awaited members.
         let awaited = self.procs[process].node.members().awaited().len();
         let wall = self.wall(process);
         let effects = self.procs[process].node.handle(steady, Event::Tick { wall });
@@ -185,7 +186,7 @@ impl<S: Store + Default> World<S> {
         self.carry_out(process, effects);
     }
 
-    /// Runs one step of finishing a sync. Returns false if no sync was at its end.
+    /// Runs one step of a sync's final phase. Returns false if no sync is in that phase.
     pub fn finish(&mut self, process: usize) -> bool {
         self.local(process);
         let now = self.steady();
@@ -249,7 +250,7 @@ impl<S: Store + Default> World<S> {
         let attached = self.procs[process].fan_out.iter().filter(|(_, at)| *at == peer);
         let tables: Vec<TableId> = attached.map(|(table, _)| *table).collect();
         for table in tables {
-            // Says where the ops go on, so that the peer notices the gap (rule 13).
+            // `Attach` announces where the ops resume, so that the peer notices the gap (rule 13).
             let seq = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
             self.send(process, to, &Message::Attach { table, seq });
             self.acknowledge(process, table, to);

@@ -10,7 +10,7 @@ pub struct Snapshot {
     pub(crate) declaration: Declaration,
     pub(crate) epochs: Epochs,
     pub(crate) members: Vec<Member>,
-    /// Messages of the sync response that the snapshot consists of, one a frame.
+    /// The messages of the sync response that make up the snapshot, one per frame.
     pub(crate) frames: Vec<Vec<u8>>,
     /// `seen` of the process at the end of the snapshot.
     pub(crate) seen: VersionVector,
@@ -30,7 +30,7 @@ pub struct Disks {
     pub(crate) complete: BTreeMap<(usize, TableId), Vec<Snapshot>>,
     /// Snapshots that are being written. They stay incomplete when their process ends.
     pub(crate) open: BTreeMap<(usize, TableId), Recording>,
-    /// The tables that each node knew to be dropped. Every drop is written at once.
+    /// The tables that each node knew to be dropped. Every drop is written to disk at once.
     pub(crate) dropped: BTreeMap<usize, Vec<Dropped>>,
     /// `seen` of each snapshot from which a process was started.
     pub(crate) started_from: BTreeMap<TableId, Vec<VersionVector>>,

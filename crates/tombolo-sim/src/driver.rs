@@ -20,8 +20,8 @@ impl<S: Store + Default> World<S> {
     /// Starts a node as a new process with empty memory.
     pub fn start(&mut self, slot: usize) -> usize {
         let process = self.procs.len();
-        // A later process of a node gets a later start time, by the true time. An operator has to
-        // repair a clock that was set back.
+        // A node's later process gets a later start time, by the true time. A clock that was set
+        // back is the operator's problem, and is not simulated.
         let id = NodeId {
             name: format!("n{slot}"),
             // Two processes may start in the same millisecond, and need different identities.
@@ -65,12 +65,13 @@ impl<S: Store + Default> World<S> {
         process
     }
 
-    /// Ends a process without a goodbye. Its peers notice later.
+    /// Crashes a process, without a goodbye. Its peers notice later.
     pub fn crash(&mut self, process: usize) {
         let slot = self.procs[process].slot;
         self.trace.say(self.now, &[slot], || "ends".to_string());
         self.procs[process].alive = false;
-        // Two processes of one node have the same address, which now leads to the other one.
+        // If another process of the same node is running, the node's address now leads to that
+        // process.
         let others = self.procs.iter().enumerate().rev();
         let mut others = others.filter(|(_, other)| other.alive && other.slot == slot);
         self.current[slot] = others.next().map(|(other, _)| other);
@@ -86,7 +87,7 @@ impl<S: Store + Default> World<S> {
         let effects = self.procs[process].node.leave();
         self.carry_out(process, effects);
         for peer in self.network.peers(process) {
-            // The goodbye and all earlier frames still arrive.
+            // The goodbye and all earlier frames are still delivered.
             self.network.close(process, peer, false);
         }
         self.crash(process);
@@ -127,7 +128,7 @@ impl<S: Store + Default> World<S> {
     /// Handles the effects of a node in the same way as a driver in production.
     pub fn carry_out(&mut self, process: usize, effects: Vec<Effect>) {
         self.dirty.insert(process);
-        // The effects may write to tables that this event has created.
+        // Record new tables first: the effects may write to tables that this event has created.
         self.note_tables(process);
         if self.config.dropping {
             self.note_dropped(process);
@@ -142,7 +143,7 @@ impl<S: Store + Default> World<S> {
                 Effect::Send { to, message } => self.send(process, to, &message),
                 Effect::Attach { table, to } => self.attach(process, table, to),
                 Effect::Dial { address } => {
-                    // An address of this world has the form `n3:1`.
+                    // A simulated address has the form `n3:1`.
                     let slot = address[1..].split(':').next().and_then(|slot| slot.parse().ok());
                     self.attempts.push((process, slot.expect("an address of this world")));
                 }
@@ -178,7 +179,8 @@ impl<S: Store + Default> World<S> {
         let mut bytes = Vec::new();
         tombolo_wire::packet(&mut bytes, |out| tombolo_wire::encode_message(out, message));
         let lane = Lane::of(message);
-        // Like ops, these messages are dropped while the queue is closed. The node asks again.
+        // Like ops, atomic requests and replies are dropped after a queue overflow. The node
+        // retries.
         if message.goes_with_ops() && self.is_suspended(process, peer) {
             return;
         }
@@ -226,9 +228,9 @@ impl<S: Store + Default> World<S> {
                 truth.synced_open |= open;
             }
             Notice::Superseded { .. } => self.procs[process].superseded = true,
-            // This is rare and allowed. The cause is a value of a process that was not known when a
-            // newer tombstone was dropped, or a dot whose origin ended before anybody had all
-            // earlier ones.
+            // Differing fingerprints are rare, but allowed. The cause is a value of a process that
+            // was not known when a newer tombstone was dropped, or a dot whose origin ended before
+            // any node had all earlier dots.
             Notice::Differs { .. } => self.counts.differing += 1,
             Notice::Clock { wrong: true, .. } => self.sight(Sight::WrongClock),
             Notice::Apart { .. } => self.sight(Sight::Hold),
@@ -282,8 +284,8 @@ impl<S: Store + Default> World<S> {
         self.trace.say(self.now, &[me], || format!("writes {done:?}"));
         let truth: &mut Truth = self.procs[process].truth.entry(done.table).or_default();
         truth.applied.insert(done.dot);
-        // A process that knows no other node may drop a delete in the step that makes it, so the
-        // dot is noted by hand.
+        // A process that knows no other node may drop a tombstone in the step that writes it, so
+        // record the dot here.
         truth.live.insert(done.dot, done.value.is_some());
         truth.waiting.push((done.dot.seq, linked));
         let alone = truth.opened_alone && !truth.synced;
@@ -302,7 +304,8 @@ impl<S: Store + Default> World<S> {
             unmet: BTreeSet::new(),
             held_by: BTreeSet::new(),
         };
-        // Checked before the log has the op, because it is compared with all others of its key.
+        // Check before adding the op to the log, because the op is compared with all other ops of
+        // its key.
         if let Err(violation) = check_write(self, process, done.table, &op) {
             self.found.get_or_insert(violation);
         }

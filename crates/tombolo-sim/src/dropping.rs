@@ -1,18 +1,18 @@
-//! Drops of tables (rule 14), and tables that are made anew.
+//! Drops of tables (rule 14), and tables that are created again.
 
 use crate::sight::Sight;
 use crate::world::World;
 use tombolo_core::{Store, TableId};
 
 impl<S: Store + Default> World<S> {
-    /// Returns the id of a fragment, in the generation that a process has or would make.
+    /// Returns the id of a fragment, in the generation that a process has or would create.
     pub(crate) fn fragment_id(&self, process: usize, number: usize, fragment: u16) -> TableId {
         let name = World::<S>::table_name(number);
         let generation = self.procs[process].node.generation(&name);
         TableId::of_fragment(&name, generation, fragment)
     }
 
-    /// Drops a random table, or makes one anew that was dropped.
+    /// Drops a random table, or creates it again if the process does not have it.
     pub(crate) fn some_drop(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
         if !self.drop_table(process, number) {
@@ -30,8 +30,8 @@ impl<S: Store + Default> World<S> {
         true
     }
 
-    /// Clears what the simulator keeps of the tables that a process has let go of. Called before
-    /// the effects of the step are carried out.
+    /// Clears the simulator's records of the tables that a process has dropped. Called before the
+    /// effects of the step are carried out.
     pub(crate) fn note_dropped(&mut self, process: usize) {
         let me = &mut self.procs[process];
         let ids = me.node.tables().ids();

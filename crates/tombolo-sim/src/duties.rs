@@ -38,8 +38,8 @@ impl<S: Store + Default> World<S> {
                     self.resolve(process, table, now, &resolvable, resolved);
                 }
                 Judgement::Value(value) if leads => {
-                    // An outcome with the value of a sibling also gets its expiry, and does not
-                    // live longer.
+                    // An outcome with the value of a sibling inherits that sibling's expiry, so
+                    // that the value does not live longer.
                     let same = |entry: &&Entry| entry.value.as_deref() == Some(&value[..]);
                     let expires = resolvable.siblings.iter().rev().find(same);
                     let expires = expires.and_then(|entry| entry.expires);
@@ -49,7 +49,7 @@ impl<S: Store + Default> World<S> {
                 Judgement::Delete if leads => {
                     self.resolve(process, table, now, &resolvable, |_| Resolved::Delete);
                 }
-                // Each node raises the alarm itself, the leader or not (rule 8).
+                // Every node raises the alarm itself, leader or not (rule 8).
                 Judgement::Undecided(cause) => {
                     let raised =
                         self.procs[process].look(table, |t| t.alarm(&resolvable, now, &cause));
@@ -113,7 +113,8 @@ impl<S: Store + Default> World<S> {
     pub(crate) fn adopt(&mut self, process: usize, effect: &Effect) {
         let Effect::Adopt { table, declaration, epochs } = effect else { return };
         let tables = self.procs[process].node.tables();
-        // An altered table of the same epoch means that two sides altered it at once.
+        // A new declaration for the same epoch means that two islands altered the table
+        // concurrently.
         let same_epoch = tables.epoch(*table) == Some(epochs.current());
         tables.adopt(*table, declaration, epochs);
         if same_epoch {
@@ -127,7 +128,7 @@ impl<S: Store + Default> World<S> {
     pub fn alter(&mut self, process: usize, name: &str, declaration: Declaration) -> bool {
         let altered = self.procs[process].node.alter(name, declaration);
         let Ok(effects) = altered else { return false };
-        // Without an effect, the table was declared like this already.
+        // No effects means that the table already had this declaration.
         let done = !effects.is_empty();
         self.carry_out(process, effects);
         done
@@ -154,8 +155,7 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Approves a merge that was held, or chooses the side of `process`. Returns true if one was
-    /// held.
+    /// Approves a held merge, or chooses the side of `process`. Returns true if a merge was held.
     pub fn decide(&mut self, process: usize, name: &str, choose: bool) -> bool {
         let now = self.steady();
         let node = &mut self.procs[process].node;
@@ -187,7 +187,8 @@ impl<S: Store + Default> World<S> {
         self.procs[process].node.pause(table);
         let empty = Log::default();
         let log = self.oracle.logs.get(&table).unwrap_or(&empty);
-        // Read after the pause has begun, because nothing may change from here on.
+        // Capture the state after the pause has begun, because the table must not change from here
+        // on.
         let still = PausedState::of(&View::of(self, process, table, log));
         self.procs[process].paused.insert(table, still);
     }

@@ -15,7 +15,7 @@ listed! {
     OneWayCut,
     /// A cut was repaired.
     Heal,
-    /// One end of a link found it broken while the other end still used it.
+    /// One end of a link found the link broken while the other end still used it.
     HalfOpen,
     /// A lane was blocked for a while.
     Delay,
@@ -45,7 +45,7 @@ listed! {
     Heard,
     /// A client's write ran between two locked steps of one tick.
     WriteBetween,
-    /// A member had no link for longer than stability waits, and was forgotten.
+    /// A member was down for longer than `forget_after`, and was forgotten.
     Forgotten,
     /// A clock jumped by more than `max_drift`.
     WildClock,
@@ -57,9 +57,9 @@ listed! {
     SlowPeer,
     /// A table was paused.
     Pause,
-    /// A bit of a packet changed on its way.
+    /// A bit of a packet was flipped in transit.
     FlippedBit,
-    /// A process that was dialled took the connection and said nothing.
+    /// A dialled process accepted the connection, but never answered.
     Mute,
 }
 

@@ -1,4 +1,4 @@
-//! Decisions of the policies, in the way in which a driver asks for them (rule 8).
+//! Simulated policies, called the way a driver calls them (rule 8).
 
 use std::rc::Rc;
 use tombolo_core::{Entry, Merged, PartKey, Policy};
@@ -6,9 +6,9 @@ use tombolo_core::{Entry, Merged, PartKey, Policy};
 /// Decision of a policy about siblings with different values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Judgement {
-    /// This sibling stays.
+    /// This sibling wins, and the others are deleted.
     Keep(Entry),
-    /// This value replaces the siblings.
+    /// A value that replaces the siblings.
     Value(Vec<u8>),
     /// The key is deleted.
     Delete,
@@ -61,14 +61,14 @@ pub fn shown<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a [u8]> {
 #[deny(clippy::wildcard_enum_match_arm)]
 fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
     match policy {
-        // Siblings have the order of rule 7, the newest last.
+        // Siblings are sorted by rank (rule 7), the newest last.
         Policy::LastWriterWins
         | Policy::Newest
         | Policy::MergeOnly
         | Policy::Resolve(_)
         | Policy::Ignore
         | Policy::YieldIsland => siblings.last(),
-        // Equal versions are decided by the rank, so that all nodes choose the same.
+        // The rank breaks ties between equal versions, so that all nodes choose the same sibling.
         Policy::LastVersion(_) | Policy::LastModified { .. } => {
             siblings.iter().max_by_key(|entry| (version(entry), entry.as_ref().rank()))
         }
@@ -76,7 +76,7 @@ fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
     }
 }
 
-/// Decides for the newest sibling.
+/// Picks the newest sibling.
 pub fn newest(siblings: &[Entry]) -> Judgement {
     keep(siblings.last())
 }
@@ -96,7 +96,7 @@ fn resolve(name: &str, siblings: &[Entry]) -> Judgement {
             let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
             let mut pieces: Vec<&[u8]> = values.flat_map(|value| value.chunks(PIECE)).collect();
             pieces.sort_unstable();
-            // Siblings contain the pieces of the values that both writers had seen.
+            // Deduplicate: siblings share the pieces of the values that both writers had seen.
             pieces.dedup();
             // Any choice of pieces would do, as long as it does not depend on the node.
             let skipped = pieces.len().saturating_sub(PIECES);

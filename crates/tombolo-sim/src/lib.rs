@@ -7,7 +7,7 @@
 //! processes. At the end it repairs all faults, lets the cluster settle, and checks the invariants
 //! that hold only then. The same seed plays the same schedule on every machine.
 //!
-//! Outside the simulation are threads, sockets, real time, and the inner workings of the core.
+//! Threads, sockets, real time and the inner workings of the core are outside the simulation.
 
 mod atomic;
 mod batches;

@@ -1,4 +1,4 @@
-//! Links: dials, handshakes, cuts, and ends that find their link broken.
+//! Links: dials, handshakes, network cuts, and the detection of broken links.
 
 use crate::fault::Fault;
 use crate::sight::Sight;
@@ -6,7 +6,7 @@ use crate::world::World;
 use tombolo_core::{Event, Met, Store};
 
 impl<S: Store + Default> World<S> {
-    /// Ends one of the pending dials, with or without a link.
+    /// Completes one of the pending dials, with or without a link.
     pub fn resolve_dial(&mut self, attempt: usize) {
         let (dialer, slot) = self.attempts.swap_remove(attempt);
         if !self.procs[dialer].alive {
@@ -17,9 +17,9 @@ impl<S: Store + Default> World<S> {
         let cut = slot < self.config.nodes && self.is_cut(mine, slot);
         let answered = self.current.get(slot).copied().flatten().filter(|_| !cut);
         let met = match answered {
-            // Discovery may name the node's own address.
+            // Discovery may return the node's own address.
             Some(peer) if peer == dialer => self.met(peer),
-            // The process hangs, or closes the connection.
+            // The dialled process hangs, or closes the connection.
             Some(_) if !self.ending && self.rng.chance(self.config.mute) => {
                 self.fault(Fault::Mute, &[mine, slot]);
                 Met::Process
@@ -73,9 +73,10 @@ impl<S: Store + Default> World<S> {
         accepts(a, b) && accepts(b, a) && self.time_apart(a, b).is_none()
     }
 
-    /// Returns the lead of the clock of `b` over that of `a`, if it is too large for a link.
+    /// Returns the offset of the time of `b` from that of `a`, if the offset is too large for a
+    /// link.
     fn time_apart(&self, a: usize, b: usize) -> Option<i64> {
-        // Both times are compared as leads over the same clock.
+        // Both times are offsets from the same steady clock, so they can be subtracted.
         let time = |process: usize| self.procs[process].node.clock().ahead();
         let ahead = time(b) - time(a);
         (ahead.unsigned_abs() > self.config.max_drift).then_some(ahead)
@@ -96,7 +97,7 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Tells a refused process about the newer one of its name.
+    /// Tells a refused process that a newer process has its name.
     fn tell_superseded(&mut self, host: usize, guest: usize) {
         let successor = self.procs[host].node.members().successor(&self.procs[guest].id);
         self.procs[guest].superseded |= successor.is_some();
@@ -108,7 +109,8 @@ impl<S: Store + Default> World<S> {
         let up_b = self.network.up(b, a);
         // A link with one closed end is always replaced.
         if up_a.is_some() && up_b.is_some() {
-            // In production the incarnations decide which link stays. Chance covers both cases.
+            // In production the incarnations decide which link stays. A random choice covers both
+            // cases.
             if self.rng.chance(70) {
                 return;
             }
@@ -127,7 +129,7 @@ impl<S: Store + Default> World<S> {
         self.network.establish(a, b);
         let slots = [self.procs[a].slot, self.procs[b].slot];
         self.trace.say(self.now, &slots, || "are linked".to_string());
-        // Both lists are read before either end hears of the link, as in the handshake.
+        // Read both member lists before either end learns of the link, as in the handshake.
         let told_b = self.procs[a].node.members().to_tell();
         let told_a = self.procs[b].node.members().to_tell();
         let mut sides = [(a, b, told_a), (b, a, told_b)];
@@ -155,7 +157,7 @@ impl<S: Store + Default> World<S> {
             self.fault(Fault::HalfOpen, &slots);
         }
         let cut = self.is_cut(slots[0], slots[1]);
-        // Without a cut, this end hears that the peer has closed the connection.
+        // Without a network cut, this end notices that the peer has closed the connection.
         let closed = !cut && self.network.up(peer, process).is_none();
         self.note_fill_cut(process, peer);
         // Frames that this end has sent may or may not have left its machine.
@@ -168,7 +170,7 @@ impl<S: Store + Default> World<S> {
         self.event(process, Event::Unlinked { peer, closed });
     }
 
-    /// Counts a peer that went away while it filled a table.
+    /// Counts a first filling that the loss of a peer interrupted.
     fn note_fill_cut(&mut self, process: usize, peer: usize) {
         let to = self.procs[peer].incarnation;
         let me = &mut self.procs[process];
@@ -178,7 +180,7 @@ impl<S: Store + Default> World<S> {
             let me = &self.procs[process];
             let asks = me.look(fill.0, |t| t.asking(to).is_some()) == Some(true);
             let synced = me.truth.get(&fill.0).is_some_and(|truth| truth.synced);
-            // Only a fill that still had something to bring counts as cut.
+            // Only a filling that was still in progress counts as interrupted.
             if asks && !synced {
                 self.sight(Sight::FillCut);
             }
@@ -192,7 +194,7 @@ impl<S: Store + Default> World<S> {
         tables.ids().into_iter().any(|id| asks(id) == Some(true))
     }
 
-    /// Returns the ends that would notice by now that their link is broken: the other end has
+    /// Returns the link ends that would notice by now that their link is broken: the other end has
     /// closed it, or the network is cut in at least one direction.
     pub fn broken_ends(&self) -> Vec<(usize, usize)> {
         let mut broken = Vec::new();

@@ -1,6 +1,6 @@
-//! Enums whose variants are also in a list, so that each of them can be counted.
+//! Enums with a list of all their variants, so that each variant can be counted.
 
-/// Makes an enum, and a constant that lists its variants.
+/// Defines an enum, and a constant that lists its variants.
 macro_rules! listed {
     (
         $(#[$about:meta])+ $name:ident;

@@ -26,7 +26,8 @@ impl<S: Store + Default> World<S> {
             5..7 => {
                 let bound = self.config.clock_bound();
                 let slot = self.procs[process].slot;
-                // Within what a right clock may show. Wrong clocks are those of `wild_clock`.
+                // Stay within the error bound of a correct clock. `wild_clock` simulates wrong
+                // clocks.
                 self.clocks[slot].offset = self.rng.between(-bound, bound);
                 self.fault(Fault::ClockJump, &[slot]);
             }
@@ -72,8 +73,8 @@ impl<S: Store + Default> World<S> {
         self.decide(process, &World::<S>::table_name(number), choose);
     }
 
-    /// Makes the clock of a random machine jump, or sets the wrong clock right. Only one clock is
-    /// wrong at a time, because several wrong clocks that agree cannot be told from right ones.
+    /// Makes the clock of a random machine jump, or corrects the wrong clock. Only one clock is
+    /// wrong at a time, because several wrong clocks that agree cannot be told from correct ones.
     pub(crate) fn wild_clock(&mut self) {
         let wrong = self.clocks.iter().position(|clock| clock.wrong != 0);
         let slot = wrong.unwrap_or_else(|| self.rng.below(self.config.nodes));
@@ -84,8 +85,8 @@ impl<S: Store + Default> World<S> {
         self.fault(Fault::WildClock, &[slot]);
     }
 
-    /// Starts a second process with a node's name while the first one still runs and does not know
-    /// it.
+    /// Starts a second process with a node's name while the first one is still running, unaware of
+    /// the second.
     fn some_twin(&mut self) {
         let slot = self.rng.below(self.config.nodes);
         if self.current[slot].is_some() {
@@ -126,9 +127,9 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Reports a random process as up or down, truthfully or not.
+    /// Simulates the failure detector: reports a random process as up or down, truthfully or not.
     fn hear(&mut self, process: usize) {
-        // Also about processes that ended long ago, because news may be late.
+        // Include processes that ended long ago, because reports may be late.
         let about = self.rng.below(self.procs.len());
         if about == process {
             return;
@@ -152,7 +153,7 @@ impl<S: Store + Default> World<S> {
         }
         let slot = self.rng.below(self.config.nodes);
         match self.current[slot] {
-            // Only `stop_all` ends the last process.
+            // Keep the last process running: only `stop_all` crashes that one.
             Some(process) if self.alive().len() > 1 => {
                 if self.rng.chance(15) {
                     self.fault(Fault::Leave, &[slot]);

@@ -7,16 +7,16 @@ use tombolo_core::Message;
 
 /// A lane of a link.
 ///
-/// The first two share a connection, on which messages are sent before ops. So a message may
-/// overtake ops, but ops never overtake a message. The third has its own connection, without any
-/// order relative to the others.
+/// The lanes for messages and ops share a connection, on which messages are sent first. So a
+/// message may overtake ops, but ops never overtake a message. The control lane has its own
+/// connection, unordered relative to the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Lane {
-    /// Declarations, attachments, acknowledgements, syncs. They are never dropped.
+    /// The lane for declarations, attachments, acknowledgements and syncs, which are never dropped.
     Messages = 0,
-    /// Ops. They are dropped when the queue is too long.
+    /// The lane for ops, which are dropped when the queue overflows.
     Ops = 1,
-    /// Members and reports.
+    /// The lane for member lists and reports.
     Control = 2,
 }
 
@@ -39,7 +39,7 @@ impl Lane {
     }
 }
 
-/// A frame on its way.
+/// A frame in transit.
 #[derive(Clone, Debug)]
 pub struct Packet {
     /// Position in the order in which all frames of the schedule were sent.
@@ -60,15 +60,15 @@ pub struct Queue {
 /// A link between two processes. Each end may be open or closed.
 #[derive(Debug)]
 pub struct Link {
-    /// Number of the link, which is different for each link of the same pair.
+    /// Number of the link, which distinguishes successive links between the same processes.
     pub generation: u64,
-    /// The processes, the lower index first.
+    /// The two linked processes, the lower index first.
     pub ends: [usize; 2],
     /// State of each end: true while it is open.
     pub up: [bool; 2],
     /// The queues by direction (0 is from the lower index) and lane.
     pub queues: [[Queue; 3]; 2],
-    /// By direction: true from the overflow of the queue of ops until it is empty.
+    /// For each direction: true from an overflow of the op queue until the queue has drained.
     pub suspended: [bool; 2],
 }
 
@@ -99,7 +99,7 @@ pub struct Channel {
 #[derive(Default, Debug)]
 pub struct Network {
     links: BTreeMap<(usize, usize), Link>,
-    /// Pairs of node numbers, from and to, between which the network is cut.
+    /// The directed pairs of nodes (from, to) between which the network is cut.
     pub cut: BTreeSet<(usize, usize)>,
     generations: u64,
     orders: u64,
@@ -111,7 +111,7 @@ impl Network {
         self.links.get(&(a.min(b), a.max(b)))
     }
 
-    /// Returns the link of a pair for changes.
+    /// Returns mutable access to the link of a pair.
     pub fn link_mut(&mut self, a: usize, b: usize) -> Option<&mut Link> {
         self.links.get_mut(&(a.min(b), a.max(b)))
     }
@@ -124,7 +124,7 @@ impl Network {
     /// Opens a new link at both ends, in place of an existing one.
     pub fn establish(&mut self, a: usize, b: usize) {
         self.generations += 1;
-        // The pair is a key of the map, so it needs one order for both directions.
+        // Sort the pair, so that both directions use the same map key.
         let ends = [a.min(b), a.max(b)];
         let link = Link::new(self.generations, ends);
         self.links.insert((ends[0], ends[1]), link);
@@ -154,7 +154,7 @@ impl Network {
         if lose_sent {
             link.queues[side] = Default::default();
         }
-        // Nobody reads what is on its way to the closed end.
+        // Frames in transit to the closed end are never read.
         link.queues[1 - side] = Default::default();
         if link.up == [false; 2] {
             self.links.remove(&key);
@@ -163,7 +163,7 @@ impl Network {
 
     /// Queues a frame if the sender's end is open.
     pub fn push(&mut self, channel: Channel, bytes: Rc<[u8]>) {
-        // All lanes share the counter, so that their frames can be compared.
+        // All lanes share one counter, so that the send order of their frames can be compared.
         self.orders += 1;
         let order = self.orders;
         if let Some(link) = self.link_mut(channel.from, channel.to) {
@@ -183,7 +183,7 @@ impl Network {
             for side in 0..2 {
                 let from = link.ends[side];
                 let to = link.ends[1 - side];
-                // Like TCP, a cut holds frames up and loses none until an end closes.
+                // As with TCP, a network cut delays frames, and loses none until an end closes.
                 if !link.up[1 - side] || self.cut.contains(&(node_of(from), node_of(to))) {
                     continue;
                 }
@@ -221,7 +221,7 @@ impl Network {
     pub fn overtaken(&self, to: usize, order: u64) -> bool {
         let mine = self.links.values().filter(|link| link.ends.contains(&to));
         mine.flat_map(|link| &link.queues[1 - link.side(to)])
-            // The first frame of a queue is its oldest, so the others need no look.
+            // The first frame of a queue is its oldest, so checking that frame is enough.
             .any(|queue| queue.packets.front().is_some_and(|first| first.order < order))
     }
 }

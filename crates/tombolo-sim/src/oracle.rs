@@ -1,4 +1,4 @@
-//! A record of all writes, kept beside the core, which never reads it.
+//! The oracle: the simulator's own record of all writes, which the core never reads.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tombolo_core::{
@@ -9,11 +9,11 @@ use tombolo_core::{
 /// Reason for a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cause {
-    /// A client asked for it.
+    /// A client requested the write.
     Client,
     /// The policy resolved a conflict, and its outcome replaces the siblings.
     Resolution,
-    /// An island's value replaces what another island wrote alone.
+    /// The winning island's value overrides writes that only another island made.
     Override,
     /// A renewal is deleted, because its value was deleted concurrently.
     Overtaken,
@@ -22,11 +22,11 @@ pub enum Cause {
 /// A write or delete.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Its unique name.
+    /// The unique id of the write.
     pub dot: Dot,
-    /// Its stamp, which orders concurrent writes.
+    /// The stamp of the write, which orders concurrent writes.
     pub stamp: Stamp,
-    /// Its mark: ordinary write or outcome, and the epoch of its table.
+    /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
     /// The reason for the write.
     pub cause: Cause,
@@ -36,7 +36,7 @@ pub struct Op {
     pub key: Box<[u8]>,
     /// The value, or `None` for a delete.
     pub value: Option<Box<[u8]>>,
-    /// Time of expiry.
+    /// Expiry time of the value.
     pub expires: Option<Millis>,
     /// The dots that the writer saw under the key, and replaced.
     pub replaces: Vec<Dot>,
@@ -47,8 +47,8 @@ pub struct Op {
     /// older than a delete that the cluster has forgotten already (rule 1).
     pub alone: bool,
     /// The running processes that some node did not wait for when it dropped this tombstone as
-    /// stable: it had not met them, or knew them to be superseded. Their older writes may win over
-    /// the delete (rule 7).
+    /// stable: the node had not met them, or knew them to be superseded. Their older writes may win
+    /// over the delete (rule 7).
     pub unmet: BTreeSet<Incarnation>,
     /// The peers that have acknowledged the op to its writer.
     pub held_by: BTreeSet<Incarnation>,
@@ -105,7 +105,7 @@ pub struct Log {
 impl Log {
     /// Records the declaration that a process uses.
     pub fn declared(&mut self, declaration: &Declaration, epochs: &Epochs) {
-        // Two islands may alter a table in different ways within one epoch.
+        // Keep every declaration: two islands may alter a table differently within one epoch.
         let known = self.declared.entry(epochs.current()).or_default();
         if !known.contains(declaration) {
             known.push(declaration.clone());
@@ -115,7 +115,7 @@ impl Log {
     /// Tests if a newer event may remove an older one that its writer had not seen: according to
     /// some process, the last writer won in at least one epoch from `older` to `newer`.
     pub fn may_beat(&self, older: u8, newer: u8) -> bool {
-        // A range that ends before it begins would panic.
+        // Clamp the end, because a range that ends before it begins would panic.
         let mut known = self.declared.range(older..=newer.max(older)).flat_map(|(_, all)| all);
         known.any(|declaration| declaration.policy.is_last_writer_wins())
     }
@@ -152,7 +152,7 @@ impl Log {
             self.replaced_by.entry(*dot).or_default().push(op.dot);
         }
         let same_key = self.by_key.entry(op.key.clone()).or_default();
-        // Kept in order, because every check asks for the newest events of some key.
+        // Keep the ops of a key sorted by rank, because every check asks for a key's newest events.
         let place = same_key.partition_point(|other| self.ops[*other].rank() < op.rank());
         same_key.insert(place, at);
         self.ops.push(op);
@@ -217,12 +217,13 @@ pub struct Truth {
     /// The dots that were live at the last check, each with true for a value and false for a
     /// tombstone.
     pub live: BTreeMap<Dot, bool>,
-    /// The dots that were live once and are not any more.
+    /// The dots that were live once and have been removed.
     pub gone: BTreeSet<Dot>,
-    /// Own writes that not all links have acknowledged: sequence number, and the links by peer and
-    /// number.
+    /// The process's own writes that not all links have acknowledged: sequence number, and the
+    /// links as peer and link number.
     pub waiting: Vec<(u64, Vec<(usize, u64)>)>,
-    /// For each peer, the sequence number up to which it was found to have all own writes.
+    /// For each peer, the sequence number up to which the peer was verified to have this process's
+    /// writes.
     pub held_up_to: BTreeMap<Incarnation, u64>,
     /// True after the first complete sync.
     pub synced: bool,

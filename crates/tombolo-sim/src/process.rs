@@ -10,7 +10,7 @@ use tombolo_core::{
     Written,
 };
 
-/// A finished local write, with all that its op contains.
+/// A completed local write, with all fields of its op.
 #[derive(Clone, Debug)]
 pub struct DoneWrite {
     /// The table.
@@ -19,17 +19,17 @@ pub struct DoneWrite {
     pub key: Box<[u8]>,
     /// The value, or `None` for a delete.
     pub value: Option<Box<[u8]>>,
-    /// Time of expiry.
+    /// Expiry time of the value.
     pub expires: Option<Millis>,
-    /// Its unique name.
+    /// The unique id of the write.
     pub dot: Dot,
-    /// Its stamp.
+    /// The stamp of the write.
     pub stamp: Stamp,
-    /// Its mark: ordinary write or outcome, and the epoch of its table.
+    /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
     /// The dots that the write replaces.
     pub replaces: Vec<Dot>,
-    /// The reason for it.
+    /// The reason for the write.
     pub cause: Cause,
     /// The request that the write executes.
     pub request: Option<Remembered>,
@@ -38,7 +38,7 @@ pub struct DoneWrite {
 }
 
 impl DoneWrite {
-    /// Combines a write with what the table returned for it.
+    /// Builds the record of a write from its arguments and the table's result.
     pub fn of(
         table: TableId,
         key: &[u8],
@@ -81,7 +81,7 @@ pub struct WantedWrite {
     pub key: Box<[u8]>,
     /// The value, or `None` for a delete.
     pub value: Option<Box<[u8]>>,
-    /// Time of expiry.
+    /// Expiry time of the value.
     pub expires: Option<Millis>,
 }
 
@@ -103,7 +103,7 @@ pub struct SimTables<S> {
     declared: RefCell<BTreeMap<TableId, (Declaration, Epochs)>>,
     /// The tables that were created since the last call of [`take_made`](Self::take_made).
     made: RefCell<Vec<TableId>>,
-    /// The time that the node goes by.
+    /// The cluster time that the node currently uses.
     wall: Cell<Millis>,
     /// Writes of client threads that take a table's lock between two steps of the node: number of
     /// steps to wait, time, and write.
@@ -136,12 +136,12 @@ impl<S: Store + Default> SimTables<S> {
         Some(look(table))
     }
 
-    /// Returns the time that the node followed last.
+    /// Returns the cluster time that the node used last.
     pub fn wall(&self) -> Millis {
         self.wall.get()
     }
 
-    /// Sets the time that the node follows.
+    /// Sets the cluster time that the node uses.
     pub fn set_wall(&self, wall: Millis) {
         self.wall.set(wall);
     }
@@ -194,7 +194,7 @@ impl<S: Store + Default> SimTables<S> {
     ) -> Vec<DoneWrite> {
         let mut done = Vec::new();
         self.look(table, |t| {
-            // A paused table takes no writes. The client would wait.
+            // A paused table accepts no writes. A real client would wait.
             if t.is_paused() {
                 return;
             }
@@ -296,9 +296,9 @@ pub struct Process<S> {
     pub id: NodeId,
     /// Short form of the node id.
     pub incarnation: Incarnation,
-    /// The shipping core.
+    /// The node machine of the production core.
     pub node: Node<SimTables<S>>,
-    /// True while it runs. The memory of an ended process stays readable for the checks.
+    /// True while the process runs. The memory of an ended process stays readable for the checks.
     pub alive: bool,
     /// The tables that are open for writes.
     pub writable: BTreeSet<TableId>,
@@ -314,9 +314,9 @@ pub struct Process<S> {
     pub joined: bool,
     /// Linked peers that had joined when the link came up, with the tables that they had open.
     pub joined_peers: BTreeMap<usize, BTreeSet<TableId>>,
-    /// True once the process has heard of a newer one with its name.
+    /// True once the process has learned that a newer process has its name.
     pub superseded: bool,
-    /// True if one of its tables may be held apart from a peer.
+    /// True if one of the process's tables may be held apart from a peer.
     pub may_hold: bool,
     /// The dropped tables that the process once had.
     pub dropped: BTreeSet<TableId>,
@@ -341,8 +341,8 @@ impl<S: Store + Default> Process<S> {
         self.look(table, |t| t.seen_of(origin)).unwrap_or(0)
     }
 
-    /// Tests if `seen` covers `dot`, or the dot arrived beyond a gap. A process that dropped the
-    /// table needs nothing of it.
+    /// Tests if `seen` covers `dot`, or the dot arrived beyond a gap. Always true if the process
+    /// has dropped the table.
     pub fn has(&self, table: TableId, dot: Dot) -> bool {
         dot.seq <= self.seen_of(table, dot.origin)
             || self.dropped.contains(&table)

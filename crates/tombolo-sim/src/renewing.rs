@@ -9,7 +9,7 @@ use tombolo_core::{Change, Millis, Store, TableId};
 
 impl<S: Store + Default> World<S> {
     /// Gives the newest value of `key` another expiry, as a client of `process`. Returns false if
-    /// there is none, or if the table takes no writes.
+    /// the key has no value, or if the table accepts no writes.
     pub(crate) fn renew(
         &mut self,
         process: usize,

@@ -16,7 +16,7 @@ pub struct UnansweredRequest {
     pub(crate) attempt: u32,
 }
 
-/// The fate of a request.
+/// The history of an atomic request: its executions and its reply.
 #[derive(Clone, Debug)]
 pub struct RequestState {
     /// The process that sent the request.

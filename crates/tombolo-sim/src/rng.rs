@@ -31,7 +31,7 @@ impl Rng {
         low + self.below((high - low + 1) as usize) as i64
     }
 
-    /// Returns true with a probability of `percent`.
+    /// Returns true with a probability of `percent` per cent.
     pub fn chance(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }

@@ -10,7 +10,7 @@ use tombolo_core::Store;
 /// A schedule that violated an invariant.
 #[derive(Debug)]
 pub struct Failure {
-    /// The violation.
+    /// The invariant that was violated, with details.
     pub violation: Violation,
     /// The events of the schedule, if tracing was on.
     pub trace: Trace,
@@ -19,9 +19,9 @@ pub struct Failure {
 /// Result of a schedule.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The seed.
+    /// The seed of the schedule.
     pub seed: u64,
-    /// Counts of what happened.
+    /// Statistics of the schedule.
     pub counts: Counts,
     /// The violation, if there was one.
     pub failure: Option<Failure>,
@@ -44,7 +44,7 @@ pub(crate) fn run_in<S: Store + Default>(mut world: World<S>, seed: u64) -> Outc
     }));
     let played = played.unwrap_or_else(|panic| Err(of_panic(panic.as_ref())));
     world.counts.schedules = 1;
-    // Only a failed schedule is worth the long text.
+    // Dump the final state only for a failed schedule, because the dump is long.
     if traced && played.is_err() {
         world.trace_state();
     }

@@ -28,7 +28,7 @@ impl<S: Store + Default> World<S> {
             self.delete_overtaken(process);
         }
         for process in self.alive() {
-            // A superseded node ends itself in production. Here the world must do it.
+            // In production a superseded process stops itself. Here the simulator must stop it.
             if self.procs[process].superseded {
                 self.crash(process);
             }
@@ -74,15 +74,16 @@ impl<S: Store + Default> World<S> {
         } else {
             self.fault(Fault::LateDiscovery, &[slot]);
             if self.rng.chance(50) {
-                // One back-end has returned an address, and another has not answered yet.
+                // Simulate partial discovery: one back-end has returned an address, and another has
+                // not answered yet.
                 let addresses = vec![format!("n{}:1", self.rng.below(self.config.nodes))];
                 self.event(process, Event::Discovered { addresses, complete: false });
             }
         }
     }
 
-    /// Declares a table as a program does. At times the program has another version than the
-    /// others.
+    /// Declares a table as a program does. Sometimes the program's declaration differs from that of
+    /// the other nodes.
     fn some_declare(&mut self, process: usize, number: usize) {
         let mut declaration = self.config.tables[number].clone();
         if self.config.disagree && self.rng.chance(30) {
@@ -160,8 +161,7 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Draws a value of one piece: its version and the number of the write. Some writes have equal
-    /// values.
+    /// Draws a value: a version byte and the number of the write. Some writes have equal values.
     fn some_value(&mut self) -> Vec<u8> {
         if !self.config.values.is_empty() {
             let at = self.rng.below(self.config.values.len());

@@ -39,8 +39,8 @@ impl<S: Store + Default> World<S> {
                 self.crash(process);
                 continue;
             }
-            // No peer refuses the process because of its name any more, and the report of it ends
-            // after a while.
+            // No peer refuses the process's name any more, so clear that state, as a timeout would
+            // in production.
             self.tell_taken(process, false);
             if !self.procs[process].discovered {
                 self.discover(process);
@@ -57,20 +57,20 @@ impl<S: Store + Default> World<S> {
             clock.wrong = 0;
         }
         self.trace.say(self.now, &[], || "everything is healed".to_string());
-        // This is long enough for every expired record to be removed.
+        // Wait long enough for every expired record to be removed.
         let earliest = self.now + 150 + 2 * self.config.max_drift + wrong;
-        // Counts settled rounds that follow each other.
+        // Number of consecutive rounds in which the cluster was settled.
         let mut quiet = 0;
         for round in 1..=ROUNDS {
             self.round()?;
-            // A real failure detector corrects its mistakes in time, too.
+            // A real failure detector also corrects its mistakes eventually.
             self.hear_all();
             self.forget_dropped();
             if round % PATIENCE == 0 {
                 self.decide_all();
             }
             quiet = if self.now > earliest && is_settled(self) { quiet + 1 } else { 0 };
-            // One settled round may be a moment between two messages.
+            // Require two settled rounds: a single one may fall between two messages.
             if quiet == 2 {
                 break;
             }
@@ -130,7 +130,7 @@ impl<S: Store + Default> World<S> {
         }
     }
 
-    /// Lets ten milliseconds pass: every node gets the time, and all frames on their way arrive.
+    /// Lets ten milliseconds pass: every node gets a tick, and all frames in transit arrive.
     pub fn round(&mut self) -> Checked {
         self.now += 10;
         for process in self.alive() {
@@ -172,7 +172,7 @@ impl<S: Store + Default> World<S> {
         let procs = &self.procs;
         self.network.ready(self.now, |process| procs[process].slot, &mut ready);
         let answering = self.answering();
-        // One more than there are frames and answers: the last number stands for finishing a sync.
+        // The one extra choice, beyond frames and responses, stands for finishing a sync.
         let choice = self.rng.below(ready.len() + answering.len() + 1);
         if choice < ready.len() {
             self.deliver(ready[choice], 5);

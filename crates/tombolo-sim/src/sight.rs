@@ -1,5 +1,4 @@
-//! Situations that random schedules must reach now and then, because otherwise they would test too
-//! little.
+//! Coverage: situations that random schedules must sometimes reach, or they would test too little.
 
 use crate::listed::listed;
 
@@ -7,7 +6,7 @@ listed! {
     /// A situation that a schedule reached.
     Sight;
 
-    /// Every sight.
+    /// Every situation that is counted for coverage.
     SIGHTS;
 
     /// A table with the policy `last_writer_wins` was written.
@@ -58,7 +57,7 @@ listed! {
     TimeRefused,
     /// A table was filled from several peers at once.
     FillInParts,
-    /// A peer went away while it filled a table.
+    /// A link was lost while the peer was filling a table.
     FillCut,
     /// A record was hidden because its owner was down.
     Hidden,
@@ -80,7 +79,7 @@ listed! {
     CalledAgain,
     /// A client got the reply to its atomic operation.
     Answered,
-    /// A number was the sum of increments by several processes.
+    /// A counter had increments from several processes.
     AddedUp,
     /// Several keys were written as a batch.
     Batch,
@@ -88,21 +87,22 @@ listed! {
     BatchInSync,
     /// An op arrived at a paused table.
     HeldBack,
-    /// A watcher continued after a while at its old position.
+    /// A watcher resumed at its old position, several changes behind.
     WatchLagged,
-    /// A watcher had to start anew, because its changes were not kept or its process had ended.
+    /// A watcher had to start over, because the feed had dropped its changes or its process had
+    /// ended.
     WatchReset,
     /// A process started from a snapshot on the disk of its node.
     FromSnapshot,
     /// All processes ended at once.
     AllStopped,
-    /// A program declared a table otherwise than it is declared on its node.
+    /// A program declared a table differently from the existing declaration on its node.
     DeclaredOtherwise,
-    /// A declaration gave way to another that was made independently.
+    /// A declaration lost against another that was made independently.
     Overruled,
     /// A table was dropped.
     Drop,
-    /// A node heard that a table was dropped elsewhere.
+    /// A node learned that a table was dropped.
     DropHeard,
     /// A table was created again after a drop.
     Anew,

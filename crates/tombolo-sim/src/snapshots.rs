@@ -19,13 +19,13 @@ impl<S: Store + Default> World<S> {
     pub(crate) fn some_snapshot(&mut self, process: usize) {
         let ids = self.procs[process].node.tables().ids();
         let Some(id) = self.rng.pick(&ids) else { return };
-        // A few steps at a time, so that writes come between them.
+        // Write only a few steps at a time, so that client writes interleave with the snapshot.
         for _ in 0..1 + self.rng.below(12) {
             self.record(process, id);
         }
     }
 
-    /// Writes the list of dropped tables.
+    /// Writes the list of dropped tables to the node's disk.
     pub(crate) fn record_dropped(&mut self, process: usize) {
         let me = &self.procs[process];
         self.disks.dropped.insert(me.slot, me.node.dropped());
@@ -35,7 +35,8 @@ impl<S: Store + Default> World<S> {
     fn record(&mut self, process: usize, id: TableId) {
         // A disk belongs to the node, and outlives its processes.
         let key = (self.procs[process].slot, id);
-        // A snapshot that an earlier process began stays incomplete. This process begins anew.
+        // A snapshot that an earlier process began stays incomplete, and this process starts a new
+        // one.
         let open = self.disks.open.get(&key).is_some_and(|open| open.process == process);
         let declared = self.procs[process].node.declared(id);
         let Some(Message::Declare { name, declaration, epochs }) = declared else { return };
@@ -81,7 +82,7 @@ impl<S: Store + Default> World<S> {
     /// incomplete one.
     pub(crate) fn start_from_disk(&mut self, process: usize) {
         let slot = self.procs[process].slot;
-        // The drops come first, so that no dropped table is loaded.
+        // Restore the drops first, so that no dropped table is loaded.
         if let Some(dropped) = self.disks.dropped.get(&slot).cloned() {
             let effects = self.procs[process].node.restore_dropped(dropped);
             self.carry_out(process, effects);
@@ -91,7 +92,7 @@ impl<S: Store + Default> World<S> {
         for key in keys {
             let cut = self.disks.open.remove(&key).map(|open| open.snapshot);
             let kept = self.disks.complete.get(&key).cloned().unwrap_or_default();
-            // Mostly the newest snapshot. Sometimes the disk was lost, or has an older or
+            // Usually pick the newest snapshot. Sometimes the disk was lost, or has an older or
             // unfinished file.
             let chosen = match self.rng.below(20) {
                 0..2 => None,
@@ -128,11 +129,11 @@ impl<S: Store + Default> World<S> {
                 break;
             }
         }
-        // Entries that came stay, and nothing is claimed for the rest (rule 4e).
+        // After an incomplete replay the entries stay, but `seen` does not advance (rule 4e).
         self.procs[process].look(id, |t| t.drop_replay());
         self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
         if let Replayed::Complete(report) = came {
-            // Only a complete snapshot has claimed its `seen`.
+            // Only a complete replay has advanced `seen`.
             self.disks.started_from.entry(id).or_default().push(seen);
             if report.brought > 0 {
                 self.sight(Sight::FromSnapshot);

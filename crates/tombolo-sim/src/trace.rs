@@ -3,7 +3,7 @@
 /// An event of a schedule.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// The true time.
+    /// The true simulated time, in milliseconds.
     pub now: u64,
     /// The nodes involved, the acting one first.
     pub slots: Vec<usize>,
@@ -64,7 +64,7 @@ impl Trace {
         let concerned =
             |line: &&Line| slots.is_empty() || line.slots.iter().any(|slot| slots.contains(slot));
         let mut last: Vec<&Line> = self.lines().iter().rev().filter(concerned).take(most).collect();
-        // The search began at the end. People read in the order of time.
+        // The search ran backwards, so restore the chronological order.
         last.reverse();
         last
     }

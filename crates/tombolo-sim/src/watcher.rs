@@ -6,13 +6,13 @@ use tombolo_core::{Incarnation, TableId};
 /// Selection of keys that a watcher follows.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Wanted {
-    /// All keys.
+    /// The watcher follows all keys.
     All,
-    /// One key.
+    /// The watcher follows one key.
     Key(Box<[u8]>),
-    /// All keys with this prefix.
+    /// The watcher follows all keys with this prefix.
     Prefix(Box<[u8]>),
-    /// The keys from the first bound up to, and without, the second.
+    /// The keys from the first bound, inclusive, to the second, exclusive.
     Range(Box<[u8]>, Box<[u8]>),
 }
 
@@ -37,11 +37,12 @@ pub struct Watcher {
     pub table: TableId,
     /// The keys that the watcher follows.
     pub wanted: Wanted,
-    /// Its position in the change feed: the process, and the number of the last change that it
+    /// The watcher's position in the change feed: the process, and the number of the last change
     /// read.
     pub cursor: Option<(Incarnation, u64)>,
-    /// Position from which it continues to read the table. `None` once it follows the changes.
+    /// Position at which the watcher continues its initial scan of the table. `None` once the
+    /// watcher follows the change feed.
     pub unread: Option<u64>,
-    /// Copy of the table, made from all that the watcher has read.
+    /// The watcher's copy of the table, built from everything that it has read.
     pub map: BTreeMap<Box<[u8]>, Vec<u8>>,
 }

@@ -1,5 +1,5 @@
-//! The steps of watchers, which read the table when they must start anew. They draw from a random
-//! generator of their own, so that a schedule is the same without them.
+//! The steps of watchers, which scan the table whenever they must start over. Watchers have their
+//! own random generator, so that a schedule is the same without them.
 
 use crate::invariant::{check_watcher, shown_by};
 use crate::sight::Sight;
@@ -15,7 +15,7 @@ const WATCHERS: usize = 5;
 /// Largest number of steps in which a watcher reads a table.
 const READS: u32 = 4;
 
-/// Number of pending changes from which on a watcher counts as lagging.
+/// Number of pending changes at which a watcher counts as lagging.
 const FAR: usize = 4;
 
 impl<S: Store + Default> World<S> {
@@ -46,8 +46,8 @@ impl<S: Store + Default> World<S> {
     /// Lets every watcher read all pending changes.
     pub(crate) fn pull_all(&mut self) {
         for at in 0..self.watchers.len() {
-            // A watcher may have to start its reading anew, because too many changes came since it
-            // began.
+            // Repeat, because a watcher may have to restart its scan if too many changes arrived
+            // meanwhile.
             for _ in 0..2 * READS + 4 {
                 self.pull(at, usize::MAX);
             }
@@ -103,7 +103,8 @@ impl<S: Store + Default> World<S> {
         let mut watcher = self.watchers[at].clone();
         let Some(process) = self.current[watcher.slot] else { return false };
         let told_all = match watcher.cursor {
-            // Changes are numbered by process, so a restart makes the position worthless.
+            // Each process numbers its own changes, so a restart invalidates the watcher's
+            // position.
             Some((incarnation, _)) if incarnation != self.procs[process].incarnation => {
                 self.sight(Sight::WatchReset);
                 watcher.begin(self, process)
@@ -121,8 +122,8 @@ impl Watcher {
     fn begin<S: Store + Default>(&mut self, world: &World<S>, process: usize) -> bool {
         self.map.clear();
         let me = &world.procs[process];
-        // The position is taken before the table is read. Changes made meanwhile are then seen
-        // twice, and none is missed.
+        // Take the feed position before scanning the table. Concurrent changes are then seen twice,
+        // and none is missed.
         let head = me.look(self.table, |t| t.watch());
         self.cursor = head.map(|head| (me.incarnation, head));
         self.unread = head.map(|_| 0);
@@ -136,7 +137,7 @@ impl Watcher {
                 keys.insert(key.into());
             });
         });
-        // The walk shows every entry of a key. The watcher keeps the one value that readers see.
+        // The walk visits every entry of a key. The watcher keeps only the value that readers see.
         for key in keys.into_iter().filter(|key| self.wanted.has(key)) {
             if let Some(value) = shown_by(world, process, self.table, &key) {
                 self.map.insert(key, value);
@@ -175,7 +176,7 @@ impl Watcher {
         }
         let last = changes.last().map_or(number, |change| change.number);
         self.cursor = Some((world.procs[process].incarnation, last));
-        // Fewer changes than asked for means that there are no more.
+        // Fewer changes than requested means that the watcher has caught up.
         changes.len() < most
     }
 }

@@ -19,24 +19,24 @@ use tombolo_core::{Incarnation, Millis, Store, TableId};
 /// Time at which every clock starts. It leaves room for clocks that are behind.
 const START: u64 = 1_000_000;
 
-/// Counts of what happened in schedules.
+/// Statistics of one or more schedules.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Counts {
-    /// Schedules.
+    /// Number of schedules.
     pub schedules: u64,
-    /// Steps, with those of the end phase.
+    /// Number of steps, including those of the end phase.
     pub steps: u64,
-    /// Writes and deletes.
+    /// Number of writes and deletes.
     pub ops: u64,
-    /// Frames that arrived.
+    /// Number of frames delivered.
     pub frames: u64,
-    /// Complete syncs.
+    /// Number of completed syncs.
     pub syncs: u64,
-    /// Tombstones and expired records that were dropped as stable before the end phase.
+    /// Number of tombstones and expired records that were dropped as stable before the end phase.
     pub dropped: u64,
-    /// Times that two copies had seen the same events and still differed.
+    /// Number of times that two replicas had seen the same events and still differed.
     pub differing: u64,
-    /// Faults by kind.
+    /// Number of faults of each kind.
     pub faults: FaultCounts,
     /// Situations that the schedules reached.
     pub sights: SightCounts,
@@ -60,11 +60,11 @@ impl Counts {
 /// The clock of a node.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct WallClock {
-    /// Difference to the true time, in milliseconds. Positive if the clock is ahead.
+    /// Offset from the true time, in milliseconds. Positive if the clock is ahead.
     pub offset: i64,
-    /// Milliseconds that the clock gains in a second.
+    /// Milliseconds that the clock gains per second.
     pub drift: i64,
-    /// Further difference, beyond what clocks may differ by, in milliseconds.
+    /// Additional offset of a wrong clock, beyond the tolerated drift, in milliseconds.
     pub wrong: i64,
 }
 
@@ -82,7 +82,7 @@ pub struct World<S> {
     pub current: Vec<Option<usize>>,
     /// The clock of each node.
     pub clocks: Vec<WallClock>,
-    /// The links.
+    /// The simulated network and its links.
     pub network: Network,
     /// Pending dials: process, and number of the node at the dialled address.
     pub attempts: Vec<(usize, usize)>,
@@ -90,7 +90,7 @@ pub struct World<S> {
     pub oracle: Oracle,
     /// Disks of the nodes.
     pub(crate) disks: Disks,
-    /// Counts so far.
+    /// Statistics of the schedule so far.
     pub counts: Counts,
     /// Log of events, if tracing is on.
     pub trace: Trace,
@@ -104,9 +104,10 @@ pub struct World<S> {
     pub resolver: Option<Judge>,
     /// All requests for atomic operations.
     pub requests: Requests,
-    /// The watchers.
+    /// The simulated watchers of all nodes.
     pub watchers: Vec<Watcher>,
-    /// Random generator of the watchers. They must not change the random numbers of the schedule.
+    /// Separate random generator for the watchers, so that they do not change the schedule's random
+    /// numbers.
     pub(crate) watch_rng: Rng,
     pub(crate) ready: Vec<Channel>,
     /// The first violation that was found inside a step.
@@ -142,7 +143,7 @@ impl<S: Store + Default> World<S> {
             resolver: None,
             requests: Requests::new(),
             watchers: Vec::new(),
-            // A clone gives the seed, so that `rng` itself does not advance.
+            // Draw the seed from a clone, so that `rng` itself does not advance.
             watch_rng: Rng::new(rng.clone().bits()),
             ready: Vec::new(),
             found: None,
@@ -171,21 +172,21 @@ impl<S: Store + Default> World<S> {
         let clock = self.clocks[self.procs[process].slot];
         let bound = self.config.clock_bound();
         let ahead = clock.offset + clock.drift * self.now as i64 / 1000;
-        // A right clock stays within the bound, however long it drifts.
+        // A correct clock stays within the bound, however long it drifts.
         let shown = (START + self.now) as i64 + ahead.clamp(-bound, bound) + clock.wrong;
         Millis(shown as u64)
     }
 
-    /// Returns the time that a process follows, and passes it to the process's tables.
+    /// Returns the cluster time of a process, and passes that time to the process's tables.
     pub fn local(&mut self, process: usize) -> Millis {
         let node = &self.procs[process].node;
         let time = node.clock().time(self.steady());
         node.tables().set_wall(time);
         let right = self.steady().plus(self.config.max_drift / 2);
-        // A node that knows no other follows its own clock, and all follow if all clocks are set.
+        // A node's time may be wrong if the node knows no other member, or if all clocks are wrong.
         let free =
             node.members().awaited().is_empty() || self.clocks.iter().all(|clock| clock.wrong != 0);
-        // A node that follows others is never further ahead than `right`.
+        // Otherwise the node follows correct clocks, and is never further ahead than `right`.
         self.oracle.latest = self.oracle.latest.max(if free { time.max(right) } else { right });
         time
     }
@@ -223,7 +224,8 @@ impl<S: Store + Default> World<S> {
                 me.look(id, |t| {
                     let ahead = t.origins().removed_ahead();
                     text += &format!(" seen {:?} removed ahead {ahead:?}", t.seen());
-                    // The order is that of the store, which is the same at every run of a seed.
+                    // The store's order is the same in every run of a seed, so the trace is
+                    // reproducible.
                     t.store().walk_all(&mut |key, entry| {
                         let dot = entry.dot;
                         let details = (entry.expires, entry.mark);

@@ -3,10 +3,11 @@
 use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, Written};
 use tombolo_core::Resolution;
 
-/// The user's function. It returns `None` where it panicked.
+/// The user's conflict function, wrapped so that a panic returns `None`.
 type Function<'a> = &'a dyn Fn(&[u8], &[Written]) -> Option<Resolution>;
 
-/// The key that the function is called with. Any key does, because the laws must hold for all.
+/// The key that the conflict function is called with. Any key works, because the laws must hold for
+/// all keys.
 const KEY: &[u8] = b"key";
 
 /// Number of rounds after which an outcome that is resolved again must stop changing.
@@ -58,7 +59,7 @@ fn pair(
         let text = format!("{} gave {verdict:?}, then {again:?}", shown(&both));
         return Err(broken(Law::Deterministic, text));
     }
-    // The same values with their times exchanged.
+    // Try the same values with their stamps swapped.
     let exchanged =
         [Written { stamp: b.stamp, ..a.clone() }, Written { stamp: a.stamp, ..b.clone() }];
     let turned = ask(function, &exchanged)?;
@@ -66,7 +67,7 @@ fn pair(
         let text = format!("{} gave {verdict:?}, in the other order {turned:?}", shown(&both));
         warn(checked, Law::Commutative, text);
     }
-    // A delete, or siblings that stay, are no outcome that could be resolved again.
+    // A delete, or keeping both siblings, leaves no outcome that could be resolved again.
     let Resolution::Value(value) = verdict else { return Ok(()) };
     for with in [a, b] {
         settles(function, value.clone(), a.stamp.max(b.stamp) + 1, with)?;
@@ -82,7 +83,7 @@ fn pair(
     Ok(())
 }
 
-/// Tests that an outcome stops changing when it meets one of its inputs again and again.
+/// Tests that an outcome stops changing when it is repeatedly resolved with one of its inputs.
 fn settles(
     function: Function<'_>,
     value: Vec<u8>,
@@ -110,7 +111,7 @@ fn triple(
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
     let all = [a, b, c];
-    // Called only to find a panic: up to here, the function has seen no three siblings.
+    // Called only to detect a panic: so far the function has not been given three siblings.
     ask(function, &all.map(Clone::clone))?;
     if settings.associativity == Associativity::Ignored {
         return Ok(());
@@ -145,12 +146,13 @@ fn combined(
     Ok(Some(Written { value, stamp: a.stamp.max(b.stamp), outcome: true }))
 }
 
-/// Tests that an outcome which meets all values again and again stops growing.
+/// Tests that an outcome stops growing when it is repeatedly resolved with all values.
 fn bounded(function: Function<'_>, values: &[Written]) -> Result<(), LawBroken> {
     let Some(first) = values.first() else { return Ok(()) };
     let mut outcome = first.clone();
     let mut after = Vec::new();
-    // In the first half a value reaches its final size. The second half shows if it still grows.
+    // A bounded value reaches its final size in the first half of the rounds. The second half
+    // detects further growth.
     for _ in 0..2 * TIMES {
         for with in values {
             let stamp = outcome.stamp + 1;

@@ -1,8 +1,8 @@
-//! Rule 6: acknowledgements are true.
+//! Rule 6: acknowledgements are truthful.
 //!
-//! If [`Contact::has`](tombolo_core::Contact::has) says that a peer has an op of this process, the
-//! peer has applied it. Once every link has acknowledged a write, it has been applied by every peer
-//! that was linked at the time of the write, and still is through the same link.
+//! If [`Progress::has`](tombolo_core::Progress::has) says that a peer has an op of this process,
+//! the peer has applied it. Once every link has acknowledged a write, it has been applied by every
+//! peer that was linked at the time of the write, and is still linked through the same link.
 
 use super::{Checked, View, Violation};
 use crate::world::World;
@@ -28,11 +28,11 @@ pub(super) fn check<S: Store + Default>(
         for (peer, contact) in table.contacts() {
             let before = truth.and_then(|truth| truth.held_up_to.get(&peer)).copied();
             let mut up_to = before.unwrap_or(0);
-            // Ops that were found before are skipped, because no acknowledgement is withdrawn.
+            // Skip ops that were checked before, because no acknowledgement is withdrawn.
             for seq in up_to + 1..=last {
                 if contact.has(seq) {
                     told.held.push((Dot { origin: me, seq }, peer));
-                    // A peer can have single writes beyond a gap. `up_to` stays before the gap.
+                    // A peer can have single writes after a gap. `up_to` stops at the gap.
                     up_to += u64::from(up_to + 1 == seq);
                 }
             }
@@ -68,7 +68,7 @@ pub(super) fn remember<S: Store + Default>(
     }
     let truth = world.procs[process].truth.entry(table).or_default();
     truth.held_up_to = told.held_up_to;
-    // `waiting` has the order of the sequence numbers.
+    // `waiting` is sorted by sequence number.
     let done = truth.waiting.partition_point(|(seq, _)| *seq <= told.done_up_to);
     for (seq, links) in truth.waiting.drain(..done).collect::<Vec<_>>() {
         for (peer, link) in links {

@@ -1,8 +1,8 @@
 //! Rule 8, `merge=hold`, `ignore` and `yield_island`: while a table is held apart from a peer,
 //! neither the peer's ops nor its syncs change it.
 //!
-//! Exempt is a peer whose island has lost the merge and already receives this side's ops: its later
-//! writes are no longer made in isolation.
+//! A peer is exempt if its island has lost the merge and already receives this side's ops: its
+//! later writes are no longer made in isolation.
 
 use super::{Checked, Violation};
 use crate::world::World;
@@ -24,7 +24,8 @@ pub(crate) fn before<S: Store + Default>(
     peer: usize,
 ) -> Vec<Apart> {
     let me = &world.procs[process];
-    // For speed: the rest copies `seen` for every frame, and few processes hold anything apart.
+    // Return early for speed: the code below copies `seen` for every frame, and few processes hold
+    // a table apart.
     if !me.may_hold {
         return Vec::new();
     }

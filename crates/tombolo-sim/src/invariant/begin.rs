@@ -1,8 +1,8 @@
 //! Rule 1: a process begins a cluster only if no other can exist, and opens a table only once it
 //! has the cluster's content of it.
 //!
-//! A process that begins a cluster beside a living one would serve empty tables, and grant locks
-//! that are held already.
+//! A process that begins a cluster beside a live one would serve empty tables, and grant locks that
+//! are held already.
 
 use super::{Checked, Violation};
 use crate::process::Process;
@@ -26,7 +26,8 @@ pub fn check_begin<S: Store + Default>(world: &World<S>, process: usize) -> Chec
     for (slot, met) in &me.met {
         let linked =
             world.network.peers(process).iter().any(|peer| world.procs[*peer].slot == *slot);
-        // A linked process has told if it has joined. Another one may be in a cluster.
+        // A linked process has said if it has joined. An unlinked process that answers may be in a
+        // cluster.
         if *met == Met::Process && !linked {
             return violation(format!("though a process answered at the address of n{slot}"));
         }
@@ -45,7 +46,7 @@ pub fn check_open<S>(me: &Process<S>, table: TableId) -> Checked {
     }
     let synced = me.truth.get(&table).is_some_and(|truth| truth.synced_open);
     let fed = me.joined_peers.values().any(|open| open.contains(&table));
-    // A table that is kept apart from an island is not filled from there.
+    // A table that is held apart from an island is not filled from that island.
     if fed && !synced && !me.may_hold {
         return violation("without what a linked peer's open copy has");
     }

@@ -46,7 +46,7 @@ fn compare<S: Store + Default>(view: &View<'_, S>, table: &Table<S>) -> Option<S
         let what = "keys with a value, tombstones, keys with siblings";
         return Some(format!("{what}: {counted:?}, but {walked:?}"));
     }
-    // Alarms are raised for siblings only, and the list must name as many as the counter.
+    // Only keys with siblings have alarms, and the list of alarms must match the counter.
     if table.alarms() > siblings || table.alarms() != table.undecided(&[], usize::MAX).len() {
         return Some(format!("{} alarms, but {siblings} keys with siblings", table.alarms()));
     }
@@ -56,7 +56,7 @@ fn compare<S: Store + Default>(view: &View<'_, S>, table: &Table<S>) -> Option<S
     }
     for origin in table.origins().iter() {
         let known = table.origins().live(origin).cloned().unwrap_or_default();
-        // Removed, so that only the dots of origins that the table does not know are left.
+        // Remove each known origin, so that only the dots of unknown origins remain.
         let walked = live.remove(&origin).unwrap_or_default();
         if known != walked {
             return Some(format!("live of {origin:?}: {known:?}, but {walked:?}"));

@@ -7,7 +7,7 @@ use crate::oracle::Op;
 use tombolo_core::Store;
 
 pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked {
-    // Not by rank: that of a renewal goes by the stamp of its value.
+    // Compare stamps, not ranks: a renewal's rank uses the stamp of its original.
     let order = |op: &Op| (op.mark.epoch, op.stamp, op.dot);
     for other in view.log.newest_first(&op.key) {
         if order(other) > order(op) && view.has(other.dot) {

@@ -22,16 +22,16 @@ struct Content {
 pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     let alive = world.alive();
     for (at, process) in alive.iter().enumerate() {
-        // Each pair once.
+        // Check each pair of processes once.
         for other in &alive[..at] {
-            // Nodes without a link could be equal by chance.
+            // Require a link: unlinked nodes could be equal by chance.
             if world.network.up(*process, *other).is_none() {
                 return Err(apart(world, *process, *other, "are not linked".to_string()));
             }
         }
     }
     let Some(first) = alive.first() else { return Ok(()) };
-    // Below the nodes, each fragment is a table of its own.
+    // Inside the core, each fragment is a table of its own.
     let fragments = world.config.tables.iter().enumerate().flat_map(|(number, declaration)| {
         (0..declaration.fragments).map(move |fragment| world.fragment_id(*first, number, fragment))
     });

@@ -1,4 +1,4 @@
-//! Increments add up: after everything has settled, a number is the count of all increments that
+//! Increments add up: after everything has settled, a counter is the count of all increments that
 //! arrived and that no reset had seen. So no increment is lost in a split, and none counts twice.
 
 use super::{Checked, Violation};
@@ -13,7 +13,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     let Some(log) = world.oracle.logs.get(&table) else { return Ok(()) };
     for process in world.alive() {
         let me = &world.procs[process];
-        // A sync that broke off brings values that do not count as taken in.
+        // An interrupted sync leaves live values that `seen` does not cover, so count those too.
         let is_here = |op: &&Op| me.has(table, op.dot) || me.holds(table, op);
         for key in NUMBERS {
             let records = log.keys().filter(|record| is_sum_of(record, key));

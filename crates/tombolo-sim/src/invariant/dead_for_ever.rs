@@ -1,6 +1,6 @@
 //! "A dot that `seen` covers and that is not live is dead, for ever", and rule 9: an expired value
-//! never returns. So a dot that was live on a process and is not any more stays away there, and a
-//! tombstone never becomes a value again.
+//! never returns. So a dot that was live on a process and was removed never becomes live there
+//! again, and a tombstone never becomes a value again.
 
 use super::{View, Violation};
 use crate::world::World;
@@ -16,7 +16,7 @@ pub(super) fn check<S: Store + Default>(
     for (key, entry) in &view.entries {
         let is_value = entry.value.is_some();
         let was_gone = truth.is_some_and(|truth| truth.gone.contains(&entry.dot));
-        // A tombstone may stay, but must not become a value.
+        // A tombstone may stay, but must not become a value again.
         let was_tombstone =
             truth.is_some_and(|truth| truth.live.get(&entry.dot) == Some(&false)) && is_value;
         if was_gone || was_tombstone {
@@ -51,7 +51,7 @@ pub(super) fn remember<S: Store + Default>(
         return;
     };
     let me = &world.procs[process];
-    // The node dropped the tombstone without a report of the others. Their older writes may survive
+    // Record the processes whose reports the node did not wait for. Their older writes may survive
     // the delete (rule 7).
     let awaited = me.node.members().awaited();
     for dot in dropped {

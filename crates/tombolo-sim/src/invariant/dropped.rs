@@ -1,7 +1,7 @@
-//! Rule 14: a table that was dropped does not come back, on no node.
+//! Rule 14: a table that was dropped does not come back on any node.
 //!
-//! A table that is made anew has another id, so the other invariants find every record of the old
-//! one in it.
+//! A table that is created again has another id, so the other invariants would detect any record of
+//! the old table in it.
 
 use super::{Checked, Violation};
 use crate::world::World;
@@ -21,7 +21,7 @@ pub(super) fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
     let alive = world.alive();
     let dropped: BTreeSet<TableId> =
         alive.iter().flat_map(|process| world.procs[*process].dropped.iter().copied()).collect();
-    // All nodes must agree, so one of them gives the expected value.
+    // All nodes must agree, so the first node supplies the expected value.
     let expected = alive.first().map(|first| world.procs[*first].node.dropped());
     for process in alive {
         let me = &world.procs[process];

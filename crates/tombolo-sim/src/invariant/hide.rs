@@ -19,9 +19,10 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
         let seen = tables.look(view.table, |t| {
             t.visible(key, now).iter().any(|visible| visible.dot == entry.dot)
         });
-        // Taken from the log, because the owner in the entry comes from the core under test.
+        // Take the owner from the log, because the owner in the entry comes from the core under
+        // test.
         let owner = view.log.find(entry.dot).map_or(entry.dot.origin, |op| op.owner);
-        // A link that is down says nothing: only the members decide who is up.
+        // Only the member list decides which owners are up; a broken link alone does not.
         let wanted = !hides || up.contains(&owner);
         if seen != Some(wanted) {
             let how = if wanted { "up, and it is hidden" } else { "down, and it is seen" };
@@ -51,7 +52,7 @@ pub(super) fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
     for process in world.alive() {
         for (table, log) in &world.oracle.logs {
             let view = View::of(world, process, *table, log);
-            // An alteration may have ended the hiding.
+            // An alteration may have turned `owner_down=hide` off.
             if !view.process.node.tables().hides(*table) {
                 continue;
             }

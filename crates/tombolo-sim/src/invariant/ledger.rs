@@ -1,8 +1,8 @@
 //! The conflict ledger is complete: each value that a merge or an outcome discarded, and that no
 //! client had overwritten knowingly, is in the ledger of the node that discarded it.
 //!
-//! Exempt are losses that cost nothing: an equal value is kept; the value expired; its owner was
-//! replaced in a table that hides. A ledger that overflowed reports this itself.
+//! Harmless losses are exempt: an equal value is kept, the value expired, or its owner was
+//! superseded in a table that hides. A ledger that overflowed reports the overflow itself.
 
 use super::{Checked, Violation};
 use crate::oracle::{Cause, Log, Op};
@@ -16,7 +16,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     }
     for (table, log) in &world.oracle.logs {
         let Some(noted) = noted(world, *table) else { continue };
-        // A value that can expire may be gone for that reason alone.
+        // Skip values with an expiry, which may be gone for that reason alone.
         for op in log.iter().filter(|op| op.value.is_some() && op.expires.is_none()) {
             if was_lost(world, *table, log, op) && !noted.contains(&op.dot) {
                 let slot = world.procs[world.by_incarnation[&op.dot.origin]].slot;
@@ -39,7 +39,7 @@ fn noted<S: Store + Default>(world: &World<S>, table: TableId) -> Option<BTreeSe
             noted.extend(lost.map(|entry| entry.dot));
             t.ledger().dropped()
         });
-        // A ledger that dropped conflicts can no longer prove that it had noted them all.
+        // A ledger that evicted entries can no longer prove that it recorded every conflict.
         if dropped.is_some_and(|dropped| dropped > 0) {
             return None;
         }
@@ -49,7 +49,7 @@ fn noted<S: Store + Default>(world: &World<S>, table: TableId) -> Option<BTreeSe
 
 fn was_lost<S: Store + Default>(world: &World<S>, table: TableId, log: &Log, op: &Op) -> bool {
     let replacers = || log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
-    // A client that replaced the value had seen it.
+    // A client that replaced the value had seen it, so the value was not lost.
     if replacers().any(|by| by.cause == Cause::Client) {
         return false;
     }

@@ -13,7 +13,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
         let me = &world.procs[*process];
         let found = known(world, *process);
         let doubted = me.node.doubted_peers();
-        // All links are steady by now, so writers must wait for every peer again.
+        // All links are stable by now, so writers must wait for every peer again.
         if !doubted.is_empty() {
             let text = format!("no writer on n{} waits for {doubted:?}", me.slot);
             let slots = vec![me.slot];

@@ -9,7 +9,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, process: usize) -> Che
     let me = &world.procs[process];
     let linked = world.network.peers(process);
     for (incarnation, peer) in &world.by_incarnation {
-        // Syncs belong to a link, so a linked peer may have some.
+        // Only unlinked peers are checked: a linked peer may have open syncs.
         if linked.contains(peer) {
             continue;
         }

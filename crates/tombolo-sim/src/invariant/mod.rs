@@ -46,9 +46,9 @@ use tombolo_core::{Dot, Entry, Store, TableId, VersionVector};
 
 /// The present state of one table on one process, read once for all invariants.
 pub struct View<'a, S> {
-    /// The process.
+    /// The process under check.
     pub process: &'a Process<S>,
-    /// The table.
+    /// The table under check.
     pub table: TableId,
     /// All writes and deletes of the table so far.
     pub log: &'a Log,
@@ -83,7 +83,7 @@ impl<'a, S: Store + Default> View<'a, S> {
         self.seen.covers(dot) || truth().is_some_and(|truth| truth.applied.contains(&dot))
     }
 
-    /// Tests if the process has the dot, or has it live.
+    /// Tests if the process has taken in the dot, or holds it live.
     pub fn knows(&self, dot: Dot) -> bool {
         self.is_live(dot) || self.has(dot)
     }
@@ -114,7 +114,8 @@ pub fn check<S: Store + Default>(world: &mut World<S>) -> Checked {
             zombie::check(&view)?;
             removed_ahead::check(&view)?;
             hide::check(&view)?;
-            // Counted only at the end, because `view` borrows the world until then.
+            // Count the hidden records only further below, because `view` borrows the world until
+            // then.
             let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
             paused::check(&view)?;
             loss::check(world, &view)?;
@@ -132,7 +133,8 @@ pub fn check<S: Store + Default>(world: &mut World<S>) -> Checked {
             if hidden > 0 {
                 world.sight(Sight::Hidden);
             }
-            // Recorded last, because the checks above compare with the state at the last check.
+            // Record the new state last, because the checks above compare with the state at the
+            // previous check.
             dead_for_ever::remember(world, process, table, lives);
             together::remember(world, process, table);
             acks::remember(world, process, table, told)?;

@@ -1,7 +1,7 @@
 //! Invariant C, the half that holds at all times: in last-writer-wins tables no live value is older
 //! than an event of its key that the node has seen.
 //!
-//! Exempt are two cases that rule 7 does not cover: the write of a process that began alone and had
+//! Two cases that rule 7 does not cover are exempt: the write of a process that began alone and had
 //! met no other node yet (rule 1), and the write of a process that a node had not met when it
 //! dropped the tombstone.
 //!
@@ -14,7 +14,7 @@ use tombolo_core::Store;
 pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
         for op in view.log.newest_first(key) {
-            // From here on, all events are older than the live one.
+            // The remaining events are all older than the live value.
             if op.dot == entry.dot || op.rank() < entry.as_ref().rank() {
                 break;
             }

@@ -1,5 +1,5 @@
 //! Rule 8: siblings that are all outcomes are not resolved again. So an outcome replaces at least
-//! one value that is no outcome, and two leaders that disagree come to rest.
+//! one value that is not an outcome, and two leaders that disagree cannot loop.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};

@@ -1,5 +1,5 @@
 //! Removed-ahead dots are complete: a dot that was replaced by an event of this node, and that
-//! `seen` does not cover, is in `removed_ahead`. Without it the node would accept the replaced dot
+//! `seen` does not cover, is in `removed_ahead`. Otherwise the node would accept the replaced dot
 //! when it arrives late, which would break invariant A.
 //!
 //! A sync carries `removed_ahead` together with `seen` (rule 4d), so the same holds for events that
@@ -12,7 +12,8 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
     let mut ahead: Option<Vec<Dot>> = None;
     for (dot, replacers) in view.log.replaced_beyond(&view.seen) {
         let Some(by) = replacers.iter().find(|by| view.has(**by)) else { continue };
-        // Read only when it is needed: few processes have dots that were replaced beyond `seen`.
+        // Read the removed-ahead set lazily: few processes have dots that were replaced beyond
+        // `seen`.
         let removed = || view.process.look(view.table, |t| t.origins().removed_ahead());
         if !ahead.get_or_insert_with(|| removed().unwrap_or_default()).contains(&dot) {
             let text = format!("{dot:?} was replaced by {by:?}, and would be let in");

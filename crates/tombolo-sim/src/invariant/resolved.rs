@@ -1,6 +1,6 @@
 //! Rule 8: outcomes are written only for stable siblings, so an outcome never replaces two values
-//! of which one's writer had seen the other. Such values are no conflict: the later one wins, and
-//! the older one is live only where the delete between the two has not arrived.
+//! where the writer of one had seen the other. Such values are not in conflict: the later one wins,
+//! and the older one is live only where the delete between the two has not arrived.
 //!
 //! Three cases are exempt, because stability cannot cover them: a delete that was lost with all
 //! processes that had it, records that expired, and records of owners that a newer process has
@@ -12,7 +12,8 @@ use crate::world::World;
 use tombolo_core::{Dot, Store};
 
 pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op: &Op) -> Checked {
-    // Forgotten members may still have the write that shows the order.
+    // Skip schedules that forget members: a forgotten member may hold the write that orders the
+    // siblings.
     if op.cause != Cause::Resolution || world.config.forgetting {
         return Ok(());
     }
@@ -30,7 +31,8 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op
     Ok(())
 }
 
-/// Tests if the event between the two can be known, that is, if a running process has it.
+/// Tests if a running process has the event that replaced `older`, so that the order of the
+/// siblings could be known.
 fn counts<S: Store + Default>(world: &World<S>, view: &View<'_, S>, older: Dot) -> bool {
     let Some(older) = view.log.find(older) else { return false };
     let banished = view.log.ever_hid() && world.is_superseded(older.owner);

@@ -1,11 +1,11 @@
-//! Tables at rest: a tick that skips them has the same effect as one that looks at every table.
+//! Idle tables: a tick that skips them has the same effect as a tick that visits every table.
 
 use super::{Checked, Violation};
 use tombolo_core::{Effect, Notice, TableId};
 
 /// Checks the effects of a tick that looked at all tables, of which some were `resting` before.
 pub(crate) fn check_rest(slot: usize, resting: &[TableId], effects: &[Effect]) -> Checked {
-    // Stability does not wait for a forgotten member any more, which wakes all tables.
+    // Forgetting a member changes stability, which legitimately wakes all tables.
     if effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Forgotten { .. }))) {
         return Ok(());
     }
@@ -19,7 +19,7 @@ pub(crate) fn check_rest(slot: usize, resting: &[TableId], effects: &[Effect]) -
     }
 }
 
-/// Returns the table that an effect is for, if it is for one.
+/// Returns the table that an effect concerns, if any.
 fn table_of(effect: &Effect) -> Option<TableId> {
     match effect {
         Effect::Send { message, .. } => message.table(),

@@ -13,7 +13,7 @@ type Shown<'a> = BTreeMap<&'a [u8], Vec<u8>>;
 pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     let alive = world.alive();
     for (table, log) in &world.oracle.logs {
-        // All keys that were ever written, so that a deleted key which is still shown is found.
+        // Check every key that was ever written, to catch a deleted key that is still visible.
         let keys: Vec<&[u8]> = log.keys().collect();
         let mut first: Option<(usize, Shown<'_>)> = None;
         for process in &alive {

@@ -2,8 +2,8 @@
 //! also knows each of the others, or a later write that replaced it. And the values that the batch
 //! replaced are gone.
 //!
-//! Two nodes may show a part: one whose table is being filled for the first time, and one that was
-//! not waited for when the batch was forgotten as stable, because it was no member then.
+//! Two kinds of node may show a partial batch: a node whose table is being filled for the first
+//! time, and a node that was not a member when the batch was forgotten as stable.
 
 use super::{Checked, View, loss};
 use crate::oracle::Op;
@@ -18,7 +18,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) ->
     let values = view.entries.iter().filter(|(_, entry)| entry.value.is_some());
     let values: BTreeSet<Dot> = values.map(|(_, entry)| entry.dot).collect();
     for batch in view.log.batches.iter().filter(|b| b.is_owed_to(view.process.incarnation)) {
-        // A batch of which no write is shown breaks no promise.
+        // A batch with no visible write cannot be partially visible.
         let Some(shown) = batch.dots.iter().find(|dot| values.contains(dot)) else { continue };
         let ops: Vec<&Op> = batch.dots.iter().filter_map(|dot| view.log.find(*dot)).collect();
         for op in &ops {
@@ -26,7 +26,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) ->
                 let text = format!("{shown:?} is shown, and {old:?}, which {:?} replaced", op.dot);
                 return Err(view.violation("batches stay whole", text));
             }
-            // A batch may write a key several times, and only the last of these writes shows.
+            // A batch may write a key several times, and only the last of these writes is visible.
             let is_last = !ops.iter().any(|later| later.replaces.contains(&op.dot));
             if is_last && !values.contains(&op.dot) && is_missing(world, view, op) {
                 let text = format!("{shown:?} is shown, and {:?} of its batch is not", op.dot);
@@ -76,7 +76,7 @@ pub(super) fn remember<S: Store + Default>(world: &mut World<S>, process: usize,
     };
     let mut awaited: BTreeSet<_> = me.node.members().awaited().into_iter().collect();
     awaited.insert(me.incarnation);
-    // The id of a batch is its first write.
+    // A batch is identified by the dot of its first write.
     for batch in log.batches.iter_mut().filter(|batch| forgotten.contains(&batch.dots[0])) {
         batch.forgotten(awaited.clone());
     }

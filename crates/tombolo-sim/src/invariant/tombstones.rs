@@ -20,7 +20,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
                 let text = format!("{dot:?} of a live origin is still removed ahead");
                 return Err(left(me.slot, text));
             }
-            // `seen` never covers a dot whose origin ended before anybody had all earlier ones.
+            // `seen` never covers a dot whose origin ended before any node had all earlier dots.
             let lost = |dot: &Dot| !lives(dot) && me.seen_of(table, dot.origin) < dot.seq;
             let kept = tombstones(world, *process, table);
             // While a member is down, its reports are missing and no new delete is stable.

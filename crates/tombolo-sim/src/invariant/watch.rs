@@ -39,7 +39,7 @@ pub fn check_watcher<S: Store + Default>(
     if turning && !at_end {
         return Ok(());
     }
-    // Keys of the map count as well. Otherwise a delete that was never reported would not show.
+    // Include the keys of the watcher's map, to catch a delete that was never reported.
     let mut keys: BTreeSet<Box<[u8]>> = watcher.map.keys().cloned().collect();
     let mut expiring: BTreeSet<Box<[u8]>> = BTreeSet::new();
     tables.look(watcher.table, |t| {
@@ -50,7 +50,8 @@ pub fn check_watcher<S: Store + Default>(
             }
         });
     });
-    // A node that knows members and hears none removes no expired record, so no watcher is told.
+    // A node that knows members but none of their clocks removes no expired record, so no watcher
+    // is notified.
     let may_sweep = world.procs[process].node.may_sweep(world.steady());
     let removes_expired = at_end && may_sweep == Sweep::All;
     for key in keys.iter().filter(|key| watcher.wanted.has(key)) {
@@ -82,7 +83,7 @@ pub(super) fn is_settled<S: Store + Default>(world: &World<S>) -> bool {
         let settled = |table: &mut Table<S>| {
             let mut unswept = false;
             table.store().walk_all(&mut |_, entry| {
-                // The sweep will still remove this record, which watchers learn of.
+                // The sweep has yet to remove this record and notify the watchers.
                 unswept |= entry.value.is_some() && !entry.is_visible(now);
             });
             !unswept && !table.is_turning()

@@ -9,7 +9,7 @@ use tombolo_core::Store;
 
 pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
-        // Only writes that saw the entry count here. Rule 7 has a check of its own.
+        // Only writes that saw the entry count here. Rule 7 has a separate check.
         let mut replacers = view.log.replacers(entry.dot).iter();
         if let Some(by) = replacers.find(|by| view.has(**by)) {
             let text = format!("{:?} of {key:?} is live, but {by:?} replaced it", entry.dot);

@@ -71,7 +71,7 @@ const SCRIPT: &str = "the script";
 
 /// Plays a script in a world with `nodes` nodes. The error has the violation and the trace.
 pub fn play<S: Store + Default>(nodes: usize, script: &str) -> Result<(), String> {
-    // The seed is always the same, so that a script always plays alike.
+    // The seed is fixed, so that a script is reproducible.
     let mut world: World<S> = World::new(Config::scripted(nodes), Rng::new(1), true);
     for (number, line) in script.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
@@ -142,7 +142,7 @@ fn command<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked 
     Ok(())
 }
 
-/// Dials an address that discovery names, so that the process begins no cluster beside it.
+/// Dials an address that discovery names, so that the process does not begin a cluster of its own.
 fn dial<S: Store + Default>(world: &mut World<S>, process: usize, slot: usize) {
     let addresses = vec![format!("n{slot}:1")];
     world.event(process, Event::Discovered { addresses, complete: true });
@@ -153,7 +153,7 @@ fn dial<S: Store + Default>(world: &mut World<S>, process: usize, slot: usize) {
 fn on_processes<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked {
     let process = running(world, words[1].parse().expect("a node"));
     let second = words.get(2).and_then(|word| word.parse().ok());
-    // Looked up late, because most of the commands name one node only.
+    // Look the peer up lazily, because most commands name only one node.
     let peer = || running(world, second.expect("a second node"));
     match words[0] {
         "crash" => world.crash(process),
@@ -319,7 +319,7 @@ fn come<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked {
     let peer = running(world, node(2));
     let table = TableId::of(&World::<S>::table_name(0));
     let peer = world.procs[peer].incarnation;
-    // Far more events than the sync of a script ever needs.
+    // The limit is far more events than a scripted sync ever needs.
     for _ in 0..10_000 {
         let step = world.procs[process].look(table, |t| format!("{:?}", t.checkpoint(peer)));
         if step.is_some_and(|step| step.to_lowercase() == words[3]) {

@@ -36,7 +36,7 @@ pub(super) fn see<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> C
     match words[0] {
         "outcomes" => outcomes(world, words[1], number(2)),
         "stopped" | "runs" => {
-            // The latest process is meant, also when it has ended.
+            // Use the node's latest process, even if that process has ended.
             let last = world.procs.iter().rposition(|process| process.slot == number(1));
             let last = last.expect("the node ran");
             let runs = world.procs[last].alive;
@@ -81,7 +81,8 @@ fn see_on<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&st
             if acked { "acked".to_string() } else { "waiting".to_string() }
         }
     };
-    // Commands such as `acked N` have no further word. The name of the command is what they expect.
+    // Commands such as `acked N` have no argument for the expected value: the command name is that
+    // value.
     let expected = match words[0] {
         "siblings" => words[3..].join(" "),
         _ if words.len() > 2 => words[words.len() - 1].to_string(),
@@ -104,7 +105,7 @@ fn values<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&st
     }
     let values = visible.iter().filter_map(|entry| entry.value.as_deref());
     let mut values: Vec<String> = values.map(text).collect();
-    // Siblings come in the order of their stamps, which a script cannot know.
+    // Sort the values, because siblings come in stamp order, which a script cannot know.
     values.sort();
     values.join(" ")
 }
@@ -122,7 +123,8 @@ fn of_view<S: Store + Default>(world: &World<S>, process: usize, words: &[&str])
             let peer = running(world, words[2].parse().expect("a node"));
             let peer = world.procs[peer].incarnation;
             let held = view.held.iter().any(|held| held.peer == peer);
-            // If the test holds, the expected word comes back, which one comparison can test.
+            // Return the expected word if the test holds, so that the caller's single comparison
+            // passes.
             let as_said = held == (word == "held");
             if as_said { words[2].to_string() } else { "the other".to_string() }
         }
