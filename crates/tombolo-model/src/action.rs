@@ -1,15 +1,15 @@
 //! The steps of the model, as values.
 
-/// One step of the model. Nodes are identified by their places.
+/// One step of the model. Each node is identified by its *place*, an index that survives restarts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// A node writes or deletes a key.
     Write {
-        /// The writer.
+        /// The node that writes.
         at: usize,
         /// The key.
         key: u8,
-        /// Write or delete.
+        /// The kind of operation: a write or a delete.
         kind: Kind,
         /// True if the writer's clock is ahead of all others.
         fast: bool,
@@ -25,85 +25,85 @@ pub enum Action {
     },
     /// The first message in a queue arrives.
     Deliver {
-        /// The sender.
+        /// The node that sent the message.
         from: usize,
-        /// The receiver.
+        /// The node that receives the message.
         to: usize,
     },
     /// The answerer of a sync processes one key.
     Walk {
-        /// The answerer.
+        /// The node that answers the sync.
         at: usize,
-        /// The asker.
+        /// The node that requested the sync.
         asker: usize,
         /// The key.
         key: u8,
     },
     /// The answerer has processed all keys and sends the end of its response.
     EndWalk {
-        /// The answerer.
+        /// The node that answers the sync.
         at: usize,
-        /// The asker.
+        /// The node that requested the sync.
         asker: usize,
     },
-    /// The asker completes a sync: its `seen` advances.
+    /// The asker completes a sync, and advances its `seen`.
     MoveSeen {
-        /// The asker.
+        /// The node that requested the sync.
         at: usize,
-        /// The answerer.
+        /// The node that answered the sync.
         from: usize,
     },
     /// A node starts a sync without a cause, as it may at any time.
     Ask {
-        /// The asker.
+        /// The node that requests the sync.
         at: usize,
-        /// The answerer.
+        /// The node that is to answer the sync.
         peer: usize,
     },
     /// A sync is interrupted.
     Cut {
-        /// The asker.
+        /// The node that requested the sync.
         asker: usize,
-        /// The answerer.
+        /// The node that answers the sync.
         answerer: usize,
     },
     /// A send queue overflows, and its ops are dropped.
     Drop {
-        /// The sender.
+        /// The node whose send queue overflows.
         from: usize,
-        /// The receiver.
+        /// The node that the ops were meant for.
         to: usize,
     },
     /// A link comes up.
     Link {
-        /// Index of the pair.
+        /// Index of the pair of nodes.
         pair: usize,
     },
     /// A link goes down.
     Break {
-        /// Index of the pair.
+        /// Index of the pair of nodes.
         pair: usize,
     },
     /// A process crashes.
     Crash {
-        /// Place of the process.
+        /// Index of the node whose process crashes.
         place: usize,
     },
     /// A process starts with empty memory.
     Restart {
-        /// Place of the process.
+        /// Index of the node that restarts.
         place: usize,
     },
     /// A report is sent and received.
     Report {
-        /// The sender.
+        /// The node that sends the report.
         from: usize,
-        /// The receiver.
+        /// The node that receives the report.
         to: usize,
     },
     /// A node drops a stable tombstone.
     DropTombstone {
-        /// The node.
+        /// The node that drops the tombstone.
         at: usize,
         /// Index of the tombstone's dot.
         index: u8,

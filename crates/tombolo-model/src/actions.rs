@@ -54,7 +54,7 @@ impl State {
 
     fn may_write(&self, at: usize, bounds: &Bounds) -> bool {
         let node = &self.nodes[at];
-        // The order binds only the processes that exist from the beginning.
+        // The order of writers applies only to the initial processes, not to restarted ones.
         if bounds.writers_in_order && usize::from(node.process.unwrap_or(0)) < bounds.nodes {
             let process = usize::from(node.process.unwrap_or(0));
             let wrote = |origin| self.record(Dot::new(origin, 1)).kind != Kind::Unwritten;
@@ -80,7 +80,7 @@ impl State {
             actions.push(Action::Drop { from: at, to: peer });
         }
         if let Some(walk) = node.walks[peer] {
-            // In any order, because a store may be walked in any order.
+            // Offer every remaining key, because a store may be walked in any order.
             let keys = (0..bounds.keys as u8).filter(|key| walk.keys_left >> key & 1 == 1);
             actions.extend(keys.map(|key| Action::Walk { at, asker: peer, key }));
             if walk.keys_left == 0 {
@@ -95,7 +95,7 @@ impl State {
         if self.left.cuts > 0 && node.asking[peer] != Asking::Idle {
             actions.push(Action::Cut { asker: at, answerer: peer });
         }
-        // A report without news leads to no new state.
+        // Skip a report without new information, which would lead to no new state.
         if self.has_news(at, peer, &bounds.rules) {
             actions.push(Action::Report { from: at, to: peer });
         }
@@ -113,7 +113,7 @@ impl State {
         }
         for place in 0..bounds.nodes {
             let up = self.nodes[place].process.is_some();
-            // The last process stays, because nothing would be left to check after it.
+            // Never crash the last process, because nothing would be left to check.
             if up && self.left.crashes > 0 && self.places_up().count() > 1 {
                 actions.push(Action::Crash { place });
             }
@@ -150,7 +150,7 @@ impl State {
             Action::EndWalk { at, asker } => self.end_walk(at, asker, rules),
             Action::MoveSeen { at, from } => self.move_seen(at, from, rules),
             Action::Ask { at, peer } => {
-                // The heal takes this step as well, also with an empty budget.
+                // Saturate, because the final heal takes this step even with an empty budget.
                 self.left.asks = self.left.asks.saturating_sub(1);
                 self.ask(at, peer, rules);
             }
@@ -201,16 +201,15 @@ impl State {
     fn new_record(&self, at: usize, key: u8, kind: Kind, fast: bool, bounds: &Bounds) -> Record {
         let node = &self.nodes[at];
         let highest = self.ledger.iter().map(|record| record.stamp).max().unwrap_or(0);
-        // Between the highest stamp and this one there is room for a later write with a slower
-        // clock.
+        // A fast clock skips one stamp, which leaves room for a later write with a slower clock.
         let stamp = if fast { highest + 2 } else { node.clock + 1 };
-        // Without the last writer wins, timestamps decide nothing. They would only make equal
+        // Timestamps matter only under last-writer-wins. Elsewhere they would only make equal
         // states look different.
         let stamp = if bounds.rules.is_lww() { stamp } else { 0 };
         Record { kind, key, stamp, alone: node.fresh && !node.met, ..Record::default() }
     }
 
-    /// Name of the process at a place, or the place if no process runs there.
+    /// Name of the process that runs as a node, or the node's index if the node is down.
     #[must_use]
     pub fn name(&self, place: usize) -> String {
         match self.nodes[place].process {

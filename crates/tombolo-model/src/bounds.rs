@@ -13,7 +13,8 @@ pub enum Family {
     LastWriterWins,
 }
 
-/// A wrong variant of a rule. Each of these once seemed right, and the search must refute each.
+/// A deliberately wrong variant of a rule. Each variant once seemed right, and the search must
+/// refute it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Variant {
     /// Rule 4b: the response claims the answerer's `seen` at its end instead of at its beginning.
@@ -64,7 +65,7 @@ pub struct Rules {
     pub collapse: bool,
     /// Rule 10: entries whose origin is not linked are hidden.
     pub hide: bool,
-    /// Rule 4d: the end of a sync is applied in two steps.
+    /// True if the end of a sync (rule 4d) is applied in two steps.
     pub done_in_steps: bool,
     /// The wrong variant to refute, if there is one.
     pub wrong: Option<Variant>,
@@ -90,33 +91,34 @@ impl Rules {
     }
 }
 
-/// Number of events that may still happen. A part of the state, which decreases with each event.
+/// Number of events of each kind that may still happen. The budget is part of the state, and
+/// decreases with each event.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Budget {
-    /// Writes, deletes and resolutions together.
+    /// Number of writes, deletes and resolutions together.
     pub operations: u8,
-    /// Deletes among the operations.
+    /// Number of deletes among the operations.
     pub deletes: u8,
-    /// Links that break.
+    /// Number of links that may break.
     pub breaks: u8,
-    /// Links that come up.
+    /// Number of links that may come up.
     pub links: u8,
-    /// Overflows of a send queue.
+    /// Number of send queue overflows.
     pub drops: u8,
-    /// Syncs that are interrupted while the link stays up.
+    /// Number of syncs that may be interrupted while the link stays up.
     pub cuts: u8,
-    /// Syncs that a node starts without a cause.
+    /// Number of syncs that nodes may start spontaneously.
     pub asks: u8,
-    /// Processes that crash.
+    /// Number of processes that may crash.
     pub crashes: u8,
-    /// Processes that start at the place of a crashed one.
+    /// Number of crashed nodes that may restart.
     pub restarts: u8,
 }
 
 impl Budget {
     /// An unlimited budget, for the prelude of an exploration.
     pub(crate) const PLENTY: Self = Self {
-        // No prelude and no heal takes this many steps.
+        // No prelude and no final heal takes this many steps.
         operations: u8::MAX,
         deletes: u8::MAX,
         breaks: u8::MAX,
@@ -140,14 +142,14 @@ pub struct Bounds {
     pub nodes: usize,
     /// Number of keys: one or two.
     pub keys: usize,
-    /// Limits of the events.
+    /// Limits on the number of events of each kind.
     pub budget: Budget,
     /// Pairs of nodes without a link at the beginning: A and B, A and C, B and C.
     pub parted: [bool; 3],
     /// True if nodes only know their linked peers at the beginning.
     pub strangers: bool,
-    /// Steps before the exploration. They let it start in a state that it could not reach by
-    /// itself.
+    /// Fixed steps before the exploration, which let the search start in a state beyond its own
+    /// budget.
     pub prelude: &'static [Action],
     /// True if a writer's clock may run ahead of all others, so that a later write can lose.
     pub fast_clocks: bool,
@@ -155,13 +157,13 @@ pub struct Bounds {
     pub alone: bool,
     /// True if the nodes make their first writes in a fixed order. This saves states: in sibling
     /// tables all nodes are alike, so that every run is a renaming of an ordered one. In tables
-    /// with timestamps it leaves out some runs, because the origin decides between equal
+    /// with timestamps the order leaves out some runs, because the origin decides between equal
     /// timestamps.
     pub writers_in_order: bool,
 }
 
 impl Bounds {
-    /// All limits in one line.
+    /// Describes all limits of the configuration in one line.
     #[must_use]
     pub fn summary(&self) -> String {
         let budget = &self.budget;

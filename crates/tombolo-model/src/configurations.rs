@@ -28,7 +28,7 @@ const NOTHING: Budget = Budget {
     crashes: 0,
     restarts: 0,
 };
-/// A write, a delete, and one more of either.
+/// A budget of three operations, of which at most one is a delete.
 const THREE: Budget = Budget { operations: 3, deletes: 1, ..NOTHING };
 const THREE_AND_A_FLAP: Budget = Budget { breaks: 1, links: 1, ..THREE };
 const THREE_AND_A_RESTART: Budget = Budget { crashes: 1, restarts: 1, links: 1, ..THREE };
@@ -68,7 +68,7 @@ const fn gets(to: usize, from: usize) -> Action {
     Action::Deliver { from, to }
 }
 
-/// A value that all nodes have.
+/// A prelude after which all nodes have one value.
 const ONE_VALUE: &[Action] = &[put(A), gets(B, A), gets(C, A)];
 /// A has written and deleted the key, and B has received both.
 const DELETED_AT_B: &[Action] = &[put(A), delete(A), gets(B, A), gets(B, A)];
@@ -79,7 +79,8 @@ const DELETED_AT_C: &[Action] = &[put(B), delete(B), gets(C, B), gets(C, B)];
 /// B deleted A's value. C received the delete and wrote a new value. A has the new value, but not
 /// the delete.
 const DELETED_BETWEEN: &[Action] = &[put(A), gets(B, A), delete(B), gets(C, B), put(C), gets(A, C)];
-/// The same, after which the link between A and B broke.
+/// B deleted A's value, C wrote a new value that A received without the delete, and then the link
+/// between A and B broke.
 const DELETED_AND_PARTED: &[Action] =
     &[put(A), gets(B, A), delete(B), gets(C, B), put(C), gets(A, C), Action::Break { pair: 0 }];
 /// C has deleted A's value, and received an older value from B. A has the delete, but not B's
@@ -87,7 +88,7 @@ const DELETED_AND_PARTED: &[Action] =
 const OLDER_ON_ITS_WAY: &[Action] =
     &[put(A), gets(C, A), put(B), delete(C), gets(C, B), gets(A, C)];
 
-/// Configurations in which the rules must hold. They take minutes on two cores.
+/// Large configurations in which the rules must hold. Exploring them takes minutes on two cores.
 #[must_use]
 pub fn large() -> Vec<Bounds> {
     let mut all = large_sibling();
@@ -189,7 +190,7 @@ fn large_lww() -> Vec<Bounds> {
             ..BASE
         },
         Bounds {
-            // C knows B only, and must not take the delete for stable before it hears of A.
+            // C knows only B, and must not treat the delete as stable before it learns of A.
             name: "lww, 3 nodes, strangers meet",
             rules: LWW,
             budget: Budget { operations: 1, links: 1, ..NOTHING },
@@ -281,7 +282,7 @@ pub fn small() -> Vec<Bounds> {
     ]
 }
 
-/// One configuration for each wrong variant, which must refute it.
+/// One configuration for each wrong variant, in which the search must find a violation.
 #[must_use]
 pub fn wrong() -> Vec<Bounds> {
     let mut all = wrong_sync();
@@ -299,7 +300,7 @@ fn wrong_sync() -> Vec<Bounds> {
     let linked = Budget { links: 1, ..two };
     let deleted = Budget { deletes: 1, ..two };
     vec![
-        // An op that comes between the walk and the end is claimed, but was not looked at.
+        // The response's `seen` covers an op that arrived after the walk, and so was never sent.
         case(Variant::SeenReadAtTheEnd, SIBLING, Bounds { budget: asked, ..TWO }),
         case(
             // A newer value replaces a captured one during the walk, and the asker gets neither.
@@ -308,14 +309,15 @@ fn wrong_sync() -> Vec<Bounds> {
             Bounds { budget: linked, parted: NO_AC, ..BASE },
         ),
         case(
-            // The asker claims the delete, and keeps the value that the delete replaced.
+            // The asker's `seen` covers the delete, but the asker keeps the value that the delete
+            // replaced.
             Variant::AnswerWithoutRemovedAhead,
             SIBLING,
             Bounds { budget: Budget { links: 1, ..deleted }, parted: NO_BC, ..BASE },
         ),
         case(
-            // The answerer hears of a successor after the capture. The asker loses the value, and
-            // gets nothing for it.
+            // The answerer receives a newer value after the capture. The asker removes the old
+            // value, and does not get the new one.
             Variant::DeadFromAskersList,
             SIBLING,
             Bounds { budget: linked, parted: NO_AB, ..BASE },
@@ -327,17 +329,17 @@ fn wrong_sync() -> Vec<Bounds> {
             Bounds { budget: Budget { cuts: 1, ..linked }, parted: NO_AB, ..TWO },
         ),
         case(
-            // A dead value arrives between the removals and the move of `seen`.
+            // A dead value arrives after the removals and before `seen` advances.
             Variant::RemovalsWorkedOutOnce,
             IN_STEPS,
             Bounds { budget: Budget { asks: 1, ..deleted }, ..BASE },
         ),
-        // A successor overtakes the value that it replaces.
+        // A newer write arrives before the value that it replaces.
         case(Variant::NothingRemovedAhead, SIBLING, Bounds { budget: deleted, ..BASE }),
         // Without a tombstone, only the clock tells a new process how high its stamp must be.
         case(Variant::BeginWithoutClock, LWW, Bounds { budget: THREE_AND_A_RESTART, ..TWO }),
         case(
-            // C has dropped the tombstone, which A still needs against the value on its way.
+            // C has dropped the tombstone, which A still needs to remove an older value in transit.
             Variant::TombstonesRemoved,
             LWW_IN_STEPS,
             Bounds { budget: Budget { asks: 1, ..NOTHING }, prelude: OLDER_ON_ITS_WAY, ..BASE },
@@ -351,12 +353,12 @@ fn wrong_stability() -> Vec<Bounds> {
     let restart = Budget { operations: 1, deletes: 0, asks: 1, ..THREE_AND_A_RESTART };
     vec![
         case(
-            // All linked peers of B have the delete, but C may still write something older.
+            // All linked peers of B have the delete, but C may still make an older write.
             Variant::LinkedPeersOnly,
             LWW,
             Bounds { budget: linked, parted: NO_BC, prelude: DELETED_AT_A, ..BASE },
         ),
-        // The reporter has an older write as well, which is still on its way to the receiver.
+        // The reporter also has an older write, which is still in transit to the receiver.
         case(Variant::ReportCountsAtOnce, LWW, Bounds { budget: THREE, ..BASE }),
         case(
             // The pending report names a write that was lost with its process.
@@ -370,7 +372,7 @@ fn wrong_stability() -> Vec<Bounds> {
             },
         ),
         case(
-            // C has never met A, and the reports of B do not name it.
+            // C has never met A, and the reports of B do not mention A.
             Variant::ReportsWithoutMembers,
             LWW,
             Bounds {
@@ -390,7 +392,7 @@ fn wrong_stability() -> Vec<Bounds> {
             Bounds { budget: late, prelude: DELETED_BETWEEN, ..BASE },
         ),
         case(
-            // B alone could tell A of the delete, and its link is down.
+            // Only B could tell A about the delete, and the link between them is down.
             Variant::CollapseByLinkedPeers,
             COLLAPSE,
             Bounds { budget: Budget { breaks: 1, ..late }, prelude: DELETED_AND_PARTED, ..BASE },

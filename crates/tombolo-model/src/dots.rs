@@ -2,7 +2,7 @@
 //!
 //! A run has at most [`ORIGINS`] processes with at most [`NUMBERS`] writes each, so that a set of
 //! dots fits into one machine word. `seen` is such a set, too. A version vector is then a set
-//! without holes, the union of two vectors is their maximum, and a dot is covered if it is an
+//! without gaps, the union of two vectors is their maximum, and a dot is covered if it is an
 //! element. [`Dots::is_prefix`] is asserted wherever `seen` changes.
 
 use std::fmt;
@@ -15,7 +15,7 @@ pub const NUMBERS: usize = 4;
 /// Number of possible dots.
 pub const DOTS: usize = ORIGINS * NUMBERS;
 
-/// Name of a write or delete: the process that made it, and its sequence number there, from 1.
+/// The id of a write or delete: the process that made it, and its sequence number there, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Dot(u8);
 
@@ -35,7 +35,7 @@ impl Dot {
         self.index() / NUMBERS
     }
 
-    /// The sequence number among the writes of that process, from 1.
+    /// The sequence number among the writes of the dot's origin, from 1.
     #[must_use]
     pub fn number(self) -> usize {
         self.index() % NUMBERS + 1
@@ -50,7 +50,7 @@ impl Dot {
     /// True if `dots` contains the previous dot of the same origin, or if this is the first.
     #[must_use]
     pub fn follows(self, dots: Dots) -> bool {
-        // The bit below is of the same origin, because the number is above 1.
+        // The next lower bit belongs to the same origin, because the sequence number is above 1.
         self.number() == 1 || dots.contains(Self(self.0 - 1))
     }
 }
@@ -61,7 +61,7 @@ impl fmt::Display for Dot {
     }
 }
 
-/// Name of a process: a letter, by the order of the starts.
+/// Name of a process: a letter, in the order in which the processes started.
 #[must_use]
 pub fn process_name(origin: usize) -> char {
     char::from(b'A' + origin as u8)
@@ -84,7 +84,7 @@ impl Dots {
     /// All possible dots of one process.
     #[must_use]
     pub fn of_origin(origin: usize) -> Self {
-        // One bit for each number, moved to the place of the origin.
+        // One bit for each sequence number, shifted to the origin's position.
         Self(((1 << NUMBERS) - 1) << (origin * NUMBERS))
     }
 
@@ -127,7 +127,7 @@ impl Dots {
         *self -= Self::of(dot);
     }
 
-    /// True if the set has no holes: with each dot it contains all earlier ones of the same origin.
+    /// True if the set has no gaps: with each dot it contains all earlier ones of the same origin.
     #[must_use]
     pub fn is_prefix(self) -> bool {
         self.into_iter().all(|dot| dot.follows(self))
@@ -191,7 +191,7 @@ impl Iterator for Iter {
             return None;
         }
         let lowest = self.0.trailing_zeros() as u8;
-        // Clears the lowest bit.
+        // Clears the lowest set bit.
         self.0 &= self.0 - 1;
         Some(Dot(lowest))
     }

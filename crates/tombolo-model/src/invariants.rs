@@ -1,4 +1,5 @@
-//! Invariants: conditions on every state, on every step, and on the state after a heal.
+//! Invariants: conditions on every state, on every step, and on the state after all links are
+//! healed.
 
 use std::fmt;
 
@@ -11,29 +12,29 @@ use crate::state::{Asking, State};
 /// A violated invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Violation {
-    /// A, zombie: the process has taken in `by`, which replaced `dot`, and `dot` is still live
-    /// there.
+    /// Invariant A, no zombie: the process has taken in `by`, which replaced `dot`, but `dot` is
+    /// still live there.
     Zombie {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
         /// The replaced dot.
         dot: Dot,
-        /// The dot that replaced it.
+        /// The write that replaced the dot.
         by: Dot,
     },
-    /// B, loss: the process has taken in `dot`, does not hold it, and knows nothing that replaced
-    /// it.
+    /// Invariant B, no loss: the process has taken in `dot`, does not hold it, and knows no write
+    /// that replaced it.
     Lost {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
         /// The lost value.
         dot: Dot,
-        /// True if `seen` covers the dot. Otherwise it was only acknowledged.
+        /// True if `seen` covers the dot. Otherwise the dot was only acknowledged.
         covered: bool,
     },
     /// Rule 7: a live value is older than an event that the process has taken in.
     Older {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
         /// The live value.
         dot: Dot,
@@ -42,54 +43,55 @@ pub enum Violation {
     },
     /// Rule 7: a key holds more than one event.
     TwoEvents {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
         /// The key.
         key: u8,
     },
     /// A dead dot became live again.
     Returned {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
-        /// The dot.
+        /// The dot that became live again.
         dot: Dot,
     },
-    /// `seen` became smaller.
+    /// The `seen` of a process shrank.
     Forgotten {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
     },
-    /// The sets of a process contradict each other.
+    /// The `seen`, live and removed-ahead sets of a process contradict each other.
     Muddled {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
     },
     /// Rule 10: an entry is live, although its origin is known to be superseded.
     Superseded {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
-        /// The entry.
+        /// The entry of the superseded origin.
         dot: Dot,
     },
     /// Rule 8: siblings were resolved although the writer of one had seen the other.
     ResolvedOrdered {
-        /// The sibling that was seen.
+        /// The older sibling, which the other's writer had seen.
         older: Dot,
-        /// The sibling whose writer had seen it.
+        /// The newer sibling, whose writer had seen the older one.
         newer: Dot,
     },
-    /// C, convergence: two processes differ after everything was linked and synced.
+    /// Invariant C, convergence: two processes differ after all nodes were linked and synced.
     Diverged {
-        /// Place of one process.
+        /// Index of one of the two nodes that differ.
         one: usize,
-        /// Place of the other.
+        /// Index of the other node.
         other: usize,
     },
-    /// C, convergence: a removed-ahead dot remains after a heal, although its origin is alive.
+    /// Invariant C, convergence: a removed-ahead dot remains after the final heal, although its
+    /// origin is alive.
     LeftAhead {
-        /// Place of the process.
+        /// Index of the node with the violation.
         at: usize,
-        /// The dot.
+        /// The dot that is still removed ahead.
         dot: Dot,
     },
 }
@@ -123,7 +125,7 @@ impl State {
     fn check_superseded(&self, at: usize) -> Result<(), Violation> {
         let superseded = self.superseded(self.nodes[at].members);
         let mut live = self.nodes[at].live.into_iter();
-        // Rule 10 removes the entries at the moment when the newer incarnation is met.
+        // Rule 10 removes the entries as soon as the newer incarnation is known.
         let left = live.find(|dot| superseded >> dot.origin() & 1 == 1);
         left.map_or(Ok(()), |dot| Err(Violation::Superseded { at, dot }))
     }
@@ -132,14 +134,14 @@ impl State {
         let node = &self.nodes[at];
         let ahead = node.removed_ahead;
         let whole = node.seen.is_prefix() && node.seen.is_within(node.taken);
-        // A dot that `seen` covers is refused anyway, and a live dot was not superseded.
+        // A removed-ahead dot must be neither covered by `seen` nor live.
         let apart = (ahead & node.seen).is_empty() && (ahead & node.live).is_empty();
         if whole && apart { Ok(()) } else { Err(Violation::Muddled { at }) }
     }
 
     /// Checks invariant A, also for ops that are acknowledged but not covered by `seen`.
     fn check_no_zombie(&self, at: usize, by: Dot) -> Result<(), Violation> {
-        // Checked for each event that was taken in, so every replaced dot comes up.
+        // This runs for each event that was taken in, so every replaced dot is checked.
         let zombies = self.nodes[at].live & self.record(by).replaces;
         zombies.into_iter().next().map_or(Ok(()), |dot| Err(Violation::Zombie { at, dot, by }))
     }
@@ -154,14 +156,14 @@ impl State {
         Err(Violation::Lost { at, dot, covered: node.seen.contains(dot) })
     }
 
-    /// True if the absence of a value is justified: something that this process has replaced it, it
-    /// was deleted, or rule 10 removed it with its incarnation.
+    /// True if the absence of a value is justified: a write that this process has replaced the
+    /// value, the value was deleted, or rule 10 removed it with its incarnation.
     fn is_succeeded(&self, at: usize, dot: Dot, rules: &Rules) -> bool {
         let node = &self.nodes[at];
         let has = node.taken | node.live;
         let everybody = (1 << self.processes) - 1;
-        // Any process may have removed the entry, and syncs pass that on. So it does not matter if
-        // this one knows the newer incarnation.
+        // Any process may have removed the entry, and syncs spread the removal. So this process
+        // need not know the newer incarnation.
         if rules.hide && self.superseded(everybody) >> dot.origin() & 1 == 1 {
             return true;
         }
@@ -224,7 +226,7 @@ impl State {
             return Err(Violation::Diverged { one, other });
         }
         let origins = self.places_up().filter_map(|place| self.nodes[place].process);
-        // Dots of a dead origin may stay: nobody can fill the gap before them.
+        // Removed-ahead dots of a dead origin may stay: no node can fill the gap before them.
         let alive = origins.map(|origin| Dots::of_origin(usize::from(origin)));
         let alive = alive.fold(Dots::NONE, |all, dots| all | dots);
         for at in self.places_up() {

@@ -23,8 +23,8 @@
 //! loss; no live value that is older than an event taken in (last writer wins); no live entry of a
 //! superseded incarnation (hide).
 //!
-//! In every step: dead dots stay dead, `seen` never shrinks, and no siblings are resolved of which
-//! one writer had seen the other's value.
+//! In every step: dead dots stay dead, `seen` never shrinks, and no siblings are resolved where the
+//! writer of one had seen the other.
 //!
 //! **C**, convergence: in each state without pending messages, everything is linked and synced in a
 //! fixed order, after which all processes must be equal. This covers the other states, too:
@@ -40,7 +40,8 @@
 //!   processes of one name.
 //! - A link that is up at one end and down at the other. An overflow followed by a break has the
 //!   same effect.
-//! - Delayed reports. They allow nothing that prompt ones do not; see `report` in `rules.rs`.
+//! - Delayed reports. A delayed report allows no state that a prompt one does not; see `report` in
+//!   `rules.rs`.
 //! - Acknowledgements as messages. Everything that a process ever took in counts as acknowledged.
 //! - Time. The model says nothing about how soon anything happens.
 //!
@@ -54,8 +55,8 @@
 //!
 //! A checker that finds nothing proves little unless it can find something. [`bounds::Variant`]
 //! lists wrong variants of the rules that once seemed right, two of them from the original text.
-//! The tests require that each is refuted, and `cargo run --release -p tombolo-model traces` prints
-//! how.
+//! The tests require that each variant is refuted, and `cargo run --release -p tombolo-model
+//! traces` prints how.
 
 pub mod action;
 mod actions;

@@ -1,6 +1,6 @@
 //! Explores every configuration exhaustively and prints the result, then checks that each wrong
-//! variant of the rules is refuted. The argument `traces` also prints the steps that refute it. Any
-//! other argument selects the configurations whose names contain it.
+//! variant of the rules is refuted. The argument `traces` also prints the steps that refute each
+//! variant. Any other argument selects the configurations whose names contain it.
 
 use std::process::ExitCode;
 use std::thread;

@@ -9,7 +9,8 @@ use crate::dots::{Dot, Dots, ORIGINS};
 use crate::state::{Asking, Message, PAIRS, Record, Reports, State, pair_of};
 
 impl State {
-    /// Removes a dot from the live ones. If `seen` does not cover it, it becomes removed ahead.
+    /// Removes a dot from the live set. If `seen` does not cover the dot, it is recorded as removed
+    /// ahead.
     pub(crate) fn remove(&mut self, at: usize, dot: Dot, rules: &Rules) {
         let node = &mut self.nodes[at];
         node.live.remove(dot);
@@ -29,7 +30,7 @@ impl State {
     /// Makes a dot live, unless it is covered, removed ahead or live already.
     pub(crate) fn put(&mut self, at: usize, dot: Dot, rules: &Rules) {
         // The clock moves up even if the event is refused: the next write here must have a higher
-        // stamp than every event that came (rule 2).
+        // stamp than every event that arrived (rule 2).
         self.hear_clock(at, self.record(dot).stamp);
         let node = &self.nodes[at];
         if (node.seen | node.removed_ahead | node.live).contains(dot) {
@@ -62,11 +63,11 @@ impl State {
         node.clock = node.clock.max(clock);
     }
 
-    /// Advances `seen`. Intervals of applied ops are joined to it once it reaches them.
+    /// Advances `seen`, and merges into it the intervals of applied ops that it reaches.
     pub(crate) fn advance(&mut self, at: usize, to: Dots, rules: &Rules) {
         let node = &mut self.nodes[at];
         node.seen |= to;
-        // Dots come in ascending order, so a whole interval joins in one pass.
+        // Dots are visited in ascending order, so a whole interval is merged in one pass.
         for dot in node.applied {
             if dot.follows(node.seen) {
                 node.seen.insert(dot);
@@ -128,7 +129,7 @@ impl State {
         let record = *self.record(dot);
         self.hear_clock(at, record.stamp);
         let node = &self.nodes[at];
-        // The op came by a sync, or on this link before (rule 3).
+        // Ignore an op that already arrived by a sync, or earlier on this link (rule 3).
         if (node.seen | node.applied).contains(dot) {
             return;
         }
@@ -158,8 +159,8 @@ impl State {
         }
         self.nodes[at].asking[peer] = Asking::Asked;
         let node = &self.nodes[at];
-        // In the variant where the answerer names the dead dots, it needs the list of all live
-        // ones.
+        // In the wrong variant where the answerer names the dead dots, the answerer needs all live
+        // dots of the asker.
         let all = rules.has(Variant::DeadFromAskersList);
         let live = if all { node.live } else { node.live - node.seen };
         self.send(at, peer, Message::Ask { seen: node.seen, live });
@@ -188,14 +189,15 @@ impl State {
             let node = &mut self.nodes[at];
             node.asking[peer] = Asking::Idle;
             node.walks[peer] = None;
-            // The interval of applied ops belongs to the link. A sync has to bring its dots again.
+            // The interval of applied ops is lost with the link. A sync has to cover its dots
+            // again.
             if let Some(origin) = origin {
                 node.applied -= Dots::of_origin(usize::from(origin));
             }
         }
     }
 
-    /// Ends the process at a place, and discards its memory.
+    /// Ends the process of a node, and discards its memory.
     pub(crate) fn crash(&mut self, place: usize) {
         for (pair, (one, other)) in PAIRS.into_iter().enumerate() {
             if one == place || other == place {
@@ -221,8 +223,8 @@ impl State {
         self.nodes[at].members |= members;
         let superseded = self.superseded(self.nodes[at].members);
         for origin in (0..ORIGINS).filter(|origin| superseded >> origin & 1 == 1) {
-            // Reports of superseded members are never used again. They would only make equal states
-            // look different.
+            // Clear the reports of superseded members: they are never used again, and would only
+            // make equal states look different.
             self.nodes[at].reports[origin] = Reports::default();
             if rules.hide {
                 let dead = self.nodes[at].live & Dots::of_origin(origin);
@@ -260,7 +262,7 @@ impl State {
                 continue;
             }
             let is_reporter = reporter.process == Some(origin as u8);
-            // Reports of others are passed on only once they count for the reporter.
+            // Reports of other members are relayed only once they count for the reporter.
             let seen = if is_reporter { reporter.seen } else { reporter.reports[origin].counted };
             self.receive_report(to, origin, seen, rules);
         }
@@ -285,7 +287,8 @@ impl State {
             let reports = &receiver.reports[origin];
             let waiting = reports.oldest | reports.newest;
             let counts = seen.is_within(receiver.seen);
-            // A report that counts at once is news, even if the same dots are pending already.
+            // A report that counts at once is new information, even if the same dots are pending
+            // already.
             let known = reports.counted | if counts { Dots::NONE } else { waiting };
             asked && !(seen & matter).is_within(known)
         };
@@ -315,7 +318,7 @@ impl State {
     fn count_reports(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         for reports in &mut node.reports {
-            // Twice, because the newest report moves up and may count as well.
+            // Loop twice, because the newest report becomes the oldest and may count as well.
             for _ in 0..2 {
                 if !reports.oldest.is_empty() && reports.oldest.is_within(node.seen) {
                     reports.counted |= reports.oldest;
@@ -361,7 +364,8 @@ impl State {
     pub(crate) fn resolvable(&self, at: usize, key: u8, rules: &Rules) -> Option<Dots> {
         let siblings = self.of_key(self.nodes[at].live, key);
         let all_marked = siblings.into_iter().all(|dot| self.record(dot).marked);
-        // Outcomes alone are not resolved again, so that two leaders come to rest (rule 8).
+        // Siblings that are all outcomes are not resolved again, so that two leaders cannot loop
+        // (rule 8).
         if siblings.len() < 2 || all_marked {
             return None;
         }

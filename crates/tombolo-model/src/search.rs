@@ -22,13 +22,13 @@ use crate::state::State;
 /// Result of an exploration.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Number of different states.
+    /// Number of distinct states.
     pub states: usize,
-    /// Number of steps between them.
+    /// Number of transitions between the states.
     pub transitions: u64,
     /// Distance of the farthest state from the start, in steps.
     pub depth: usize,
-    /// Duration.
+    /// Duration of the search, in seconds.
     pub seconds: f64,
     /// The shortest path to a violation, if there is one. The search ends there.
     pub counterexample: Option<Counterexample>,
@@ -79,7 +79,7 @@ struct Broken {
     violation: Violation,
 }
 
-/// Number of shards. Large enough that two threads rarely need the same one.
+/// Number of shards of the set of known states, enough that two threads rarely need the same shard.
 const SHARDS: usize = 64;
 /// Number of states that a thread takes at a time.
 const BATCH: usize = 256;
@@ -133,7 +133,7 @@ impl<'a> Search<'a> {
             next.extend(batches);
             broken.extend(found);
         }
-        // All of them have the same number of steps, so any will do.
+        // All violations of one layer have the same number of steps, so any of them will do.
         (next, broken.into_iter().next())
     }
 
@@ -155,12 +155,13 @@ impl<'a> Search<'a> {
     fn expand_state(&self, state: &State, next: &mut Layer) -> Option<Broken> {
         let from = fingerprint(state);
         let actions = state.actions(self.bounds);
-        // One addition for each state, because all threads share the counter.
+        // Update the counter once per state, because all threads contend for it.
         self.transitions.fetch_add(actions.len() as u64, Ordering::Relaxed);
         let mut broken = None;
         for action in actions {
             let after = state.after(action, self.bounds);
-            // Every step is checked, also one to a known state, which was reached in another way.
+            // Check every step, even one that leads to a known state: the step itself may be
+            // invalid.
             let mut checked = state.check_step(&after, &self.bounds.rules);
             if self.remember(fingerprint(&after), from) {
                 checked = checked.and_then(|()| after.check(self.bounds));
@@ -173,8 +174,8 @@ impl<'a> Search<'a> {
         broken
     }
 
-    /// Reconstructs the steps to a violation. The hashes give the way back to the start; on the way
-    /// forth, each step is found by trying all actions.
+    /// Reconstructs the steps to a violation. The hashes give the path back to the start; going
+    /// forward, each step is found by trying all actions.
     fn retrace(&self, broken: &Broken) -> Counterexample {
         let mut way = vec![broken.from];
         while let Some(from) = self.before(way[way.len() - 1]) {
@@ -182,7 +183,7 @@ impl<'a> Search<'a> {
         }
         let mut state = State::start(self.bounds);
         let mut actions = Vec::new();
-        // The first hash is that of the start, to which no step leads.
+        // Skip the first hash, which belongs to the start state.
         for hash in way.into_iter().rev().skip(1) {
             let mut possible = state.actions(self.bounds).into_iter();
             let leads_on =
@@ -203,6 +204,6 @@ impl<'a> Search<'a> {
 
 /// Hashes a state with a fixed seed, so that every run prints the same trace.
 fn fingerprint(state: &State) -> u64 {
-    // The seed is the text `tombolo`. Any other would do.
+    // The seed is the text `tombolo` in ASCII. Any other seed would do.
     FixedState::with_seed(0x746f_6d62_6f6c_6f00).hash_one(state)
 }

@@ -1,10 +1,10 @@
-//! The heal: links and syncs everything in a fixed order until nothing changes any more.
+//! The final heal: links and syncs all nodes in a fixed order until nothing changes any more.
 
 use crate::action::Action;
 use crate::bounds::Bounds;
 use crate::state::{Asking, PAIRS, PLACES, State};
 
-/// A heal in progress. It takes the steps of the model, but without the limits of the budget.
+/// A final heal in progress, which takes the model's steps without the limits of the budget.
 pub(crate) struct Heal<'a, F> {
     state: State,
     bounds: &'a Bounds,
@@ -99,6 +99,6 @@ impl<F: FnMut(&State, Action)> Heal<'_, F> {
 }
 
 fn each_way() -> impl Iterator<Item = (usize, usize)> {
-    // Pairs of a place with itself drop out later, because they are never linked.
+    // Pairs of a node with itself are filtered out later, because they are never linked.
     (0..PLACES).flat_map(|one| (0..PLACES).map(move |other| (one, other)))
 }

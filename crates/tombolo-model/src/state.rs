@@ -6,7 +6,8 @@ use crate::action::Kind;
 use crate::bounds::{Bounds, Budget};
 use crate::dots::{DOTS, Dot, Dots, ORIGINS};
 
-/// Number of places. A place stands for the name of a node; its processes follow one another.
+/// Number of places. A *place* is the index of a node, and is shared by the node's successive
+/// processes.
 pub const PLACES: usize = 3;
 
 /// The pairs of places, indexed by [`pair_of`].
@@ -19,8 +20,8 @@ pub fn pair_of(one: usize, other: usize) -> usize {
     one + other - 1
 }
 
-/// Content of a write or delete. It never changes, so that one ledger holds it and messages only
-/// carry its dot.
+/// Content of a write or delete. The content never changes, so one global ledger holds it and
+/// messages only carry its dot.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Record {
     /// Kind of the operation.
@@ -36,7 +37,7 @@ pub struct Record {
     /// Dots that the write replaces (its causal context). They are sent with the op but not stored,
     /// so a sync does not know them.
     pub replaces: Dots,
-    /// Everything that the writer had taken in. Used to check resolved conflicts only, not by any
+    /// All dots that the writer had taken in. Used only to check resolved conflicts, not by any
     /// rule.
     pub past: Dots,
 }
@@ -53,12 +54,12 @@ impl Hash for Record {
     }
 }
 
-/// A message from one process to another. Each link keeps their order.
+/// A message from one process to another. Each link delivers its messages in order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Message {
     /// A write or delete of the sender.
     Op(Dot),
-    /// Ops were dropped at this point, so that the receiver has a gap.
+    /// A marker that ops were dropped at this point, so that the receiver has a gap.
     Resume,
     /// Rule 4a: a request for a sync.
     Ask {
@@ -78,7 +79,7 @@ pub enum Message {
     Chunk {
         /// The key.
         key: u8,
-        /// The answerer's `seen` at this moment.
+        /// The answerer's `seen` when it read the key.
         now: Dots,
         /// All live dots of the key.
         list: Dots,
@@ -89,7 +90,7 @@ pub enum Message {
     Done(Answer),
 }
 
-/// Content of the end of a sync.
+/// Content of the last message of a sync response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Answer {
     /// The `seen` that the asker advances to.
@@ -108,7 +109,7 @@ pub enum Asking {
     /// No sync is in progress.
     #[default]
     Idle,
-    /// The request was sent. Parts of the response may have been applied.
+    /// The sync request was sent. Parts of the response may have been applied.
     Asked,
     /// The response is complete and its removals are made, but `seen` has not advanced.
     Finishing(Answer),
@@ -119,9 +120,9 @@ pub enum Asking {
 pub struct Walk {
     /// The asker's `seen`.
     pub asker_seen: Dots,
-    /// The asker's live dots above it.
+    /// The asker's live dots that its `seen` does not cover.
     pub asker_live: Dots,
-    /// The state captured at the beginning.
+    /// The answerer's state, captured at the start of the response.
     pub captured: Answer,
     /// The keys that still have to be processed, one bit each.
     pub keys_left: u8,
@@ -152,7 +153,7 @@ impl Hash for Reports {
 /// One process and its replica of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Node {
-    /// Incarnation of the process, or `None` while the place is down.
+    /// Incarnation of the process, or `None` while the node is down.
     pub process: Option<u8>,
     /// Number of dots that the process has assigned.
     pub given: u8,
@@ -164,7 +165,7 @@ pub struct Node {
     pub met: bool,
     /// Version vector of the replica.
     pub seen: Dots,
-    /// Live dots.
+    /// The live dots of the replica.
     pub live: Dots,
     /// Ops applied beyond a gap: one interval per link, and so per origin.
     pub applied: Dots,
@@ -177,16 +178,16 @@ pub struct Node {
     pub members: u8,
     /// Received reports, by incarnation.
     pub reports: [Reports; ORIGINS],
-    /// Syncs that the process requested, by place.
+    /// Syncs that the process requested, indexed by peer.
     pub asking: [Asking; PLACES],
-    /// Syncs that the process answers, by place.
+    /// Syncs that the process answers, indexed by peer.
     pub walks: [Option<Walk>; PLACES],
 }
 
 /// The complete state of the model.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The processes, by place.
+    /// The current process of each node.
     pub nodes: [Node; PLACES],
     /// True for each pair that is linked.
     pub linked: [bool; PAIRS.len()],
@@ -194,11 +195,11 @@ pub struct State {
     pub queues: [[Vec<Message>; PLACES]; PLACES],
     /// All writes so far, by dot.
     pub ledger: [Record; DOTS],
-    /// Place of each incarnation so far.
+    /// The node index of each incarnation so far.
     pub place_of: [u8; ORIGINS],
     /// Number of incarnations so far.
     pub processes: u8,
-    /// Events that may still happen.
+    /// The remaining budget of events.
     pub left: Budget,
 }
 
@@ -210,7 +211,7 @@ impl State {
         for action in bounds.prelude {
             state.apply(*action, bounds);
         }
-        // The budget is for the exploration alone. The prelude uses up nothing of it.
+        // The budget applies only to the exploration. The prelude uses none of it.
         Self { left: bounds.budget, ..state }
     }
 
@@ -239,7 +240,7 @@ impl State {
             linked,
             queues: Default::default(),
             ledger: [Record::default(); DOTS],
-            // The last number is free for a process that is started later.
+            // The last entry is reserved for a process that starts later.
             place_of: [0, 1, 2, 0],
             processes: bounds.nodes as u8,
             left: Budget::PLENTY,
@@ -277,18 +278,18 @@ impl State {
         (self.record(dot).stamp, dot.origin(), dot.number())
     }
 
-    /// The places where a process runs.
+    /// The indexes of the nodes that are up.
     pub fn places_up(&self) -> impl Iterator<Item = usize> + '_ {
         (0..PLACES).filter(|place| self.nodes[*place].process.is_some())
     }
 
-    /// True if the two places are linked.
+    /// True if the two nodes are linked.
     #[must_use]
     pub fn is_linked(&self, one: usize, other: usize) -> bool {
         one != other && self.linked[pair_of(one, other)]
     }
 
-    /// Queues a message, if the two places are linked.
+    /// Queues a message, if the two nodes are linked.
     pub fn send(&mut self, from: usize, to: usize, message: Message) {
         if self.is_linked(from, to) {
             // A link keeps the order of its messages.

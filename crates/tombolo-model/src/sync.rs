@@ -5,7 +5,7 @@ use crate::dots::Dots;
 use crate::state::{Answer, Asking, Message, State, Walk};
 
 impl State {
-    /// Delivers the first pending message between two places.
+    /// Delivers the first pending message between two nodes.
     pub(crate) fn deliver(&mut self, from: usize, to: usize, keys: usize, rules: &Rules) {
         let message = self.queues[from][to].remove(0);
         match message {
@@ -40,7 +40,8 @@ impl State {
         node.walks[asker] = Some(Walk { asker_seen, asker_live, captured, keys_left });
         let clock = if rules.has(Variant::BeginWithoutClock) { 0 } else { node.clock };
         let begin = Message::Begin { seen: node.seen, clock };
-        // Without timestamps, the beginning has no information that the end does not repeat.
+        // Without timestamps, `Begin` carries nothing that `Done` does not repeat, so it is
+        // omitted.
         if rules.is_lww() || rules.has(Variant::SeenMovesFirst) {
             self.send(at, asker, begin);
         }
@@ -56,7 +57,7 @@ impl State {
     /// Rule 4c: sends the present content of a key, if the asker lacks any of it.
     pub(crate) fn walk(&mut self, at: usize, asker: usize, key: u8, rules: &Rules) {
         let node = &mut self.nodes[at];
-        // The content at this moment, also if it is newer than the capture (rule 4c).
+        // Send the key's current content, even if it is newer than the capture (rule 4c).
         let now = node.seen;
         let live = node.live;
         let walk = node.walks[asker].as_mut().expect("only a walk under way comes to a key");
@@ -88,7 +89,7 @@ impl State {
             self.put(at, dot, rules);
         }
         let siblings = self.of_key(self.nodes[at].live, key);
-        // Only what the answerer has seen: it says nothing about newer siblings.
+        // Remove only siblings that the answerer has seen: its list says nothing about newer ones.
         self.remove_all(at, (siblings & now) - list, rules);
     }
 
@@ -130,7 +131,7 @@ impl State {
         }
         self.nodes[at].asking[from] = Asking::Idle;
         self.nodes[at].fresh = false;
-        // Last of all, so that nothing is claimed before it is there (rule 4d).
+        // Advance `seen` last, so that it never covers a dot before the dot has arrived (rule 4d).
         self.advance(at, answer.seen, rules);
     }
 
@@ -155,7 +156,7 @@ impl State {
         self.nodes[answerer].walks[asker] = None;
         let is_ask = |message: &Message| matches!(message, Message::Ask { .. });
         self.queues[asker][answerer].retain(|message| !is_ask(message));
-        // The same queue carries ops, and requests for syncs in the other direction. Both stay.
+        // The same queue also carries ops, and sync requests in the other direction. Keep both.
         let is_other = |message: &Message| matches!(message, Message::Op(_) | Message::Resume);
         self.queues[answerer][asker].retain(|message| is_other(message) || is_ask(message));
     }

@@ -18,7 +18,7 @@ pub fn print(counterexample: &Counterexample, bounds: &Bounds) -> String {
         trace.step(&state, action, &next);
         state = next;
     }
-    // The same state as after the prelude, but with the budget of the exploration.
+    // Continue from the state after the prelude, but with the budget of the exploration.
     state = State::start(bounds);
     let mut broken_before_heal = false;
     for action in counterexample.actions.iter().copied() {
@@ -28,7 +28,7 @@ pub fn print(counterexample: &Counterexample, bounds: &Bounds) -> String {
         state = next;
     }
     broken_before_heal |= state.check_places(&bounds.rules).is_err();
-    // The violation is then one that only the heal shows.
+    // If no step broke an invariant, the violation appears only in the final heal.
     if !broken_before_heal {
         let _ = writeln!(trace.text, "     nothing more happens, everything links and syncs:");
         state = settle(state, bounds, |state, action| {
