@@ -21,10 +21,10 @@ use crate::accept::Failures;
 use crate::socket::Socket;
 use tombolo_tls::Tls;
 
-/// Connections beyond the limit, so that long responses cannot keep probes from `/health`.
+/// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const SPARE: usize = 16;
 
-/// Limit of the head of a request.
+/// Maximum size of a request's head, in bytes.
 const HEAD: usize = 64 * 1024;
 
 /// Answer to a client on another machine that does not use TLS.
@@ -36,12 +36,12 @@ const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 29\r\n\
 pub(super) struct Terms {
     /// Time limit for the head of a request. The body has its own limit in `BODY_WITHIN`.
     head_within: Duration,
-    /// Longest lifetime of the connection, so that idle clients cannot occupy all for ever.
+    /// Maximum lifetime of the connection, so that idle clients cannot occupy all slots for ever.
     life: Duration,
 }
 
 const USUAL: Terms = Terms { head_within: Duration::from_secs(10), life: Duration::from_secs(300) };
-/// Terms of the spare connections: long enough for a probe.
+/// Time limits of the spare connections: just long enough for a health probe.
 pub(super) const BRIEF: Terms =
     Terms { head_within: Duration::from_millis(200), life: Duration::from_secs(2) };
 
@@ -75,21 +75,24 @@ pub(super) async fn serve(
             }
         };
         if terms == BRIEF {
-            // Makes room for the next connection.
+            // All regular slots are taken: close the longest-idle connection to free one.
             idle.end_longest();
         }
         let end = CancellationToken::new();
         let connection = Connection::new(&idle, &end);
         let router = router
             .clone()
+            // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(Peer(peer)))
             .layer(middleware::from_fn_with_state(connection, idle::keep));
         let tls = tls.clone();
         let shutdown = shutdown.clone();
-        // The task owns the permit: the place is free again when the connection has ended.
+        // The task owns the permit, so the slot is freed when the connection ends.
         tokio::spawn(async move {
             let served = async {
                 let opened = Socket::open(stream, tls.as_ref(), NEEDS_TLS);
+                // hyper's time limit starts only after the TLS handshake, so the handshake needs
+                // its own.
                 match timeout(terms.head_within, opened).await {
                     Ok(Ok(socket)) => converse(socket, terms, router, shutdown).await,
                     Ok(Err(error)) => debug!("an HTTP connection is refused: {error}"),
@@ -102,15 +105,15 @@ pub(super) async fn serve(
     }
 }
 
-/// Accepts a connection once there is a place for it. Until then new connections wait in the
-/// kernel's backlog.
+/// Accepts a connection once a slot is free. Until then, new connections wait in the kernel's
+/// backlog.
 async fn next(
     listener: &TcpListener,
     room: &Arc<Semaphore>,
     spare: &Arc<Semaphore>,
 ) -> io::Result<(TcpStream, SocketAddr, Terms, OwnedSemaphorePermit)> {
-    // Without a place nothing is accepted, so that clients cannot use up the file descriptors.
-    // `biased` takes a spare place only while all others are occupied.
+    // No connection is accepted without a slot, so that clients cannot use up the file descriptors.
+    // With `biased`, a spare slot is taken only while all regular slots are occupied.
     let (terms, permit) = tokio::select! {
         biased;
         permit = Arc::clone(room).acquire_owned() => (USUAL, permit),

@@ -1,7 +1,7 @@
-//! Access control: which requests are answered.
+//! Access control for HTTP requests.
 //!
-//! Everybody may ask for health, readiness and metrics. All else needs a user and its password, or
-//! comes from the same machine, as the user `default`.
+//! Health, readiness and metrics are public. Any other request needs a user name and password. A
+//! request from the same machine may omit them, and then runs as the user `default`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::rights::{Caller, Origin};
 use crate::password::Password;
 use crate::resp::acl::{AclFile, DEFAULT_USER, Log, User, Users};
 
-/// Paths for probes and scrapers, which show no record.
+/// Public paths for health probes and metrics scrapers. None of them exposes a record.
 const PUBLIC: [&str; 3] = ["/health", "/ready", "/metrics"];
 
 /// Pause after a wrong password, which limits the speed of guessing.
@@ -36,18 +36,18 @@ pub(super) struct Peer(pub(super) SocketAddr);
 pub struct Access {
     /// Password of the user `default`.
     pub password: Option<Password>,
-    /// Users that are valid until somebody changes a user in the cluster.
+    /// ACL file. Its users apply until the first change of a user in the cluster.
     pub acl_file: Option<AclFile>,
-    /// Serves other machines without a password, too.
+    /// True if requests from other machines are also served without a password.
     pub open: bool,
     /// Host names of the node. A request without a password must be addressed to one of them, to
     /// `localhost` or to an IP address.
     pub hosts: Vec<String>,
-    /// Gets the wrong passwords and missing rights, for `ACL LOG`.
+    /// Log of wrong passwords and missing rights, for `ACL LOG`.
     pub refusals: Arc<Log>,
 }
 
-/// The rules with the users of the cluster.
+/// The access rules, combined with the users of the cluster.
 pub(super) struct Gate {
     access: Access,
     users: Arc<Users>,
@@ -75,7 +75,7 @@ impl Gate {
             let user = Some(self.users.default_user()).filter(|user| user.is_on());
             return user.map(default).ok_or(Denied::NoPassword);
         };
-        // A token is the password of `default`, or a user and its password with a colon between.
+        // A bearer token is either the password of `default`, or has the form `user:password`.
         let is_token = name == DEFAULT_USER
             && password.contains(&b':')
             && !self.is_password_of_default(&password);
@@ -84,14 +84,16 @@ impl Gate {
             _ => (name, password),
         };
         let named = self.users.find(&name).map(|user| (name, user));
-        // Tools that know only a password send any name, or none.
+        // Tools that know only a password send an arbitrary or empty user name: treat it as
+        // `default`.
         let (name, user) = named.unwrap_or_else(|| default(self.users.default_user()));
+        // `accepts` also refuses a disabled user, so the reply does not reveal which check failed.
         if !user.accepts(&password) {
-            // Not the name that was sent: some tools put the password in its place.
+            // Never log an unknown user name: some tools send the password in that field.
             return Err(Denied::WrongPassword { user: name });
         }
         if user.needs_no_password() {
-            // Such a user accepts every password, so the credentials prove nothing.
+            // A `nopass` user accepts every password, so the credentials prove nothing.
             self.access.admit_without_password(headers, peer)?;
         }
         Ok((name, user))
@@ -107,7 +109,8 @@ pub(super) async fn check(
 ) -> Response {
     let is_public = PUBLIC.contains(&request.uri().path());
     let identified = (!is_public).then(|| gate.identify(&request, peer.ip()));
-    // Otherwise strangers could hold all connections by their requests, and keep probes out.
+    // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
+    // and block health probes.
     if !matches!(identified, Some(Ok(_))) {
         request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.wait());
     }
@@ -168,13 +171,14 @@ enum Claim {
         name: String,
         password: Vec<u8>,
     },
-    /// Nothing, and it may come without.
+    /// The request has no credentials, and is allowed without them.
     Nobody,
 }
 
 impl Access {
     fn decide(&self, method: &Method, headers: &HeaderMap, peer: IpAddr) -> Result<Claim, Denied> {
-        // Browsers add credentials to requests of other sites, so this comes before the password.
+        // Browsers add credentials to cross-site requests, so the origin is checked before the
+        // password.
         if method == Method::POST && is_foreign(headers) {
             let error =
                 "a page of another site may not change anything here; use another HTTP client";
@@ -186,15 +190,16 @@ impl Access {
         self.admit_without_password(headers, peer).map(|()| Claim::Nobody)
     }
 
-    /// Refuses requests without a password from other machines, and for other hosts.
+    /// Refuses a request without a password if it comes from another machine or names an unknown
+    /// host.
     fn admit_without_password(&self, headers: &HeaderMap, peer: IpAddr) -> Result<(), Denied> {
         // A socket for IPv4 and IPv6 shows 127.0.0.1 as ::ffff:127.0.0.1, which counts as loopback
         // only in its canonical form.
         if !self.open && !peer.to_canonical().is_loopback() {
             return Err(Denied::NoPassword);
         }
-        // A page of another site can point its own name at this machine (DNS rebinding). Then only
-        // the name tells that the request is not meant for this node.
+        // A hostile site can point its own domain at this machine (DNS rebinding). Only the `Host`
+        // header then reveals that the request is not meant for this node.
         match headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes())) {
             Some(host) if !self.knows(&host) => Err(Denied::Foreign(format!(
                 "{host:?} is no name of this node; use its IP address, or send the password"
@@ -209,7 +214,7 @@ impl Access {
             return true;
         }
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-        // An IPv6 address has colons itself, so it is also tried with nothing cut off.
+        // An IPv6 address contains colons, so the host is also parsed without removing a port.
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         is_address
             || name.parse::<IpAddr>().is_ok()

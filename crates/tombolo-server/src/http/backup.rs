@@ -16,18 +16,18 @@ use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
 use crate::operate;
 
-/// Largest number of backups at a time. One that its client does not read keeps its latest pieces
-/// in memory until the connection is closed.
+/// Maximum number of concurrent backups. If a client stops reading, its backup keeps the latest
+/// chunks in memory until the connection closes.
 pub(super) const BACKUPS: usize = 8;
 
-/// Largest number of restores at a time. Each keeps the record that is arriving in memory.
+/// Maximum number of concurrent restores. Each keeps the incoming record in memory.
 pub(super) const RESTORES: usize = 2;
 
 /// Streams a backup of all tables, or of one.
 pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Response, ApiError> {
     let query: TableQuery = query_of(&uri)?;
     if let Some(name) = &query.table {
-        // Called for its error: a backup of an unknown table would be an empty file.
+        // Only checks that the table exists: a backup of an unknown table would be an empty file.
         operate::table(&state.node, name)?;
     }
     if state.node.raw_tables().iter().any(|table| !table.is_writable()) {
@@ -42,10 +42,11 @@ pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Re
     };
     let mut backup = state.node.backup(query.table.as_deref());
     let (sender, body) = stream();
-    // Not a task: the runtime looks at its sockets only after some dozens of tasks had their turn,
-    // so one that always has more to do holds up all clients. The thread ends with the connection,
-    // because nobody receives the next piece then.
+    // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
+    // always-ready task would delay all clients. The thread ends with the connection, because the
+    // next send fails then.
     tokio::task::spawn_blocking(move || {
+        // Move the permit into the thread, so that it is held until the backup ends.
         let _place = place;
         while let Some(piece) = backup.next_piece() {
             if sender.blocking_send(piece).is_err() {
@@ -57,7 +58,7 @@ pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Re
     Ok((kind, body).into_response())
 }
 
-/// Writes the records of a backup that the tables lack. A dry run only reports them.
+/// Writes those records of a backup that the tables lack. A dry run only reports these records.
 pub(super) async fn restore(
     State(state): State<ApiState>,
     request: Request,
@@ -76,7 +77,7 @@ pub(super) async fn restore(
             restore.feed(&bytes).await.map_err(restore_error)?;
         }
     }
-    // Reports a backup that was cut off: the body alone does not tell.
+    // `finish` detects a truncated backup, which the end of the body does not reveal.
     let tables = restore.finish().map_err(restore_error)?;
     Ok(response::json(StatusCode::OK, &RestoreView { dry_run: query.dry_run, tables }))
 }

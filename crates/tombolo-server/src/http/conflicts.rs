@@ -1,4 +1,4 @@
-//! Conflicts: the list of them, and an operator's decisions.
+//! HTTP handlers that list conflicts and apply an operator's decisions.
 
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
@@ -39,7 +39,7 @@ pub(super) async fn resolve(
     let key = one_of(query.key, query.key_base64, what)?.ok_or_else(|| bad(what.to_owned()))?;
     let what = "give the new content as one of take, value, value_base64 and delete: true";
     let value = one_of(query.value, query.value_base64, what)?;
-    // Exactly one of the four must be given.
+    // Exactly one of `take`, `value`, `value_base64` and `delete` must be given.
     let choice = match (&query.take, &value, query.delete.unwrap_or(false)) {
         (Some(dot), None, false) => Choice::Take(dot),
         (None, Some(value), false) => Choice::Value(value),

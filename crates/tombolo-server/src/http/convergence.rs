@@ -43,6 +43,7 @@ pub(super) async fn digest(
             None => response::json(StatusCode::OK, &DigestView::new(&table.digest(query.lasting))),
             Some(part) => {
                 let mut keys = table.digest_part(part, query.lasting);
+                // The digest reveals key names, so omit the keys that the user may not read.
                 keys.retain(|(record, _)| {
                     let key = PartKey::parse(record).map_or(&record[..], |member| member.key);
                     caller.may_read(table.name(), key)

@@ -23,15 +23,15 @@ pub(super) async fn cut(
     Ok(drill_state(&state))
 }
 
-/// Ends all cuts of this node.
+/// Allows links again to all peers that drills have cut off.
 pub(super) async fn heal(State(state): State<ApiState>) -> Result<Response, ApiError> {
     allowed(&state)?;
     state.node.admin().heal();
     Ok(drill_state(&state))
 }
 
-/// Turns the rehearsal on or off. While it is on, no table merges with an island that returns, and
-/// the status shows what a merge would do.
+/// Turns the merge rehearsal on or off. While it is on, no table merges with a returning island,
+/// and the status shows what a merge would do.
 pub(super) async fn rehearse(
     State(state): State<ApiState>,
     Params(query): Params<RehearseQuery>,
@@ -60,7 +60,7 @@ fn check_peer(state: &ApiState, peer: &str) -> Result<(), ApiError> {
     let others = status.members.iter().filter(|member| !member.is_self);
     let mut known: Vec<&str> = others.map(|member| member.name.as_str()).collect();
     known.sort_unstable();
-    // A node that was started again is a member twice while its former process is remembered.
+    // A restarted node is listed twice while its previous incarnation is still a member.
     known.dedup();
     if known.contains(&peer) {
         return Ok(());

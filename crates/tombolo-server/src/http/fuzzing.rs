@@ -1,4 +1,4 @@
-//! A connection of a stranger, for `fuzz/`. It exists only in builds of cargo-fuzz.
+//! Fuzz target for `fuzz/`: an unauthenticated HTTP connection. Only cargo-fuzz builds include it.
 
 use std::sync::LazyLock;
 
@@ -13,7 +13,7 @@ use super::access::{Access, Peer};
 use super::{ApiState, Settings, router};
 use crate::resp::fuzzing::Treasure;
 
-/// A node with a password, the runtime that it lives in, and its record.
+/// A password-protected node: its runtime, its router, and a secret record that must not leak.
 static SERVER: LazyLock<(Runtime, Router, Treasure)> = LazyLock::new(|| {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let (node, treasure) = runtime.block_on(async {
@@ -29,7 +29,7 @@ static SERVER: LazyLock<(Runtime, Router, Treasure)> = LazyLock::new(|| {
     (runtime, router(state).layer(Extension(stranger)), treasure)
 });
 
-/// Answers all requests in `bytes`, which end with the connection.
+/// Serves one connection that sends `bytes` and then closes.
 pub fn connection(bytes: &[u8]) {
     let (runtime, router, treasure) = &*SERVER;
     let mut replies = Vec::new();

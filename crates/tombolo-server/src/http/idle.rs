@@ -1,7 +1,7 @@
-//! Connections without a request under way.
+//! Tracking of idle HTTP connections.
 //!
-//! The one that has waited longest makes room for a new one. So clients that say nothing cannot
-//! keep probes away, however many there are.
+//! The longest-idle connection is closed to make room for a new one. So silent clients cannot block
+//! health probes, however many there are.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -22,9 +22,9 @@ pub(super) struct Idle(Arc<Mutex<Queue>>);
 
 #[derive(Default)]
 struct Queue {
-    /// Number of the connection that has become idle last.
+    /// Sequence number of the connection that most recently became idle.
     last: u64,
-    /// The tokens that end the connections.
+    /// Cancellation tokens of the idle connections, longest idle first.
     waiting: BTreeMap<u64, CancellationToken>,
 }
 
@@ -58,13 +58,14 @@ impl Connection {
         Arc::new(connection)
     }
 
-    /// Lets the connection make room for newer ones.
+    /// Marks the connection as idle, so that it may be closed to make room for a new one.
     pub(super) fn wait(&self) {
         self.work();
         let mut queue = self.idle.lock();
         queue.last += 1;
         let number = queue.last;
         queue.waiting.insert(number, self.end.clone());
+        // `work` needs this number to find the connection in the queue again.
         self.number.store(number, Ordering::Relaxed);
     }
 
@@ -79,7 +80,7 @@ impl Drop for Connection {
     }
 }
 
-/// Keeps a connection until the response to its request is sent.
+/// Middleware that marks a connection as busy until its response has been sent.
 pub(super) async fn keep(
     State(connection): State<Arc<Connection>>,
     mut request: Request,
@@ -90,7 +91,7 @@ pub(super) async fn keep(
     next.run(request).await.map(|body| Body::new(Kept { body, connection }))
 }
 
-/// The body of a response. When it is sent, its connection is idle again.
+/// A response body that marks its connection as idle again once it has been sent.
 struct Kept {
     body: Body,
     connection: Arc<Connection>,

@@ -19,25 +19,25 @@ use super::rights::Caller;
 use super::stream::stream;
 use super::view::{LiveTable, LiveView, Sample, UserView};
 
-/// Largest number of clients that follow the status. Each costs a status a second.
+/// Maximum number of clients of the live status. Each costs one status computation per second.
 pub(super) const VIEWERS: usize = 32;
 
 /// Shortest pause between two events.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Longest pause between two events. On a busy machine a status takes long, and its operator looks
-/// at the dashboard all the more.
+/// Longest pause between two events. On a busy machine the status is slow to compute, but that is
+/// when operators need the dashboard most.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3);
-/// Share of the time that is spent on the events of one client: with thousands of tables a status
-/// takes milliseconds, so the events come less often.
+/// Ratio of the pause between events to the time spent computing one. With thousands of tables a
+/// status takes milliseconds, so events become less frequent.
 const SHARE: u32 = 50;
-/// Duration of a stream. It is shorter than the life of a connection, so that the stream ends in
-/// order. Browsers then open the next one by themselves.
+/// Duration of a stream. It is shorter than a connection's lifetime, so that the stream ends
+/// cleanly. Browsers then reconnect automatically.
 const LASTS: Duration = Duration::from_secs(240);
 
-/// Pause between two samples that are kept, and their number: together ten minutes.
+/// Interval between samples of the history. `SAMPLES` of them cover ten minutes.
 const SAMPLE_PAUSE: Duration = Duration::from_secs(5);
 const SAMPLES: usize = 120;
-/// Like [`SHARE`], for the samples, which are taken whether anybody looks or not.
+/// Like [`SHARE`], but for the history's samples, which are taken even without a viewer.
 const SAMPLE_SHARE: u32 = 1_000;
 
 /// Samples of the last minutes, oldest first.
@@ -62,7 +62,7 @@ impl History {
         loop {
             let began = Instant::now();
             let asked = node.clone();
-            // Not on this thread, which serves all clients.
+            // Compute the status on a blocking thread, because this thread serves all clients.
             let status = tokio::task::spawn_blocking(move || asked.status());
             if let Ok(status) = status.await {
                 self.add(sample(&status));
@@ -89,7 +89,7 @@ fn changes(table: &TableStatus) -> u64 {
     table.seen.iter().map(|(_, count)| count).sum()
 }
 
-/// Streams the status to a client until it leaves.
+/// Streams the status to a client until the client disconnects.
 pub(super) async fn live(
     State(state): State<ApiState>,
     Extension(caller): Extension<Caller>,
@@ -99,7 +99,7 @@ pub(super) async fn live(
         return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
     };
     let (sender, body) = stream();
-    // The place is free again when the client has gone.
+    // The task owns the permit, so the slot is freed when the client disconnects.
     tokio::spawn(async move {
         let _place = place;
         follow(&state, &caller, &sender).await;
@@ -111,11 +111,13 @@ async fn follow(state: &ApiState, caller: &Caller, client: &mpsc::Sender<Vec<u8>
     let user = UserView { name: caller.name.clone(), rights: caller.classes() };
     let mut told = Told { user, ..Told::default() };
     let first = Instant::now();
+    // Rights are checked only when a stream opens, so a change of the user ends the stream.
     while first.elapsed() < LASTS && caller.is_current() {
         let began = Instant::now();
         let asked = state.clone();
-        // With many tables this takes milliseconds, in which this thread could not serve clients.
-        // The thread may outlive this future, so `told` moves there and comes back with the event.
+        // With many tables an event takes milliseconds to compute, which would block all clients.
+        // The blocking thread may outlive this future, so it takes `told` and returns it with the
+        // event.
         let made = tokio::task::spawn_blocking(move || {
             let event = told.next(&asked);
             (event, told)
@@ -150,7 +152,7 @@ impl Told {
         if !self.is_following {
             self.is_following = true;
             samples = state.history.samples();
-            // Browsers open the next stream after so many milliseconds, and not after some seconds.
+            // Tell browsers to reconnect after 200 ms instead of their default of several seconds.
             retry = "retry: 200\n";
         }
         samples.push(sample(&status));
@@ -160,18 +162,19 @@ impl Told {
             let name = table.name.clone();
             let table = live_table(&state.node, table);
             let hash = hash_of(&table);
+            // Send only the tables that changed, because a node may have thousands.
             if before.remove(&name) != Some(hash) {
                 tables.push(table);
             }
             self.tables.insert(name, hash);
         }
-        // Tables that are still there have been taken out.
+        // The loop removed every table that still exists from `before`, so the rest were dropped.
         let gone = before.into_keys().collect();
         let may_drill = self.user.rights.iter().any(|right| right == "drill");
         let drills = state.settings.drills && may_drill;
         let user = self.user.clone();
         let view = LiveView { drills, user, status, tables, gone, samples };
-        // Compact JSON has no line ends, which would end the field.
+        // Compact JSON has no line breaks, which would end the event's `data` field.
         let json = serde_json::to_string(&view).unwrap_or_default();
         format!("{retry}data: {json}\n\n").into_bytes()
     }
@@ -179,6 +182,7 @@ impl Told {
 
 fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
     let changes = changes(&status);
+    // These lists grow with the number of nodes, and would make every event large.
     status.seen = Vec::new();
     status.other_nodes = Vec::new();
     let standings = node.raw_table(&status.name).map(|table| table.converged().members);

@@ -1,4 +1,4 @@
-//! Members: an operator removes one that does not come back.
+//! HTTP handler that lets an operator forget a member that will not return.
 
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -58,8 +58,7 @@ fn node(text: &mut Text, status: &Status) {
     text.gauge("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
     text.family("tombolo_verdict", "gauge", "1 for the node's verdict on the cluster, else 0.");
     use Verdict::{Alone, Apart, Converging, Down, Joining, Split, Whole};
-    // Those that do not hold have a sample as well: an alert cannot compare with a series that is
-    // missing.
+    // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
     for verdict in [Joining, Alone, Whole, Converging, Apart, Down, Split] {
         let value = u8::from(status.verdict == verdict);
         text.sample("tombolo_verdict", &[("verdict", &verdict)], value);
@@ -245,7 +244,7 @@ fn lags(text: &mut Text, freshness: &Freshness) {
     let help = "Age of the data that this node has from a linked node, at most.";
     text.family(name, "gauge", help);
     for member in freshness.members.iter().filter(|member| member.reachable) {
-        // Unknown during a sync, and so without a sample.
+        // The lag is unknown during a sync, so the member gets no sample then.
         if let Some(age) = member.age {
             text.sample(name, &[("node", &member.node)], age.as_secs_f64());
         }
@@ -285,7 +284,7 @@ impl Text {
         let (buckets, sum) = latencies.cumulated();
         let mut count = 0;
         for (limit, up_to) in buckets {
-            // Prometheus spells infinity like this.
+            // Prometheus spells infinity as `+Inf`.
             let limit = if limit.is_finite() { limit.to_string() } else { "+Inf".to_owned() };
             self.sample(&format!("{name}_bucket"), &[("le", &limit)], up_to);
             count = up_to;
@@ -307,6 +306,7 @@ impl Text {
 
 /// Escapes a label value by the rules of the format.
 fn escaped(value: &str) -> String {
+    // Backslashes come first, or the backslashes of the other escapes would be doubled.
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 

@@ -62,15 +62,16 @@ pub struct Settings {
     pub tls: Option<Tls>,
     /// Allows drills: requests that cut and restore links.
     pub drills: bool,
-    /// Limit of open connections. Beyond it, the one that was idle longest makes room for a new
-    /// one.
+    /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
+    /// make room for a new one.
     pub max_connections: usize,
     /// Times for which Redis clients waited for acknowledgements, shown in the metrics.
     pub ack_latencies: Arc<Latencies>,
 }
 
 impl Default for Settings {
-    /// No password, no drills, and connections enough for probes, scrapers and dashboards.
+    /// Returns settings without a password or drills, and with enough connections for probes,
+    /// scrapers and dashboards.
     fn default() -> Settings {
         Settings {
             access: Access::default(),
@@ -96,7 +97,8 @@ pub async fn run(
     let most = settings.max_connections;
     let tls = settings.tls.clone();
     let state = ApiState::new(node, settings);
-    // The page shows a history at once, so it is recorded without any viewer too.
+    // The dashboard shows a history as soon as it opens, so samples are recorded even without a
+    // viewer.
     tokio::spawn(state.history.clone().record(state.node.clone(), shutdown.clone()));
     accept::serve(listener, router(state), tls, most, shutdown).await
 }
@@ -108,15 +110,15 @@ struct ApiState {
     settings: Arc<Settings>,
     /// Admits one walk over a whole table at a time.
     walk: Arc<Semaphore>,
-    /// Held by the backups that are being made.
+    /// Limits the number of concurrent backups.
     backups: Arc<Semaphore>,
-    /// Held by the restores that are arriving.
+    /// Limits the number of concurrent restores.
     restores: Arc<Semaphore>,
-    /// Held by the clients that follow the status.
+    /// Limits the number of clients of the live status.
     viewers: Arc<Semaphore>,
     history: live::History,
     scrapes: scrapes::Scrapes,
-    /// Held by the clients that watch a table.
+    /// Limits the number of clients that watch a table.
     watches: Arc<Semaphore>,
 }
 
@@ -135,7 +137,7 @@ impl ApiState {
         }
     }
 
-    /// Returns the node's status, and the certificate that only clients are shown.
+    /// Returns the node's status, including the TLS certificate that is presented to clients.
     fn status(&self) -> Status {
         let mut status = self.node.status();
         if let Some(tls) = &self.settings.tls {
@@ -187,7 +189,8 @@ fn router(state: ApiState) -> Router {
         .with_state(state)
 }
 
-/// Responds at all, which is the whole check: node, RESP and HTTP share one thread.
+/// Answers the liveness probe. Any response proves liveness, because the node, RESP and HTTP share
+/// one thread.
 async fn health() -> &'static str {
     "alive\n"
 }

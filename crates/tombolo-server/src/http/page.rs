@@ -3,8 +3,8 @@
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
-/// Lets the page load nothing but its own files, and talk to nobody but this node. So even a name
-/// or a value that the page failed to escape could neither run code nor send data away.
+/// Content security policy: the page may load only its own files and contact only this node. So
+/// even an unescaped name or value could neither run code nor leak data.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src 'self' data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'";
@@ -27,7 +27,7 @@ fn file(kind: &'static str, content: &'static str) -> Response {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        // Otherwise a browser could go on with the page of an older version after an upgrade.
+        // Without `no-cache`, a browser could keep using the old page after an upgrade.
         (header::CACHE_CONTROL, "no-cache"),
     ];
     (headers, content).into_response()

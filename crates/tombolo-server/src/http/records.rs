@@ -17,21 +17,21 @@ use super::rights::Caller;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
 use crate::operate;
 
-/// Default and highest number of records on a page.
+/// Default number of records on a page. `MOST` is the maximum.
 const LIMIT: usize = 100;
 const MOST: usize = 1_000;
-/// Largest number of records that are compared for one page. A search for something rare takes
-/// several requests, between which other clients have their turn.
+/// Maximum number of records that are examined for one page. A search with few matches takes
+/// several requests, so other clients are served in between.
 const MOST_SEARCHED: usize = 20_000;
-/// Records that a scan shows in one step, before the limits are looked at.
+/// Number of records that a scan visits between two checks of the page limits.
 const STEP: usize = 16;
-/// Bytes of a value that a page shows. `/api/v1/record` shows more.
+/// Number of leading bytes of each value that a page shows. `/api/v1/record` shows more.
 const BEGINNING: usize = 1_000;
-/// Longest value that is shown at all. Larger ones are for the Redis protocol.
+/// Maximum number of bytes shown of one value. Larger values need the Redis protocol.
 const LONGEST: usize = 1 << 20;
-/// Beginning of the cursors of collections.
+/// Prefix that marks a cursor as belonging to the scan of collections.
 const COLLECTIONS: &str = "c";
-/// Sum of keys and shown values at which a page ends early.
+/// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) async fn search(
@@ -53,6 +53,7 @@ pub(super) async fn search(
             Kind::OrderedSet => page.walk(query.cursor.as_deref(), pattern.as_bytes())?,
             Kind::Set | Kind::Bag => page.scan(query.cursor.as_deref())?,
         };
+        // A matcher that ran out of work may have missed keys, so the page must not be returned.
         if page.matcher.gave_up() {
             return Err(bad("the pattern takes too long: use a shorter one".to_owned()));
         }
@@ -81,10 +82,10 @@ pub(super) async fn one(
         _ => return Err(bad(what.to_owned())),
     };
     if table.kind() != Kind::Bag {
-        // Before the search, whose result would tell if the key is there.
+        // Check the rights before the lookup, whose result would reveal whether the key exists.
         caller.check(Some(table.name()), Some(&id))?;
     }
-    // In a bag the key of an object is only known once that is found.
+    // In a bag, the key is known only after the object is found, so the rights are checked then.
     let found = table.read(&id, |record| {
         let record = record?;
         let (key, value) = key_and_value(&table, &id, record);
@@ -106,7 +107,7 @@ pub(super) async fn one(
 /// A page under construction.
 struct Page<'t> {
     table: &'t RawTable,
-    /// The user, who sees only the keys that it may read.
+    /// The requesting user. The page lists only keys that this user may read.
     caller: &'t Caller,
     matcher: Matcher<'t>,
     limit: usize,
@@ -134,7 +135,7 @@ impl<'t> Page<'t> {
         self.searched += 1;
         let key = found.key();
         let is_wanted = self.matcher.matches(key) && self.caller.may_read(self.table.name(), key);
-        // Numbers are among the records.
+        // Skip counters: the scan of plain records has already listed them.
         if !found.is_number() && is_wanted {
             let view = RecordView::of_collection(found, BEGINNING);
             self.bytes += view.iter().map(|view| view.key.len() + view.value.len()).sum::<usize>();
@@ -149,8 +150,8 @@ impl<'t> Page<'t> {
             || self.matcher.gave_up()
     }
 
-    /// Searches a table that is in no order: the records, and then the collections. The cursor is
-    /// that of a scan, with [`COLLECTIONS`] before it for those.
+    /// Searches an unordered table: first the records, then the collections. The cursor is a scan
+    /// cursor, prefixed with [`COLLECTIONS`] in the second phase.
     fn scan(&mut self, cursor: Option<&str>) -> Result<Option<String>, ApiError> {
         let wrong = |_| bad("the cursor is not one of this table".to_owned());
         let text = cursor.unwrap_or("0");
@@ -205,7 +206,7 @@ impl<'t> Page<'t> {
     }
 }
 
-/// The key and the value that a user knows. A bag stores both in the key.
+/// Returns the key and the value as the user wrote them. A bag stores both in the record's key.
 fn key_and_value<'r>(
     table: &RawTable,
     id: &'r [u8],

@@ -14,10 +14,10 @@ use crate::resp::acl::{Context, Denied, Log, Request, User, Users, log};
 use crate::resp::command::{Spec, named};
 use crate::resp::parser::Command;
 
-/// Beginning of the paths that show or change anything.
+/// Prefix of all paths that read or change data.
 const API: &str = "/api/v1/";
 
-/// The command whose rights a request needs. For other paths the user must be allowed everything.
+/// For each API path, the command whose rights it needs. Unlisted paths need an unrestricted user.
 const COMMANDS: &[(&str, &str)] = &[
     ("status", "tombolo|status"),
     ("status/live", "tombolo|status"),
@@ -40,7 +40,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("digest", "tombolo|fingerprint"),
 ];
 
-/// Object of a refusal for a request that needs all rights.
+/// Text that stands in for the command name when a request that needs all rights is refused.
 const EVERY_COMMAND: &str = "every command";
 
 /// The address that a request comes from, and the log of its refusals.
@@ -99,15 +99,17 @@ impl Caller {
         Caller { name, user, users, node, origin, command }
     }
 
-    /// Returns false once the user was changed or deleted. A stream must end then.
+    /// Returns false once the user has been changed or deleted. The user's streams must end then.
     pub(super) fn is_current(&self) -> bool {
         let same = |user: Arc<User>| {
+            // Reloading the users may allocate an unchanged user anew, so compare the rules as
+            // well.
             Arc::ptr_eq(&user, &self.user) || user.describe() == self.user.describe()
         };
         self.users.find(&self.name).is_some_and(same)
     }
 
-    /// Checks if the user may make such requests at all. Handlers check the table and the key.
+    /// Checks that the user may use this path at all. Handlers check the table and the key.
     pub(super) fn check_path(&self, path: &str) -> Result<(), ApiError> {
         let is_open = !path.starts_with(API) || self.user.is_unrestricted();
         if is_open || self.command.is_some_and(|spec| self.user.may_run(spec)) {
@@ -118,8 +120,8 @@ impl Caller {
         Err(self.refusal(command))
     }
 
-    /// Checks if the user may do what the request asks for in a table, and with a key. Without a
-    /// table it concerns all.
+    /// Checks the user's rights on the request's table and key. Without a table, the request
+    /// concerns all tables.
     pub(super) fn check(&self, table: Option<&str>, key: Option<&[u8]>) -> Result<(), ApiError> {
         let checked = match self.command {
             Some(spec) => self.permits(spec, table, key),
@@ -155,9 +157,9 @@ impl Caller {
         if self.user.is_unrestricted() {
             return Ok(());
         }
-        // The words as a Redis client would send them.
+        // Build the equivalent Redis command, so that the same ACL check applies.
         let mut words: Vec<&[u8]> = spec.name.split('|').map(str::as_bytes).collect();
-        // Commands of Redis do not name a table, those of TOMBOLO do.
+        // TOMBOLO subcommands take the table as an argument; plain Redis commands do not.
         if words.len() > 1 {
             words.extend(table.map(str::as_bytes));
         }
@@ -169,7 +171,7 @@ impl Caller {
         self.user.check(&request)
     }
 
-    /// Classes of requests that the user can make, so that the dashboard offers no others.
+    /// Returns the classes of requests that the user may make. The dashboard offers only these.
     pub(super) fn classes(&self) -> Vec<String> {
         let may =
             |command: &str| named(command.as_bytes()).is_some_and(|spec| self.user.may_run(spec));

@@ -1,5 +1,5 @@
-//! The text of the metrics, which everybody may ask for. So its cost must not grow with the number
-//! of those who ask.
+//! Shared rendering of the metrics. The endpoint is public, so its cost must not grow with the
+//! number of clients.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use axum::body::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// The latest text.
+/// The most recently rendered metrics text.
 #[derive(Clone, Default)]
 pub(super) struct Scrapes(Arc<Mutex<Option<Made>>>);
 
@@ -18,15 +18,18 @@ struct Made {
 }
 
 impl Scrapes {
-    /// Returns a text that is newer than this call. Calls that wait together share one.
+    /// Returns metrics that were rendered after this call began. Concurrent calls share one
+    /// rendering.
     pub(super) async fn text(&self, make: impl FnOnce() -> String) -> Bytes {
         let asked = Instant::now();
         let mut latest = self.0.lock().await;
         if let Some(made) = &*latest {
+            // Another call rendered the metrics while this call waited for the lock.
             if made.began > asked {
                 return made.text.clone();
             }
-            // The node's other work gets three quarters of the time.
+            // Pause for three times the last rendering time, so that other work gets 75% of the
+            // thread.
             let rested = made.ended + (made.ended - made.began) * 3;
             if rested > asked {
                 sleep_until(rested).await;

@@ -1,4 +1,4 @@
-//! Tables: the list of them, and an operator's changes.
+//! HTTP handlers that list tables and apply an operator's changes to them.
 
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
@@ -30,7 +30,8 @@ pub(super) async fn create(
     let created = declare::declare(&state.node, &query.name, declaration, PATIENCE).await;
     created.map_err(|error| match error {
         tombolo::CreateError::Invalid(_) | tombolo::CreateError::Field(_) => bad(error),
-        // All else depends on the cluster, such as another declaration of the same table.
+        // All other errors depend on the cluster's state, such as a different declaration of the
+        // table.
         other => ApiError::new(StatusCode::CONFLICT, other.to_string()),
     })?;
     show(&state, &query.name)
@@ -101,7 +102,7 @@ pub(super) async fn choose(
 fn show(state: &ApiState, name: &str) -> Result<Response, ApiError> {
     let status = state.node.status();
     let table = status.tables.iter().find(|table| table.name == name);
-    // Another client may have dropped it.
+    // Another client may have dropped the table in the meantime.
     let gone = || ApiError::new(StatusCode::CONFLICT, format!("table {name:?} is gone"));
     Ok(response::json(StatusCode::OK, table.ok_or_else(gone)?))
 }

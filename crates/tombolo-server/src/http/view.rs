@@ -39,14 +39,14 @@ impl<T: Serialize> Json for T {}
 pub struct ReadyView {
     /// True if the node is ready.
     pub ready: bool,
-    /// Reasons why it is not ready.
+    /// Reasons why the node is not ready.
     pub missing: Vec<String>,
 }
 
 /// Response to `/api/v1/members/forget`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ForgottenView {
-    /// Name of the node that is no member any more.
+    /// Name of the node that is no longer a member.
     pub forgotten: String,
 }
 
@@ -55,7 +55,7 @@ pub struct ForgottenView {
 pub struct DrillView {
     /// Peers that this node is cut off from.
     pub cuts: Vec<String>,
-    /// True while no table merges with islands that return.
+    /// True during a merge rehearsal, in which no table merges with a returning island.
     pub rehearsing: bool,
 }
 

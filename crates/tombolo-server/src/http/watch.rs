@@ -23,10 +23,11 @@ use crate::operate;
 /// Largest number of watches. Each holds up to 1 MiB of changes for a slow client.
 pub(super) const WATCHES: usize = 64;
 
-/// Duration of a stream, shorter than the life of a connection. The next one goes on at its cursor.
+/// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
+/// cursor.
 const LASTS: Duration = Duration::from_secs(240);
 
-/// Time without a change after which an empty line shows that the node is there.
+/// Idle time after which a keep-alive comment is sent to the client.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
 /// Streams the content of a table, and then its changes.
@@ -49,8 +50,8 @@ pub(super) async fn watch(
         return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
     };
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
-    // The table can only compare beginnings. It keeps changes of other keys out of the queue, and
-    // `follow` compares the rest of the pattern.
+    // The table filters only by prefix, which keeps most other keys out of the queue. `follow`
+    // matches the full pattern.
     let filter = Filter::Prefix(literal_prefix(pattern.as_bytes()).to_vec());
     let watch = match &cursor {
         Some(cursor) => table.watch_from(filter, cursor),
@@ -79,6 +80,7 @@ async fn follow(
             event = timeout(SIGN_OF_LIFE, watch.next()) => event,
             () = client.closed() => return,
         };
+        // Check after the wait, so that a user whose rights were revoked gets no further event.
         if !caller.is_current() {
             return;
         }
@@ -87,10 +89,10 @@ async fn follow(
             Err(_) => ":\n\n".to_owned(),
             Ok(None) => return,
             Ok(Some(event)) => {
-                // The limit on comparisons is for each event.
+                // Reset the matcher's work limit, which applies to each event separately.
                 matcher.go_on();
                 let key = key_of(&event);
-                // A member is seen by those who may see its collection.
+                // A member is visible to users who may read its collection.
                 let part = key.and_then(PartKey::parse);
                 let is_hidden = |key| !matcher.matches(key) || !caller.may_read(table.name(), key);
                 if part.map(|part| part.key).or(key).is_some_and(is_hidden) {

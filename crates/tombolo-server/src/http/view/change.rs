@@ -20,7 +20,7 @@ pub struct ChangeView {
     pub record: Option<ChangedRecord>,
 }
 
-/// The record of a change. After a delete it is the last one.
+/// The changed record. For a delete, this is the record as it was before.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChangedRecord {
     /// The key as text. Bytes that are not UTF-8 are replaced.
@@ -33,17 +33,19 @@ pub struct ChangedRecord {
     pub value_base64: String,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// The field or member of a collection that changed. The value is its own.
+    /// The changed field or member of a collection. `value` then holds this member's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
 }
 
 impl ChangeView {
-    /// Tells a change of a member of a collection. Returns `None` if its lifetime has changed.
+    /// Describes a change to a collection's member. Returns `None` for a change of the collection's
+    /// lifetime.
     pub(in crate::http) fn of_member(table: &RawTable, part: PartKey<'_>) -> Option<ChangeView> {
         let of = part.role.of()?;
         let name = part.member_name();
-        // Shows the member as it is now. If it has changed since the event, another one follows.
+        // Report the member's current state. If it has changed since this event, another event
+        // follows.
         let found = table.collection(part.key);
         let member = found.as_ref().and_then(|found| found.members()?.get(name));
         let value = match member.map(|member| value_of(of, member)) {
@@ -74,7 +76,7 @@ impl From<&WatchEvent> for ChangeView {
             WatchEvent::Delete { key, value, .. } => ("delete", key, value, None),
             WatchEvent::Hidden { key, value } => ("hidden", key, value, None),
             WatchEvent::Current => return ChangeView { change: "current".into(), record: None },
-            // A client that does not know a later event must read the table anew.
+            // Report unknown event types as a reset, which makes the client read the table again.
             _ => return ChangeView { change: "reset".into(), record: None },
         };
         let record = ChangedRecord {

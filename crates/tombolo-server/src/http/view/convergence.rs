@@ -1,4 +1,4 @@
-//! Comparison of a table between nodes: in sum, by part and by key.
+//! Checksums for comparing a table between nodes: as a whole, by part and by key.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,8 @@ pub struct DigestView {
     /// Checksum of each of the 256 parts that the keys are divided into, without the records that
     /// expire before `lasting`.
     pub parts: Vec<String>,
-    /// True if no write came while the parts were summed up, so that all parts show one moment.
+    /// True if no write arrived while the checksums were computed, so that they describe one
+    /// moment.
     pub at_rest: bool,
 }
 

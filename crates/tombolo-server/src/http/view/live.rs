@@ -13,11 +13,11 @@ pub struct LiveView {
     pub user: UserView,
     /// The node's status, without its tables.
     pub status: Status,
-    /// Tables that have changed since the last event; in the first event all.
+    /// Tables that have changed since the last event. The first event lists all tables.
     pub tables: Vec<LiveTable>,
     /// Names of the tables that are gone since the last event.
     pub gone: Vec<String>,
-    /// Figures of this moment. In the first event those of the last minutes come before it.
+    /// The current sample. In the first event, the samples of the last minutes precede it.
     pub samples: Vec<Sample>,
 }
 
@@ -52,7 +52,7 @@ pub struct Sample {
     pub changes: u64,
     /// Writes of this node that the slowest peer has not acknowledged.
     pub lag_ops: u64,
-    /// Age of this node's data with regard to the linked members, in milliseconds. `None` if it is
-    /// not known, for example during a sync.
+    /// Staleness of this node's data relative to the linked members, in milliseconds. `None` if
+    /// unknown, for example during a sync.
     pub age_ms: Option<u64>,
 }

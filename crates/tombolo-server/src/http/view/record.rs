@@ -1,4 +1,4 @@
-//! Records of a table, as people look at them.
+//! Readable form of a table's records.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use crate::collections::{to_json, type_name};
 pub struct RecordsView {
     /// Records that match.
     pub records: Vec<RecordView>,
-    /// Place to go on from; `None` at the end of the table.
+    /// Cursor of the next page; `None` at the end of the table.
     pub next: Option<String>,
     /// Number of records that were compared with the pattern for this page.
     pub searched: usize,
@@ -30,11 +30,11 @@ pub struct RecordView {
     pub value: String,
     /// The exact bytes of the value.
     pub value_base64: String,
-    /// Size of the value. It is greater than that of `value_base64` if only the beginning is shown.
+    /// Full size of the value in bytes. `value` and `value_base64` may hold only its beginning.
     pub bytes: usize,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// Redis's name of the type, if this is a hash, set, sorted set or list. Its value is JSON.
+    /// Redis type name if the record is a hash, set, sorted set or list. The value is then JSON.
     #[serde(rename = "type")]
     pub collection: Option<String>,
 }
@@ -61,14 +61,14 @@ impl RecordView {
         }
     }
 
-    /// Shows a collection with some `most` bytes of its members. Returns `None` if it has none.
+    /// Shows a collection with about `most` bytes of members. Returns `None` if it has no members.
     pub(in crate::http) fn of_collection(found: &Collection, most: usize) -> Option<RecordView> {
         let members = found.members()?;
         let (json, left) = to_json(members, most);
         let expires = found.expires().map(|at| at.0);
         let view = RecordView::new(found.key(), found.key(), json.as_bytes(), expires, json.len());
         let name = type_name(members.of()).to_owned();
-        // Each member that is left out has one byte at least.
+        // Count one byte for each omitted member, as a lower bound of the full size.
         Some(RecordView { bytes: view.bytes + left, collection: Some(name), ..view })
     }
 }

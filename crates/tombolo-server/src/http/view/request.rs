@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// Parameters of requests that concern one table, or all if it is left out.
+/// Parameters of requests that concern one table, or all tables if none is named.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::http) struct TableQuery {
@@ -10,7 +10,7 @@ pub(in crate::http) struct TableQuery {
 }
 
 #[derive(Debug, Deserialize)]
-// A misspelt `dry_run` that was ignored would write, so unknown parameters are refused.
+// Unknown parameters are refused: ignoring a misspelt `dry_run` would run a real restore.
 #[serde(deny_unknown_fields)]
 pub(in crate::http) struct RestoreQuery {
     pub(in crate::http) table: Option<String>,
@@ -37,7 +37,7 @@ pub(in crate::http) struct RecordsQuery {
     pub(in crate::http) limit: Option<usize>,
 }
 
-/// Parameters of a request for one record. Exactly one of the last three is given.
+/// Parameters of a request for one record. Exactly one of `id`, `key` and `key_base64` is given.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::http) struct RecordQuery {

@@ -8,7 +8,7 @@ use tombolo::status::TableStatus;
 /// `/api/v1/tables`: all tables of the node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TablesView {
-    /// The tables.
+    /// Status of each table.
     pub tables: Vec<TableStatus>,
 }
 
