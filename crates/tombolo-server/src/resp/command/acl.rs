@@ -75,7 +75,7 @@ pub(crate) fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         reply.null();
         return Ok(Flow::Next);
     };
-    // A field that Redis does not have is left out unless it says something.
+    // Redis has no `databases` field, so the reply omits it unless databases are restricted.
     let has_databases = !user.root().describe_databases().is_empty();
     reply.map(6 + usize::from(has_databases));
     reply.text("flags");
@@ -96,8 +96,8 @@ pub(crate) fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     Ok(Flow::Next)
 }
 
-/// Writes the fields of a selector. Redis does not have the last one, which is left out unless
-/// databases are limited.
+/// Writes the fields of a selector. `databases` is not a Redis field, and is omitted unless
+/// databases are restricted.
 fn describe(selector: &Selector, reply: &mut Reply) {
     reply.text("commands");
     reply.text(&selector.describe_commands());
@@ -133,7 +133,7 @@ pub(crate) fn cat(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(Flow::Next)
 }
 
-/// Largest password of GENPASS.
+/// Maximum size of an ACL GENPASS password, in bits.
 const MOST_BITS: i64 = 4096;
 
 pub(crate) fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
@@ -144,7 +144,7 @@ pub(crate) fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Com
              positive number up to {MOST_BITS}"
         )));
     }
-    // A digit has four bits.
+    // Each hexadecimal digit holds four bits.
     let digits = (bits as usize).div_ceil(4);
     // 256 is a multiple of 16, so every digit is equally likely.
     let digit = |_| format!("{:x}", rand::random::<u8>() % 16);
@@ -161,7 +161,7 @@ pub(crate) fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
         return Ok(Flow::Next);
     }
     let count = args.get(2).map_or(Some(10), parse_i64).ok_or(Failure::NotInteger)?;
-    // As in Redis, a negative count asks for nothing.
+    // As in Redis, a negative count returns no entries.
     let entries = log.latest(usize::try_from(count).unwrap_or(0));
     reply.array(entries.len());
     for entry in entries {
@@ -188,6 +188,7 @@ pub(crate) fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
     let name = quoted(args.at(2), 256);
     let user = session.shared.users.find(&name);
     let user = user.ok_or_else(|| Failure::Other(format!("ERR User '{name}' not found")))?;
+    // Copy the tested command, so that its name is at position 0 as in a real request.
     let command: Command = args.from(3).collect();
     let command = command.args();
     let Ok(Some((_, spec))) = lookup::resolve(command) else {
@@ -210,7 +211,7 @@ pub(crate) fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
         }
         Err(denied) => denied.text(spec),
     };
-    // Not an error: the command did its work, which is to find this out.
+    // A denial is a normal result of ACL DRYRUN, so the reply is not an error.
     reply.text(&format!("This user has no permissions to {what}"));
     Ok(Flow::Next)
 }
@@ -229,7 +230,7 @@ pub(crate) fn deluser(_: &mut Session, args: Args<'_>, _: &mut Reply) -> Command
     Ok(Flow::Slow(Slow::Users(Change::Delete(args.from(0).collect()))))
 }
 
-/// Error of LOAD and SAVE without `--acl-file`. The beginning is Redis's.
+/// Error of ACL LOAD and ACL SAVE without `--acl-file`. The first sentence is Redis's.
 const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. Start the \
                        node with --acl-file, or change users with ACL SETUSER, which all nodes \
                        keep";
@@ -284,7 +285,7 @@ pub(crate) async fn change_now(
         }
         Change::Load => {
             let file = users.file().ok_or_else(|| Failure::other(NO_FILE))?;
-            // Read before the change, which locks the users.
+            // Read the file before `change`, which holds the lock on the users.
             let read = file.read_again();
             let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
             users
@@ -298,7 +299,7 @@ pub(crate) async fn change_now(
     if let Some((table, receipt)) = written {
         session.wrote_to(table, receipt);
     }
-    // The connection of the client itself stays open for the reply.
+    // Exempt the calling connection, which must stay open for the reply.
     shared.enforce_rights(Some(session.client.id));
     match deleted {
         Some(count) => reply.count(count),

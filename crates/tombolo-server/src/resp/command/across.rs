@@ -1,7 +1,8 @@
-//! COPY … DB and MOVE: a key goes to another database.
+//! COPY … DB and MOVE, which transfer a key to another database.
 //!
-//! Each database merges by itself, so these are separate writes. The copy is acknowledged before
-//! the original is deleted. Readers may see both for a moment, and a node that fails loses neither.
+//! Each database is replicated separately, so the copy and the delete are separate writes. The copy
+//! is acknowledged before the original is deleted. Readers may briefly see both, but a node failure
+//! cannot lose the key.
 
 use tombolo::{
     Receipt,
@@ -19,14 +20,14 @@ use super::{
     types::{self, content, generic::is_there},
 };
 
-/// A key on its way to another database.
+/// A request to copy or move a key to another database.
 pub(crate) struct Transfer {
     from: Vec<u8>,
     to: Vec<u8>,
     database: u8,
-    /// Replaces what the other key holds.
+    /// True if an existing destination key is overwritten.
     replaces: bool,
-    /// Deletes the original.
+    /// True if the source key is deleted afterwards.
     moves: bool,
 }
 
@@ -51,7 +52,7 @@ pub(crate) fn copy(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     start(session, [args.at(1), args.at(2)], database, replaces, false)
 }
 
-/// MOVE.
+/// Executes MOVE.
 pub(crate) fn move_key(session: &mut Session, args: Args<'_>, _: &mut Reply) -> CommandResult {
     let key = args.at(1);
     start(session, [key, key], parse_database(args.at(2))?, false, true)
@@ -86,7 +87,7 @@ pub(super) async fn transfer(
     let there = session.shared.open_database(database).await?;
     let here = session.table.clone();
     let key = from.clone();
-    // Both take a time that grows with the size of a collection.
+    // Use a thread: fingerprinting and reading a collection take time in proportion to its size.
     let (original, found) = large::in_thread(move || {
         Ok((Watched::new(&here, &key), here.glance(|at| content::read(at, &key))?))
     })
@@ -121,7 +122,7 @@ pub(super) async fn transfer(
     Ok(())
 }
 
-/// Runs a transaction on one key: in one step if a batch holds its writes, otherwise in many.
+/// Runs a transaction on one key: in one step if its writes fit into a batch, otherwise in several.
 async fn transact(
     session: &Session,
     table: &RawTable,

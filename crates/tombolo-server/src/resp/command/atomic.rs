@@ -47,13 +47,13 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
 /// Form of the reply to an atomic operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// `OK`, or null if the condition was not met.
+    /// Replies `OK`, or null if the condition was not met.
     Ok,
-    /// `OK`, or [`TAKEN`] if the condition was not met.
+    /// Replies `OK`, or [`TAKEN`] if the condition was not met.
     Free,
-    /// The previous value.
+    /// Replies with the key's previous value.
     Previous,
-    /// 1 if the condition was met, else 0.
+    /// Replies 1 if the condition was met, otherwise 0.
     Whether,
     /// The new number as an integer.
     Integer,
@@ -162,10 +162,10 @@ pub(crate) fn getdel(args: Args<'_>) -> Result<AtomicOperation, Failure> {
     Ok(AtomicOperation { op, answer: Answer::Previous })
 }
 
-/// DELEX. Of Redis's conditions only IFEQ is there.
+/// Parses DELEX. Of Redis's conditions, only IFEQ is supported.
 pub(crate) fn delex(args: Args<'_>) -> Result<AtomicOperation, Failure> {
     let expect = match (args.get(2), args.get(3), args.len()) {
-        // The reply says if there was a key, which is the condition here.
+        // The reply must say whether the key existed, so existence is the condition.
         (None, ..) => Expect::Present,
         (Some(word), Some(value), 4) if word.eq_ignore_ascii_case(b"ifeq") => {
             Expect::Value(value.into())
@@ -230,8 +230,7 @@ impl From<AtomicError> for Failure {
             AtomicError::Timeout(_) => "NOACK",
             _ => "ERR",
         };
-        // The message may contain names from other nodes. `quoted` removes control characters,
-        // which could break the reply.
+        // The message may contain long names from other nodes, so `quoted` limits its length.
         Failure::Other(quoted(format!("{code} {error}").as_bytes(), 512))
     }
 }

@@ -54,8 +54,8 @@ fn smembers(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
         reply.bulk(object);
         count += 1;
     });
-    // The count comes first on the wire but is known only now. Counting in a walk before could give
-    // another number, because writers go on.
+    // The count precedes the members on the wire, but is known only now. A separate counting pass
+    // could disagree, because of concurrent writes.
     reply.put_before(start, |reply| reply.set(count));
     Ok(Flow::Next)
 }
@@ -85,15 +85,15 @@ pub(crate) fn count(session: &Session, key: &[u8]) -> usize {
     count
 }
 
-/// Number of keys that are read before other tasks have a turn.
+/// Number of keys that are read before yielding to other tasks.
 pub(crate) const STEP: usize = 256;
 
-/// Shows the distinct keys of the selected bag in ascending order, until `see` returns false. Other
-/// tasks have a turn after each step.
+/// Calls `see` with each distinct key of the selected bag in ascending order, until `see` returns
+/// false. Yields to other tasks after each step.
 pub(crate) async fn each_key(session: &Session, mut see: impl FnMut(&[u8]) -> bool) {
     let mut last: Option<Vec<u8>> = None;
     loop {
-        // Goes on by key, not by position: keys come and go between two steps.
+        // Resume by key, not by position: keys may be added or removed between two steps.
         let keys = session.table.keys_after(last.as_deref(), STEP);
         if !keys.iter().all(|key| see(key)) {
             return;

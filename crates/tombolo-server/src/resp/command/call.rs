@@ -1,11 +1,12 @@
 //! Calls: commands that the leader of a table executes together, as one transaction.
 //!
-//! A call travels as commands of the Redis protocol. The first one has the version of the client's
-//! protocol, its rights, the numbers of the table and of the database that the client has selected,
-//! the number of commands that MONITOR shows, and the keys that must not have changed. The answer
-//! also consists of commands: the notes of scripts, one with the reply to each command of the call,
-//! and the PUBLISH commands of scripts. The asking node executes these at the end, so that whoever
-//! gets a message finds the script's writes on every node.
+//! A call is encoded as Redis commands, of which the first is a header. The header has the client's
+//! protocol version and rights, and the database numbers of the table and the client. It also has
+//! the number of commands that MONITOR shows, and the watched keys.
+//!
+//! The answer is encoded as commands too: the notes of scripts, one command with all replies, and
+//! the PUBLISH commands of scripts. The requesting node publishes last, so that subscribers find
+//! the script's writes on every node.
 
 use tombolo::raw::{Collection, RawTable, Transaction};
 use tombolo::{AtomicError, Receipt};
@@ -23,15 +24,15 @@ use super::{
     lookup, pubsub,
 };
 
-/// Limit of the commands in a call. The array of their replies has one word more, and is as long as
-/// the protocol allows.
+/// Maximum number of commands in a call. Their replies and one header word must fit into the
+/// longest array that the parser accepts.
 pub(crate) const COMMANDS: usize = 1024 * 1024 - 1;
-/// Limit of a call in bytes, which one message between nodes must hold.
+/// Maximum size of a call in bytes. A call must fit into one message between nodes.
 pub(crate) const BYTES: usize = 64 << 20;
 
 /// Commands in the Redis protocol.
 pub(crate) struct Commands {
-    /// The commands. They have the form of replies with arrays of strings.
+    /// The commands, each encoded as a RESP array of strings.
     encoded: Reply,
     count: usize,
 }
@@ -96,7 +97,7 @@ pub(super) fn each_command<E>(
     Ok(())
 }
 
-/// A key that must not change before the call, with the name of its latest write.
+/// A watched key, with the version that it must still have when the call runs.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Watched {
     pub(crate) key: Vec<u8>,
@@ -109,21 +110,21 @@ impl Watched {
         Watched { key: key.to_vec(), version: version(table.last_write(key), members.as_deref()) }
     }
 
-    /// Returns true if the key has not changed since, as a transaction sees it.
+    /// Returns true if the transaction still sees the watched version of the key.
     pub(super) fn is_current(&self, at: &mut Transaction) -> Result<bool, Failure> {
         Ok(version_in(at, &self.key)? == self.version)
     }
 }
 
-/// The name of the latest write to a string, and the fingerprint of a collection. Empty for a key
-/// that holds nothing.
+/// Returns a key's version: the dot of a string's latest write, and the fingerprint of a
+/// collection. The version of a missing key is empty.
 fn version(receipt: Option<Receipt>, members: Option<&Collection>) -> String {
     let write = receipt.map(|receipt| format!("{}:{}", receipt.origin(), receipt.sequence()));
     let members = members.map(|members| format!("+{}", members.fingerprint()));
     write.unwrap_or_default() + &members.unwrap_or_default()
 }
 
-/// The same name, as a transaction sees it.
+/// Returns a key's version as a transaction sees it.
 fn version_in(at: &mut Transaction, key: &[u8]) -> Result<String, Failure> {
     let receipt = at.last_write(key)?;
     // Only collections with members count, as in `Watched::new`.
@@ -181,7 +182,7 @@ impl Call {
         }
     }
 
-    /// Executes a call that only reads on this node. It sees the table as it is at one moment.
+    /// Executes a read-only call on this node, against a consistent view of the table.
     pub(crate) async fn look(self, session: &mut Session) -> Result<Replies, Failure> {
         let table = session.table.clone();
         let time = session.shared.settings.ack_timeout;
@@ -192,7 +193,7 @@ impl Call {
         };
         let answer = tokio::task::spawn_blocking(look).await;
         drop(turn);
-        // A task that was cancelled belongs to a runtime that ends.
+        // The blocking task is cancelled only when the runtime shuts down.
         read_answer(session, &answer.map_err(|_| Failure::Stopped)??)
     }
 }
@@ -212,7 +213,8 @@ fn read_answer(session: &mut Session, answer: &[u8]) -> Result<Replies, Failure>
             b"called" => session.show_called(args),
             b"ran" => count_ran(session, args),
             b"replies" => replies = Some(args.from(1).map(<[u8]>::to_vec).collect()),
-            // The message is not too large, because the whole answer was not.
+            // Ignore the result: the message cannot be too large, because the whole answer was
+            // within the limit.
             _ => {
                 let _ = pubsub::send(session, args);
             }
@@ -222,8 +224,8 @@ fn read_answer(session: &mut Session, answer: &[u8]) -> Result<Replies, Failure>
     Ok(replies)
 }
 
-/// Counts the calls that scripts have made of a command. `args` are a word, the name of the command
-/// and that number.
+/// Adds a script's calls of one command to the statistics. `args` are a tag, the command name and
+/// the number of calls.
 fn count_ran(session: &mut Session, args: Args<'_>) {
     let words: Command = args.at(1).split(|byte| *byte == b'|').collect();
     let Ok(Some((number, spec))) = lookup::resolve(words.args()) else { return };
@@ -251,7 +253,7 @@ impl From<Failure> for Stop {
 pub(crate) fn procedure(transaction: &mut Transaction, argument: &[u8]) -> Vec<u8> {
     let mut client = None;
     let mut answer = Commands::default();
-    // An answer is a command as well, and the first word of a command is its name.
+    // The replies are encoded as one command, whose first word is the tag `replies`.
     let mut replies: Vec<Vec<u8>> = vec![b"replies".to_vec()];
     let mut messages = Vec::new();
     let mut replied = 0;
@@ -287,14 +289,15 @@ pub(crate) fn procedure(transaction: &mut Transaction, argument: &[u8]) -> Vec<u
             answer.encoded.raw(&messages);
             answer.encoded.into_bytes()
         }
-        // An answer without any command, which `read_answer` takes for `None`.
+        // An empty answer tells `read_answer` that a watched key has changed.
         Err(Stop::Changed) => Vec::new(),
         Err(Stop::Failed(Failure::Elsewhere(number))) => {
             transaction.roll_back();
             format!(">{number}").into_bytes()
         }
         Err(Stop::Failed(failure)) => {
-            // The leader would write what the transaction has changed, whatever the answer says.
+            // Roll back explicitly: the leader commits the transaction's writes whatever the answer
+            // is.
             transaction.roll_back();
             format!("-{failure}").into_bytes()
         }

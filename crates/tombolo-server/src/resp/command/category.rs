@@ -91,8 +91,8 @@ impl Category {
 impl Spec {
     /// True if the command belongs to a category.
     pub(crate) fn is_in(&'static self, category: Category) -> bool {
-        // These flags say that a script or transaction may read or write, not that it does. What it
-        // does is checked command by command.
+        // For scripts and transactions, READ and WRITE only say what they might do. The commands
+        // inside them are checked one by one.
         let is_frame = matches!(self.group, "scripting" | "transactions");
         match category {
             Category::Fast => return self.has(FAST),

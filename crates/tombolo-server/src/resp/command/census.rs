@@ -6,23 +6,23 @@ use super::keyspace;
 
 /// Number of keys up to which a census is exact.
 const COUNTED: usize = 4096;
-/// Limit of steps, for tables where deleted keys are many more than the others.
+/// Maximum number of scan steps, for tables in which deleted keys far outnumber live ones.
 const STEPS: usize = 4;
 
 /// Number and expiry of a table's keys. In a bag every object counts.
 ///
-/// Of a large table it is an estimate: expired keys count until they are swept, and the expiry is
-/// that of a sample.
+/// For a large table the figures are estimates: expired keys count until they are swept, and
+/// expiries come from a sample.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Census {
     pub(crate) keys: usize,
     /// Number of keys that will expire.
     pub(crate) expires: usize,
-    /// Average time that these have left, in milliseconds.
+    /// Average remaining time to live of the expiring keys, in milliseconds.
     pub(crate) average_ttl: u64,
 }
 
-/// Counts the keys of a table. Of a large one, expired keys count until they are swept.
+/// Counts the keys of a table. In a large table, expired keys count until they are swept.
 pub(crate) fn count_keys(table: &RawTable) -> usize {
     match keyspace::len(table) {
         all if all > COUNTED => all,

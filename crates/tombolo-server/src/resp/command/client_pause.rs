@@ -20,7 +20,7 @@ use super::{
     spec::{ADMIN, Spec, WRITE},
 };
 
-/// True for a write, and for commands that Redis treats as such: PFCOUNT may change its key there.
+/// True for a write, and for commands that Redis treats as writes, such as PFCOUNT.
 pub(super) fn counts_as_write(spec: &Spec) -> bool {
     spec.has(WRITE) || ["pfcount", "publish", "spublish"].contains(&spec.name)
 }
@@ -28,7 +28,7 @@ pub(super) fn counts_as_write(spec: &Spec) -> bool {
 #[derive(Default)]
 pub(crate) struct ClientPause {
     current: Mutex<Option<Pause>>,
-    /// True if there may be a pause, so that commands are spared the lock at all other times.
+    /// True if a pause may be active. While false, commands skip the lock.
     may_be: AtomicBool,
     ended: Notify,
 }
@@ -40,8 +40,8 @@ struct Pause {
 }
 
 impl ClientPause {
-    /// True if a command has to wait. Those of operators never do, so that they can end the pause,
-    /// and clients can always leave.
+    /// True if a command has to wait. Admin commands never wait, so that operators can end the
+    /// pause. QUIT never waits either.
     pub(super) fn holds(&self, session: &Session, spec: &Spec, args: Args<'_>) -> bool {
         if !self.may_be.load(Relaxed) || spec.has(ADMIN) || spec.name == "quit" {
             return false;
@@ -56,6 +56,7 @@ impl ClientPause {
     /// Waits for the end of the pause.
     pub(super) async fn ended(&self) {
         loop {
+            // Register before checking, so that a CLIENT UNPAUSE in between is not missed.
             let ended = self.ended.notified();
             let Some(pause) = self.current() else { return };
             let _ = timeout_at(pause.until, ended).await;
@@ -86,7 +87,7 @@ pub(crate) fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     let client_pause = &session.shared.client_pause;
     let until = Instant::now() + Duration::from_millis(time.min(LONGEST as u64));
     let before = client_pause.current();
-    // Of two pauses the longer and the stricter one counts, as in Redis.
+    // If two pauses overlap, the later end and the stricter mode apply, as in Redis.
     let pause = before.map_or(Pause { until, only_writes }, |before| Pause {
         until: until.max(before.until),
         only_writes: only_writes && before.only_writes,

@@ -61,7 +61,7 @@ pub(crate) fn id(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Comma
 pub(crate) fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let details = session.client.details();
     match details.name.as_str() {
-        // As in Redis, an empty name is none.
+        // As in Redis, an empty name is reported as null.
         "" => reply.null(),
         name => reply.text(name),
     }
@@ -92,7 +92,7 @@ pub(crate) fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     Ok(Flow::Next)
 }
 
-/// Limit of a name's length. The server keeps it as long as the connection is open.
+/// Maximum length of a client's name, which the server stores until the connection closes.
 const LONGEST_NAME: usize = 1024;
 
 /// Refuses spaces and line ends, which would break the lines of CLIENT LIST.
@@ -113,7 +113,7 @@ fn own(name: &[u8]) -> String {
 }
 
 pub(crate) fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
-    // Connections are noted once for each batch, and the line should have this command.
+    // The last command is recorded only once per batch, so record this one before printing it.
     session.client.touch(session.command);
     reply.verbatim(&format!("{}\n", session.client.line(&session.shared.databases())));
     Ok(Flow::Next)
@@ -188,12 +188,12 @@ impl Selection {
     }
 }
 
-/// CLIENT REPLY.
+/// Executes CLIENT REPLY.
 pub(crate) fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.wanted = match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => Wanted::All,
         b"off" => Wanted::None,
-        // Without any reply there is none to skip.
+        // SKIP has no effect while replies are off.
         b"skip" if session.wanted == Wanted::None => Wanted::None,
         b"skip" => Wanted::AllButNext,
         _ => return Err(Failure::Syntax),
@@ -202,7 +202,7 @@ pub(crate) fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     Ok(Flow::Next)
 }
 
-/// CLIENT UNBLOCK.
+/// Executes CLIENT UNBLOCK.
 pub(crate) fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let id = parse_i64(args.at(2)).ok_or(Failure::NotInteger)?;
     let reason = args.get(3).unwrap_or(b"timeout").to_ascii_lowercase();
@@ -215,7 +215,7 @@ pub(crate) fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         }
     };
     let client = u64::try_from(id).ok().and_then(|id| session.shared.registry.find(id));
-    // A client that waits for nothing is no error, but counts as 0.
+    // If the client is not blocked, the reply is 0 and not an error.
     reply.integer(client.is_some_and(|client| client.unblock(unblock)).into());
     Ok(Flow::Next)
 }

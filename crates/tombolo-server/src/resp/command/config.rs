@@ -37,10 +37,10 @@ struct Setting {
     parse: Option<Parse>,
 }
 
-/// Change of a setting whose value is valid.
+/// A validated change of a setting.
 enum Change {
     Here(Box<dyn FnOnce(&Session)>),
-    /// Change of the selected table on every node. It can still fail.
+    /// Alteration of the selected table on every node. The alteration can still fail.
     Table(DeclarationChanges),
     /// Change of the notifications on every node.
     Notices(Classes),
@@ -145,10 +145,10 @@ fn here(change: impl FnOnce(&Session) + 'static) -> Result<Change, String> {
     Ok(Change::Here(Box::new(change)))
 }
 
-/// Bytes of a value of [`Tuning`] that are kept.
+/// Maximum number of bytes that are kept of a [`Tuning`] value.
 const LONGEST_TUNING: usize = 64;
 
-/// Limit of the entries of the slow log, each of which may take some kilobytes.
+/// Maximum number of slow log entries, each of which may take several kilobytes.
 const MOST_ENTRIES: u64 = 100_000;
 
 const NOT_A_NUMBER: &str = "argument couldn't be parsed into an integer";
@@ -182,12 +182,13 @@ pub(crate) fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
     Ok(Flow::Next)
 }
 
-/// SET. Changes all settings that are named, or none if one of them is refused.
+/// Executes CONFIG SET. Changes all named settings, or none if one of them is refused.
 pub(crate) fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if !args.len().is_multiple_of(2) {
         return Err(Failure::Arity("config|set"));
     }
     if (2..args.len()).step_by(2).any(|at| args.at(at).eq_ignore_ascii_case(PASSWORD.as_bytes())) {
+        // The password is a change of the user `default`, which must reach all nodes.
         return set_password(session, args);
     }
     let mut changes: Vec<Change> = Vec::new();
@@ -208,7 +209,8 @@ pub(crate) fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
             Some(parse) => {
                 changes.push(parse(value).map_err(|why| refusal(setting.name, &why))?);
             }
-            // Tools set what they need, and mostly it is so already.
+            // Accept an immutable setting if the value is unchanged: tools often set what already
+            // holds.
             None if (setting.get)(session).as_bytes() == value => {}
             None => {
                 let why = "can't set immutable config: give it when the node starts, by a flag, an \
@@ -228,7 +230,7 @@ pub(crate) fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
             }
         }
     }
-    // Made once no value can be refused any more.
+    // Apply the local changes last, once no value can be refused any more.
     changes_here.into_iter().for_each(|change| change(session));
     if let Some(classes) = notices {
         return Ok(Flow::Slow(Slow::Notify(classes)));
@@ -240,7 +242,8 @@ pub(crate) fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
 /// The setting for the password of the user `default`.
 const PASSWORD: &str = "requirepass";
 
-/// Changes the password of the user `default` on every node. An empty one lets everybody in.
+/// Changes the password of the user `default` on every node. An empty password turns authentication
+/// off.
 fn set_password(session: &Session, args: Args<'_>) -> CommandResult {
     if args.len() > 4 {
         return Err(refusal(PASSWORD, "set it in a command of its own"));
@@ -273,7 +276,7 @@ fn refusal(name: &str, why: &str) -> Failure {
     Failure::Other(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
 }
 
-/// RESETSTAT.
+/// Executes CONFIG RESETSTAT.
 pub(crate) fn reset_counters(
     session: &mut Session,
     _: Args<'_>,
@@ -285,12 +288,12 @@ pub(crate) fn reset_counters(
     Ok(Flow::Next)
 }
 
-/// CLUSTER. Clients know this error of a Redis without cluster mode.
+/// Refuses CLUSTER with the error that clients expect from a Redis without cluster mode.
 pub(crate) fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResult {
     Err(Failure::other("ERR This instance has cluster support disabled"))
 }
 
-/// MODULE LIST.
+/// Answers MODULE LIST with an empty list.
 pub(crate) fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.array(0);
     Ok(Flow::Next)

@@ -17,7 +17,7 @@ use crate::operate::{self, LISTED, MOST_LISTED};
 
 pub(crate) fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let wanted = Wanted::parse(args)?;
-    // Only such a user sees the conflicts of Tombolo's own tables.
+    // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login.is_unrestricted;
     let name = wanted.table.as_deref();
     let tables = operate::tables_in_conflict(&session.shared.node, name, is_unrestricted)?;
@@ -48,7 +48,7 @@ impl Wanted {
             let wrong = || Failure::option(word, "TABLE table or LIMIT count");
             let value = words.next().ok_or_else(wrong)?;
             match word.to_ascii_lowercase().as_slice() {
-                // Names of tables have at most 255 bytes, so the cut shortens none.
+                // Table names have at most 255 bytes, so this limit never truncates a valid name.
                 b"table" => wanted.table = Some(quoted(value, 256)),
                 b"limit" => {
                     let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
@@ -69,7 +69,7 @@ fn conflict(conflict: &Conflict, reply: &mut Reply) {
     text_field("id", &conflict.id, reply);
     number_field("at", conflict.at, reply);
     text_field("table", &conflict.table, reply);
-    // RESOLVE needs the exact key. Its text may have lost bytes that are not UTF-8.
+    // RESOLVE needs the exact key, and `key_text` may have lost bytes that are not UTF-8.
     reply.text("key");
     reply.bulk(&conflict.key);
     text_field("key_text", &conflict.key_text, reply);

@@ -10,7 +10,7 @@ use super::{
     CommandResult, Flow,
 };
 
-/// Entries of SLOWLOG GET without a count.
+/// Number of entries that SLOWLOG GET returns by default.
 const ENTRIES: i64 = 10;
 
 pub(crate) fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
@@ -19,7 +19,7 @@ pub(crate) fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         Some(count) => parse_i64(count).filter(|count| *count >= -1),
     };
     let refusal = || Failure::other("ERR count should be greater than or equal to -1");
-    // -1 asks for all.
+    // A count of -1 asks for all entries.
     let most = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
     let entries = session.shared.statistics.slow_log.latest(most);
     reply.array(entries.len());
@@ -63,7 +63,7 @@ pub(crate) fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> C
 
 pub(crate) fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let events = session.shared.statistics.monitor.events();
-    // An unknown event has no history, and is no error.
+    // An unknown event gives an empty history, not an error.
     let is_meant = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
     let found = events.into_iter().find(|(name, _)| is_meant(name));
     let seconds: VecDeque<_> = found.map(|(_, samples)| samples.seconds).unwrap_or_default();

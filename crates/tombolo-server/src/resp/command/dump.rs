@@ -44,8 +44,8 @@ pub(crate) fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     }
     let options = Options::parse(args)?;
     let key = args.at(1);
-    // Redis checks in this order, too. If another client takes the key meanwhile, the leader
-    // refuses.
+    // Redis also checks the key before the payload. If another client creates the key in the
+    // meantime, the leader refuses the write.
     if !options.replace && session.table.read(key, |found| found.is_some()) {
         return Err(Failure::other(atomic::TAKEN));
     }
@@ -70,7 +70,7 @@ pub(crate) fn restore_inside(
 ) -> CommandResult {
     let options = Options::parse(args)?;
     let key = args.at(1);
-    // Checked before the content is decoded, which may take long.
+    // Check the key before decoding the payload, which may take long.
     if !options.replace && is_there(transaction, key)? {
         return Err(Failure::other(atomic::TAKEN));
     }
@@ -87,7 +87,7 @@ fn decode(dump: &[u8]) -> Result<Content, Failure> {
 #[derive(Default)]
 struct Options {
     replace: bool,
-    /// True if the time is a moment and not a duration.
+    /// True if the TTL argument is an absolute time (ABSTTL) and not a duration.
     is_moment: bool,
 }
 
@@ -114,7 +114,8 @@ impl Options {
             match word.to_ascii_lowercase().as_slice() {
                 b"replace" => options.replace = true,
                 b"absttl" => options.is_moment = true,
-                // A restored key counts as one that was just used, so that these have no effect.
+                // IDLETIME and FREQ are validated but ignored: a restored key always counts as just
+                // used.
                 b"idletime" => number("IDLETIME", 0..=i64::MAX, ">= 0")?,
                 b"freq" => number("FREQ", 0..=255, ">= 0 and <= 255")?,
                 _ => return Err(Failure::Syntax),

@@ -94,7 +94,8 @@ impl Conditions {
     /// Tests the conditions against the present expiry. A key without expiry counts as infinitely
     /// late.
     pub(crate) fn hold(self, when: i64, current: Option<u64>) -> bool {
-        // Compared in 128 bits: `when` may be negative, and the other may not fit into an `i64`.
+        // Compare in 128 bits: `when` may be negative, and the current expiry may not fit into an
+        // `i64`.
         let later = current.is_some_and(|current| i128::from(when) > i128::from(current));
         let earlier = current.is_none_or(|current| i128::from(when) < i128::from(current));
         (!self.if_none || current.is_none())
@@ -147,7 +148,7 @@ fn change_expiry(
     let time = parse_i64(args.at(2)).ok_or(Failure::NotInteger)?;
     let now = records.now();
     let when = kind.resolve(time, now).ok_or(Failure::ExpireTime(command))?;
-    // One step, so that no other write comes between the test and the change.
+    // Read and change in one step, so that no other write comes between the test and the change.
     let done = records.decide(args.at(1), |found| match found {
         Some(record) if conditions.hold(when, record.expires) => {
             let change = match u64::try_from(when) {
@@ -210,7 +211,7 @@ fn tell_expiry(
 ) -> CommandResult {
     let expires = records.read(args.at(1), |found| found.map(|record| record.expires))?;
     reply.integer(match expires {
-        // Redis has these numbers for a missing key, and for one that does not expire.
+        // Redis replies -2 for a missing key, and -1 for a key without expiry.
         None => -2,
         Some(None) => -1,
         Some(Some(when)) => i64::try_from(express(when)).unwrap_or(i64::MAX),

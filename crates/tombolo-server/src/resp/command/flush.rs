@@ -13,7 +13,7 @@ use super::{
     CommandResult, Flow, Slow,
 };
 
-/// Keys that are deleted before other connections have a turn.
+/// Number of keys that are deleted before yielding to other connections.
 const STEP: usize = 512;
 
 pub(crate) fn flushdb(_: &mut Session, args: Args<'_>, _: &mut Reply) -> CommandResult {
@@ -42,7 +42,7 @@ pub(crate) async fn flush_selected(
     session: &mut Session,
     reply: &mut Reply,
 ) -> Result<(), Failure> {
-    // Told once for all keys, and not again for each one that is deleted.
+    // Invalidate the clients' caches once, instead of once for each deleted key.
     session.shared.flushes(session.table.name());
     let written = flush(&session.table).await?;
     written.into_values().for_each(|receipt| session.wrote(receipt));
@@ -50,8 +50,8 @@ pub(crate) async fn flush_selected(
     Ok(())
 }
 
-/// Empties the selected table and all that have a number. Other named tables stay, because they may
-/// belong to programs that do not speak the Redis protocol.
+/// Empties the selected table and all tables with a database number. Other tables stay, because
+/// they may belong to programs that do not use the Redis protocol.
 pub(crate) async fn flush_numbered(
     session: &mut Session,
     reply: &mut Reply,
@@ -61,7 +61,7 @@ pub(crate) async fn flush_numbered(
     let tables: Vec<_> = others.filter_map(|name| session.shared.node.raw_table(&name)).collect();
     // The selected table needs no check: while it is paused, no write command begins.
     if tables.iter().any(|table| session.pauses.iter().any(|pause| pause.holds(table.name()))) {
-        // The deletes would wait for this connection.
+        // This connection holds a pause on one of the tables, so the deletes would deadlock.
         return Err(Failure::Paused);
     }
     for table in tables {
@@ -82,6 +82,7 @@ pub(super) async fn acknowledged(
     let deadline = Instant::now() + ack_timeout;
     for receipt in written {
         session.settled(table.clone(), receipt);
+        // All receipts share one deadline, so that the timeouts do not add up.
         let left: Duration = deadline.saturating_duration_since(Instant::now());
         let asked = table.acknowledged(receipt, ack, left).await;
         asked.map_err(|lacking| Failure::Other(refusal(&lacking, ack_timeout)))?;
@@ -109,7 +110,8 @@ async fn flush(table: &RawTable) -> Result<BTreeMap<u16, Receipt>, Failure> {
                 written.insert(receipt.fragment(), receipt);
             }
         }
-        // A scan ends with cursor 0, which a bag never leaves. A bag ends with a step without keys.
+        // A scan ends at cursor 0. For a bag the cursor stays 0, and a step without keys marks the
+        // end.
         if cursor == 0 && last.is_none() {
             return Ok(written);
         }
@@ -117,8 +119,8 @@ async fn flush(table: &RawTable) -> Result<BTreeMap<u16, Receipt>, Failure> {
     }
 }
 
-/// Takes away increments as far as this node has seen them. A delete would also take those that
-/// another island adds to the same sum.
+/// Cancels the increments of a counter that this node has seen. A delete would also discard those
+/// that another island adds concurrently.
 fn take_away(table: &RawTable, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
     let (receipt, ()) = table.decide(key, |found| {
         let sum = found.and_then(|found| Sum::parse(found.value));
@@ -137,7 +139,8 @@ async fn delete_in_turn(table: &RawTable, key: &[u8]) -> Result<Option<Receipt>,
             _ => table.delete(key),
         };
         match done {
-            // A pause ends by itself, and FLUSHALL has no answer for half of the keys.
+            // Wait instead of failing: pauses are time-limited, and a flush cannot report partial
+            // success.
             Err(WriteError::Paused) => drop(table.unpaused().await?),
             done => return Ok(done?),
         }

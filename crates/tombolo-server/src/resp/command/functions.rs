@@ -1,7 +1,7 @@
 //! FUNCTION and FCALL.
 //!
-//! Libraries are records of a table of their own, so that every node has them. A record begins with
-//! the names of the library's functions. So a function can be found without running the library.
+//! Libraries are records of a replicated table, so that every node has them. A record begins with
+//! the names of the library's functions, so a function can be found without running the library.
 
 use tombolo::Declaration;
 use tombolo::raw::{RawTable, Transaction, glob};
@@ -26,7 +26,7 @@ use crate::declare::{PATIENCE, declare};
 
 /// Table of the libraries, by their names.
 const LIBRARIES: &str = "tombolo:functions";
-/// Limit of the libraries that the nodes keep.
+/// Maximum number of libraries in a cluster.
 const MOST: usize = 1_000;
 
 /// Categories of the subcommands that change libraries.
@@ -75,7 +75,8 @@ impl Loaded {
         let mut source = Vec::new();
         let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
         let Ok(()) = each_command::<std::convert::Infallible>(record, |words| {
-            // The source is the only command of one word. All others describe a function.
+            // In the record, the source is the only command with one word. All others describe a
+            // function.
             let Some(flags) = words.get(1) else {
                 source = words.at(0).to_vec();
                 return Ok(());
@@ -101,7 +102,7 @@ impl Loaded {
 }
 
 impl Shared {
-    /// All libraries, by their names.
+    /// Returns all libraries, sorted by name.
     fn libraries(&self) -> Vec<Loaded> {
         let mut found = Vec::new();
         if let Some(table) = self.node.raw_table(LIBRARIES) {
@@ -150,7 +151,7 @@ fn source_with(record: &[u8], function: &[u8]) -> Option<(Vec<u8>, bool)> {
 pub(crate) struct Change {
     /// Sources of the libraries to load.
     sources: Vec<Vec<u8>>,
-    /// Libraries that go in any case.
+    /// Names of the libraries to delete.
     gone: Vec<String>,
     replaces: bool,
     replies_with_name: bool,
@@ -226,11 +227,11 @@ pub(super) async fn change_now(
     reply: &mut Reply,
 ) -> Result<(), Failure> {
     let Change { sources, gone, replaces, replies_with_name } = change;
-    // A library may take its time to register its functions, and other clients have to be served.
+    // Load on a blocking thread: a library's code may run long, and other clients must be served.
     let load = |source: Vec<u8>| Ok(Loaded { library: Library::load(&source)?, source });
     let load_all = move || sources.into_iter().map(load).collect::<Result<Vec<_>, String>>();
     let loaded = tokio::task::spawn_blocking(load_all).await;
-    // A task that was cancelled belongs to a runtime that ends.
+    // The blocking task is cancelled only when the runtime shuts down.
     let new = loaded.map_err(|_| Failure::Stopped)?.map_err(Failure::Other)?;
     let table = declare(&session.shared.node, LIBRARIES, Declaration::default(), PATIENCE).await?;
     let mut kept = session.shared.libraries();
@@ -254,7 +255,7 @@ pub(super) async fn change_now(
     Ok(())
 }
 
-/// Checks that no function of a new library has the name of another one.
+/// Checks that no function of a new library has the same name as a function of another library.
 fn check_names(kept: &[Loaded], new: &[Loaded]) -> Result<(), Failure> {
     for (place, loaded) in new.iter().enumerate() {
         for LibraryFunction { name, .. } in &loaded.library.functions {
@@ -267,7 +268,7 @@ fn check_names(kept: &[Loaded], new: &[Loaded]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes all changes together.
+/// Deletes the old libraries and writes the new ones in one transaction.
 fn write(
     session: &mut Session,
     table: &RawTable,
@@ -275,7 +276,7 @@ fn write(
     new: &[Loaded],
 ) -> Result<(), Failure> {
     let records = new.iter().map(Loaded::to_bytes).collect::<Result<Vec<_>, _>>()?;
-    // One transaction, so that no node has a function twice or not at all meanwhile.
+    // Use one transaction, so that no node ever sees a function duplicated or missing.
     let (receipt, ()) = table.transact(b"", |at: &mut Transaction| {
         for name in gone {
             at.delete(name.as_bytes())?;
@@ -357,7 +358,7 @@ pub(crate) fn dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Com
 pub(crate) fn stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (libraries, functions) = session.shared.function_counts();
     reply.map(2);
-    // Functions run on the leader, which may be another node.
+    // Report no running script, because functions may run on another node, the leader.
     reply.text("running_script");
     reply.null();
     reply.text("engines");
@@ -399,9 +400,10 @@ pub(crate) fn fcall_inside(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> CommandResult {
-    // The node of the client has added the source, so that the leader needs no copy of the library.
+    // The client's node appended the source, so that the leader needs no copy of the library.
     let source = args.at(args.len() - 1);
     let Script { keys, mut arguments, .. } = scripts::parse(source, args)?;
+    // The last argument is the appended source, which the function must not see.
     arguments.pop();
     let script = Script { source, function: Some(args.at(1)), keys, arguments };
     let only_reads = args.at(0) == b"fcall_ro";

@@ -28,7 +28,7 @@ use super::{
 
 pub(crate) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if session.listening.restricts(reply.protocol) && args.len() <= 2 {
-        // The form of a message, because that is what the client expects now.
+        // A subscribed RESP2 client expects the reply to PING in the form of a message.
         reply.array(2);
         reply.text("pong");
         reply.bulk(args.get(1).unwrap_or_default());
@@ -37,7 +37,7 @@ pub(crate) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     pong(session, args, reply)
 }
 
-/// PING of a client that has not subscribed, and in transactions.
+/// Executes PING for a client without subscriptions, and in transactions.
 pub(crate) fn pong<T>(_: &mut T, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     match (args.get(1), args.len()) {
         (None, _) => reply.simple("PONG"),
@@ -60,7 +60,7 @@ pub(crate) fn time(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandRe
     Ok(Flow::Next)
 }
 
-/// TIME in a transaction, where the time stands still.
+/// Executes TIME in a transaction, whose clock is frozen.
 pub(crate) fn time_inside(
     transaction: &mut Transaction,
     _: Args<'_>,
@@ -93,7 +93,7 @@ pub(crate) fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Co
     session.select(Selected { table: shared.default_table.clone(), number: Some(0) });
     session.wanted = Wanted::All;
     session.monitoring = None;
-    // A pause ends when it is dropped.
+    // Dropping the connection's pauses ends them.
     session.pauses.clear();
     session.listening = Listening::default();
     session.note_subscriptions();
@@ -128,10 +128,10 @@ pub(crate) fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     Ok(Flow::Next)
 }
 
-/// Pause after a wrong password, so that a connection can try ten in a second and no more.
+/// Delay after a wrong password, which limits a connection to ten guesses per second.
 const GUESS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Refuses a wrong password, late.
+/// Logs a wrong password, and refuses the login after a delay.
 pub(crate) async fn refuse_login(session: &Session) -> Result<(), Failure> {
     session.shared.settings.refusals.warn_of_wrong_password(session.client.address);
     tokio::time::sleep(GUESS_PAUSE).await;
@@ -150,7 +150,7 @@ impl<'a> Greeting<'a> {
         let mut greeting = Greeting::default();
         let mut words = args.from(2);
         while let Some(word) = words.next() {
-            // An option without its values is as unknown as any other word.
+            // An option that lacks its values is reported like an unknown option.
             if word.eq_ignore_ascii_case(b"auth") && words.len() >= 2 {
                 greeting.credentials = words.next().zip(words.next());
             } else if word.eq_ignore_ascii_case(b"setname") && words.len() >= 1 {
@@ -213,7 +213,7 @@ fn welcome(session: &Session, reply: &mut Reply) {
     reply.text("id");
     reply.integer(session.client.id as i64);
     reply.text("mode");
-    // As a Redis Cluster, clients would ask for slots and for the addresses of other nodes.
+    // In cluster mode, clients would ask for slots and for the addresses of other nodes.
     reply.text("standalone");
     reply.text("role");
     reply.text("master");
@@ -230,8 +230,8 @@ pub(crate) fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
         Some(number) => session.shared.table_name(number as u8),
         None => quoted(word, 256),
     };
-    // A table that another node has just created has to be filled first. That takes some
-    // milliseconds, while a node that is still joining would keep its clients waiting for long.
+    // Wait for a table that another node has just created: its first sync takes only milliseconds.
+    // Do not wait while this node is still joining, which may take long.
     let arrives =
         |table: &RawTable| !table.is_writable() && session.shared.default_table.is_writable();
     let number = parse_i64(word).map(|number| number as u8);
@@ -252,12 +252,13 @@ fn change_to(session: &mut Session, selected: Selected, reply: &mut Reply) {
     session.select(selected);
     match session.queue {
         None => reply.ok(),
-        // EXEC selects the table once more, and sends the reply.
+        // Inside MULTI, EXEC selects the table again and sends the real reply.
         Some(_) => reply.simple("QUEUED"),
     }
 }
 
-/// Selects a named table once it is filled. If that takes long, its commands answer LOADING.
+/// Selects a named table after waiting for its first sync. If the wait times out, commands on the
+/// table answer LOADING.
 pub(crate) async fn select_new(
     session: &mut Session,
     table: RawTable,
@@ -268,7 +269,7 @@ pub(crate) async fn select_new(
     Ok(())
 }
 
-/// Selects a numbered table that is not ready yet. Creates it if there is none.
+/// Selects a numbered table that is not ready yet, and creates the table if it does not exist.
 pub(crate) async fn select_created(
     session: &mut Session,
     number: u8,

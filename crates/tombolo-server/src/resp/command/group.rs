@@ -1,5 +1,5 @@
-//! Neighbouring atomic operations of a pipeline. On a node that does not lead they travel to the
-//! leader together. Otherwise each command would cost a round trip of its own.
+//! Batching of consecutive atomic operations in a pipeline. A node that is not the leader sends
+//! them together. Otherwise each command would cost its own round trip.
 
 use std::collections::HashMap;
 
@@ -12,16 +12,16 @@ use super::{
     lookup, refuse,
 };
 
-/// Limit of the operations in a group: half of those that a node may have under way.
+/// Maximum number of operations in a group: half of those that a node may have in flight.
 const OPERATIONS: usize = 128;
-/// Limit of the commands in a group. Several can be one operation.
+/// Maximum number of commands in a group. Several commands can merge into one operation.
 const COMMANDS: usize = 1024;
-/// Size of a present value from which on an operation travels alone, because its result may contain
+/// If a key's value exceeds this size, its operation is sent alone, because the result may contain
 /// the value.
 const LARGE: usize = 16 * 1024;
 
-/// Atomic operations on different keys, so that their order does not matter. Neighbouring
-/// increments of one key are one operation.
+/// Atomic operations on different keys, so that their order does not matter. Increments of one key
+/// are merged into one operation.
 pub(crate) struct Group {
     operations: Vec<AtomicOperation>,
     /// Index in `operations`, by key.
@@ -32,9 +32,9 @@ pub(crate) struct Group {
 /// A command of a group.
 struct Command {
     number: u16,
-    /// Index of its operation.
+    /// Index of the command's operation in the group.
     operation: usize,
-    /// The increment of this command, and that of all commands of the operation up to this one.
+    /// This command's increment. `sum` is the operation's running total, including this command.
     by: i64,
     sum: i64,
 }
@@ -48,26 +48,27 @@ impl Group {
         group
     }
 
-    /// The numbers of the commands.
+    /// Returns the command-table numbers of the group's commands.
     pub(crate) fn numbers(&self) -> Vec<u16> {
         self.commands.iter().map(|command| command.number).collect()
     }
 
-    /// Adds a command if it is an atomic operation that can travel with the others. Returns false,
-    /// and has done nothing, if it has to wait for them.
+    /// Adds a command if it is an atomic operation that can be sent with the group. Otherwise
+    /// returns false and changes nothing.
     pub(crate) fn take(&mut self, session: &mut Session, args: Args<'_>) -> bool {
         if self.operations.len() >= OPERATIONS || self.commands.len() >= COMMANDS {
             return false;
         }
         let Some((number, spec)) = lookup::find(args.at(0)) else { return false };
         let Some(parse) = spec.atomic.filter(|_| spec.takes(args.len())) else { return false };
-        // A command that is refused has to run by itself, which replies and logs the refusal.
+        // A forbidden command must take the normal path, which replies with the refusal and logs
+        // it.
         if session.permits(spec, args).is_err() {
             return false;
         }
         let is_large =
             |key| session.table.read(key, |it| it.is_some_and(|it| it.value.len() > LARGE));
-        // Commands on keys with members are executed in another way.
+        // Commands on collections take a different execution path.
         let has_members = |key| session.table.collection(key).is_some_and(|it| !it.is_number());
         let key = args.at(1);
         // The leader would hold back the writes to a paused table, and the commands behind them.
@@ -97,7 +98,8 @@ impl Group {
             return true;
         };
         let before = increment(&self.operations[known]);
-        // Increments in one direction are all in range if their sum is.
+        // Merge only increments of the same sign: then all partial sums are in range if the total
+        // is.
         let sum = before
             .filter(|sum| increment(&operation).is_some() && (*sum < 0) == (by < 0))
             .and_then(|sum| sum.checked_add(by));
@@ -116,32 +118,34 @@ impl Group {
             .map(|AtomicOperation { op, .. }| {
                 let table = session.table.clone();
                 let op = op.clone();
-                // With a task each, all are on their way before the first answer comes.
+                // Spawn one task per operation, so that all are sent before the first answer
+                // arrives.
                 tokio::spawn(async move { table.execute(op, ack, ack_timeout).await })
             })
             .collect();
         let mut results = Vec::with_capacity(asked.len());
         for task in asked {
-            // A task that was cancelled belongs to a runtime that ends.
+            // A task is cancelled only when the runtime shuts down.
             let result = task.await.unwrap_or(Err(AtomicError::NoLeader));
             session.leader_answered(&result);
             results.push(result);
         }
         for command in &self.commands {
             let operation = &self.operations[command.operation];
+            // Merged increments share one result, so each command needs its own copy.
             let result = results[command.operation].clone();
             // The reply has one value at most, and a single value is never too large.
             let start = reply.begin(usize::MAX);
             let written = match (increment(operation), result) {
                 (Some(total), Ok((_, AtomicResult::Done(Some(told))))) => {
                     let last = parse_i64(&told).unwrap_or_default();
-                    // The leader tells only the last number. This one is less by what later
-                    // commands added.
+                    // The leader returns only the final value. Subtract what later commands of the
+                    // group added.
                     reply.integer(last - (total - command.sum));
                     Ok(())
                 }
-                // The sum of the increments is out of range. Some of the commands may still be
-                // possible.
+                // The merged increment overflowed. Retry each command alone, because some may still
+                // succeed.
                 (Some(total), Err(AtomicError::Refused(Refused::OutOfRange)))
                     if total != command.by =>
                 {

@@ -22,7 +22,7 @@ use super::{
 
 type Section = fn(&Shared, &mut String) -> fmt::Result;
 
-/// The smallest group of sections that has a section, as in Redis.
+/// The smallest group of INFO sections that includes a given section, as in Redis.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Group {
     Default,
@@ -42,7 +42,8 @@ const SECTIONS: [(&str, Group, Section); 13] = [
     ("Errorstats", Group::Default, error_stats),
     ("Latencystats", Group::All, latency_stats),
     ("Cluster", Group::Default, cluster),
-    // It looks at every table. Clients ask for the others whenever they connect.
+    // This section inspects every table, which is too costly for the INFO that clients send on
+    // connect.
     ("Tombolo", Group::Everything, tombolo),
     ("Keyspace", Group::Default, keyspace),
 ];
@@ -135,8 +136,8 @@ fn databases(shared: &Shared) -> impl Iterator<Item = (usize, RawTable)> {
     names.filter_map(|(number, name)| Some((number, shared.node.raw_table(&name)?)))
 }
 
-/// Reports if the node is loading. Clients wait with their first command while it is. So a table
-/// that cannot be loaded, because nodes declare it differently, does not count.
+/// Reports whether the node is loading. Clients delay their first command until loading ends. So a
+/// table that can never load, because its declarations conflict, is ignored.
 fn persistence(shared: &Shared, text: &mut String) -> fmt::Result {
     let is_open = databases(shared).all(|(_, table)| table.is_writable());
     let tables = if is_open { Vec::new() } else { shared.node.status().tables };
@@ -145,7 +146,7 @@ fn persistence(shared: &Shared, text: &mut String) -> fmt::Result {
     if loading {
         let progress = tables.iter().filter_map(|table| table.progress.as_ref());
         let longest = progress.filter_map(|it| it.remaining).max().unwrap_or_default();
-        // Clients ask again after this time, so it must not be 0.
+        // Clients retry after this time, so it must not be 0.
         write!(text, "loading_eta_seconds:{}\r\n", longest.as_millis().div_ceil(1000).max(1))?;
     }
     write!(text, "rdb_bgsave_in_progress:0\r\naof_enabled:0\r\n")
@@ -229,7 +230,7 @@ fn processor_ticks() -> Option<(u64, u64)> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // The second field, the name of the program, may contain spaces. It ends with a bracket.
     let (_, fields) = stat.rsplit_once(')')?;
-    // The first field here is number 3, the state. Numbers 14 and 15 are the times.
+    // The remaining text starts at field 3, the state. Fields 14 and 15 are user and system time.
     let mut times = fields.split_whitespace().skip(11).map(str::parse);
     Some((times.next()?.ok()?, times.next()?.ok()?))
 }
@@ -250,7 +251,7 @@ fn tombolo(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "cluster_address:{}\r\n", status.address)?;
     write!(text, "summary:{}\r\n", status.verdict_line)?;
     write!(text, "members:{}\r\n", status.members.len())?;
-    // One line a table, so that tools which read INFO for Redis can show it.
+    // Write one line per table, so that tools which parse Redis's INFO can show the tables.
     for table in &status.tables {
         write!(
             text,

@@ -22,27 +22,27 @@ use super::{
     types,
 };
 
-/// Limit of the reply to one command, which a message to the asking node must hold.
+/// Maximum size of one command's reply, which must fit into a message to the requesting node.
 const REPLY_LIMIT: usize = 32 << 20;
 
-/// Limit of the refusals that one call reports.
+/// Maximum number of ACL refusals that one call reports.
 const REFUSALS: usize = 16;
 
-/// The client that a transaction or script comes from. The node that executes it may be another one
-/// than the client is connected to.
+/// The client that a transaction or script comes from. The client may be connected to another node
+/// than the executing one.
 pub(crate) struct Caller {
-    /// The user, unless it may do everything.
+    /// The client's user; `None` for an unrestricted user.
     user: Option<User>,
     /// Messages for the node of the client: `refused` with the reason and the object for ACL LOG,
     /// and `called` with the database and the words of a command for MONITOR.
     notes: RefCell<Vec<Note>>,
-    /// Calls that scripts have made of each command. Each becomes a note `ran`.
+    /// Number of times that scripts have called each command. Each count becomes a `ran` note.
     ran: RefCell<BTreeMap<&'static str, u64>>,
-    /// Number of refusals that are still to be noted.
+    /// Number of further refusals that may be recorded.
     refusals: Cell<usize>,
-    /// Number of commands that are still to be noted for MONITOR.
+    /// Number of further commands that may be recorded for MONITOR.
     shown: Cell<usize>,
-    /// Number of the table that the transaction works in. `None` if it was selected by its name.
+    /// Database number of the transaction's table. `None` if the table was selected by name.
     here: Option<u8>,
     /// Number of the database that the client has selected.
     home: Option<u8>,
@@ -52,12 +52,12 @@ pub(crate) struct Caller {
     has_begun: Cell<bool>,
 }
 
-/// Words of a message.
+/// A message for the client's node, as a list of words.
 type Note = Vec<Vec<u8>>;
 
 impl Caller {
-    /// `rights` are what [`User::rights_in`] writes, and `numbers` those of the transaction's table
-    /// and of the client's database. `shown` is the number of commands that MONITOR shows.
+    /// Creates a caller. `rights` come from [`User::rights_in`]. `here` and `home` are the database
+    /// numbers of the transaction and the client. `shown` limits the commands recorded for MONITOR.
     pub(crate) fn new(rights: &[u8], [here, home]: [Option<u8>; 2], shown: usize) -> Caller {
         Caller {
             user: (!rights.is_empty()).then(|| User::parse(rights)),
@@ -72,7 +72,8 @@ impl Caller {
         }
     }
 
-    /// Notes that a script begins. A SELECT in an earlier one does not count for it.
+    /// Resets the selected database for a new script, so that an earlier script's SELECT has no
+    /// effect.
     pub(super) fn begins_script(&self) {
         self.selected.set(self.home);
     }
@@ -84,13 +85,14 @@ impl Caller {
             self.has_begun.set(true);
             return Ok(());
         }
+        // A script can be restarted in another database only before it has touched any record.
         let elsewhere = selected.filter(|_| !self.has_begun.get());
         Err(elsewhere.map_or(Failure::OneDatabase, Failure::Elsewhere))
     }
 
     fn check(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Denied> {
         let Some(user) = &self.user else { return Ok(()) };
-        // The rights are those in the table of the transaction.
+        // The rights were already narrowed to the transaction's table, so no table name is needed.
         user.check(&Request { spec, args, table: "", database: &|_| String::new() })
     }
 
@@ -105,7 +107,7 @@ impl Caller {
         }
     }
 
-    /// Checks a command of a script. Returns the error in the words of Redis.
+    /// Checks the ACL rights for a script's command. The error has Redis's wording.
     fn check_for_script(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), &'static str> {
         self.check(spec, args).map_err(|denied| {
             self.note(&self.refusals, || {
@@ -126,7 +128,7 @@ impl Caller {
         });
     }
 
-    /// Adds a note, unless there are enough of its kind.
+    /// Adds a note, unless the quota `left` is used up.
     fn note(&self, left: &Cell<usize>, note: impl FnOnce() -> Note) {
         if let Some(fewer) = left.get().checked_sub(1) {
             left.set(fewer);
@@ -155,7 +157,7 @@ pub(crate) fn execute(
 ) -> Result<(), Failure> {
     match lookup::resolve(args) {
         Ok(Some((_, spec))) if spec.takes(args.len()) => {
-            // The asked node has checked the right to the script itself.
+            // The client's node has already checked the right to run the script itself.
             let denied = caller.check(spec, args).err().filter(|_| spec.by_caller.is_none());
             let Some(denied) = denied else {
                 return run(spec, transaction, caller, args, reply);
@@ -166,7 +168,8 @@ pub(crate) fn execute(
                 denied.text_in_exec()
             ));
         }
-        // The asked node has refused such commands already, unless its version knows more of them.
+        // The client's node refuses such commands already, unless it runs a version with more
+        // commands.
         Ok(Some((_, spec))) => reply.error(&Failure::Arity(spec.name).to_string()),
         Ok(None) => reply.error("ERR unknown command"),
         Err(failure) => reply.error(&failure.to_string()),
@@ -174,7 +177,7 @@ pub(crate) fn execute(
     Ok(())
 }
 
-/// Executes a command of a script. Redis has errors of its own for these.
+/// Executes a command that a script calls, with the error texts that Redis uses in scripts.
 pub(super) fn execute_for_script(
     transaction: &mut Transaction,
     caller: &Caller,
@@ -196,7 +199,8 @@ pub(super) fn execute_for_script(
                 "ERR Write commands are not allowed from read-only scripts."
             }
             Ok(()) => {
-                // Noted, because the client may be connected to another node.
+                // Record the call in the answer, because the client may be connected to another
+                // node.
                 caller.calls(spec, args);
                 return run(spec, transaction, caller, args, reply);
             }
@@ -228,7 +232,7 @@ pub(super) fn command(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> CommandResult {
-    // The commands of a script have not passed the same check of the connection.
+    // A script's commands bypass the connection's check for reserved keys, so check here.
     if spec.keys_of(args).any(|key| key.starts_with(&RESERVED)) {
         return Err(Failure::Reserved);
     }
@@ -255,7 +259,8 @@ pub(super) fn alone(
     limit: usize,
 ) -> CommandResult {
     let flow = command(spec, transaction, args, reply)?;
-    // As an error this ends the transaction. Otherwise the client would lose what it has popped.
+    // Fail, so that the transaction is rolled back. Otherwise the client would lose the popped
+    // elements.
     if reply.has_overflowed() { Err(Failure::ReplyTooLarge(limit)) } else { Ok(flow) }
 }
 
@@ -274,7 +279,8 @@ fn run(
         }
         None => command(spec, transaction, args, reply),
     };
-    // Nobody can add a member during a transaction, so waiting for one ends at once, as in Redis.
+    // No other client can add a member during a transaction, so a blocking command times out at
+    // once, as in Redis.
     if done.is_ok() && spec.has(spec::BLOCKING) && reply.len() == start {
         types::waiting::reply_nothing(spec, reply);
     }
@@ -283,7 +289,8 @@ fn run(
         Err(failure @ (Failure::Transaction(_) | Failure::Elsewhere(_))) => return Err(failure),
         Err(failure) => failure,
         Ok(_) if !reply.has_overflowed() => return Ok(()),
-        // The client would lose what the command has taken.
+        // Fail the whole transaction. Otherwise the client would lose the elements that the command
+        // removed.
         Ok(_) if spec.has(spec::WRITE) => return Err(Failure::ReplyTooLarge(REPLY_LIMIT)),
         Ok(_) => Failure::ReplyTooLarge(REPLY_LIMIT),
     };

@@ -84,11 +84,11 @@ pub(crate) fn list(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(Flow::Next)
 }
 
-/// GETKEYS.
+/// Executes COMMAND GETKEYS.
 pub(crate) fn get_keys(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let command: Command = args.from(2).collect();
     let args = command.args();
-    // The three errors have the words of Redis, which libraries compare.
+    // The three errors use Redis's exact wording, because client libraries match on it.
     let Ok(Some((_, spec))) = lookup::resolve(args) else {
         return Err(Failure::other("ERR Invalid command specified"));
     };

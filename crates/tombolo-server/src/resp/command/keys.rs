@@ -115,7 +115,7 @@ pub(crate) fn refcount(
     Ok(Flow::Next)
 }
 
-/// Bytes that a record takes besides its key and its value, about.
+/// Approximate number of bytes that a record takes besides its key and its value.
 const RECORD_OVERHEAD: usize = 64;
 
 pub(crate) fn memory_usage(

@@ -1,10 +1,10 @@
-//! The keys of a table, whatever they hold.
+//! Scanning, counting and sampling the keys of a table, whatever their type.
 
 use tombolo::raw::{Collection, RESERVED, RawTable, Transaction};
 
 use crate::collections::type_name;
 
-/// Number of records that one step of a scan looks at, where most belong to collections.
+/// Maximum number of records that one scan step visits when most records are collection members.
 const MOST: usize = 4096;
 
 /// A key, as a scan finds it.
@@ -37,7 +37,7 @@ impl Keys for &RawTable {
         count: usize,
         see: &mut dyn FnMut(&[u8], Option<u64>),
     ) -> u64 {
-        // In other tables a key of a client may begin like the record of a member.
+        // In a table without collections, an ordinary key may begin with the reserved prefix.
         let has_members = self.takes_collections();
         self.scan_stored(cursor, count, |key, record| {
             if !has_members || !key.starts_with(&RESERVED) {
@@ -59,7 +59,8 @@ impl Keys for &mut Transaction {
         see: &mut dyn FnMut(&[u8], Option<u64>),
     ) -> u64 {
         self.scan(cursor, count, |key| {
-            // A transaction also shows the records of members.
+            // A transaction's scan also yields the records of collection members, so filter them
+            // out.
             if !key.starts_with(&RESERVED) {
                 see(key, None);
             }
@@ -71,8 +72,8 @@ impl Keys for &mut Transaction {
     }
 }
 
-/// Continues a scan at `cursor`, or starts one at 0. Shows `count` keys or some more, fewer where
-/// most records are members of collections. Returns the next cursor, which is 0 at the end.
+/// Continues a scan at `cursor`, or starts one at 0. Visits about `count` keys, or fewer if most
+/// records are members of collections. Returns the next cursor, which is 0 at the end.
 ///
 /// Strings come first. The lowest bit of a cursor says that the scan has reached the collections.
 pub(crate) fn scan(
@@ -107,7 +108,7 @@ pub(crate) fn scan(
     if next == 0 { 0 } else { next << 1 | 1 }
 }
 
-/// Number of strings and of keys with members. Expired ones count until they are swept.
+/// Returns the number of strings and collections. Expired keys count until they are swept.
 pub(crate) fn len(table: &RawTable) -> usize {
     let collections = table.collections();
     // Writers go on between the two counts, so the difference could be negative.
@@ -119,7 +120,8 @@ pub(crate) fn random(table: &RawTable) -> Option<Vec<u8>> {
     let collections = table.collections();
     let strings = table.len().saturating_sub(collections.records());
     let all = strings + collections.len();
-    // Strings and collections are chosen by their numbers, so that each key is equally likely.
+    // Choose between strings and collections in proportion to their counts, so that each key is
+    // equally likely.
     if all > 0 && rand::random_range(0..all) >= strings {
         let some = (0..MOST).find_map(|_| {
             let found = collections.any(rand::random())?;
@@ -137,7 +139,7 @@ pub(crate) fn random(table: &RawTable) -> Option<Vec<u8>> {
             return some;
         }
     }
-    // Few strings among many members.
+    // Random probes found no string among the many member records, so fall back to a scan.
     let mut some = None;
     let mut cursor = 0;
     loop {

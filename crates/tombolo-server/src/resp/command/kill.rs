@@ -19,7 +19,7 @@ struct Target {
     local_address: Option<String>,
     kind: Option<Kind>,
     user: Option<String>,
-    /// Seconds for which the connection has been open, at least.
+    /// Minimum age of the connection, in seconds.
     age: Option<u64>,
     with_self: bool,
 }
@@ -73,7 +73,7 @@ fn text(word: &[u8]) -> String {
 }
 
 pub(crate) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    // The form of old clients: one address, and an error if nobody has it.
+    // The old syntax takes a single address, and fails if no client has that address.
     let old = args.len() == 3;
     let target = match old {
         true => {
@@ -96,7 +96,7 @@ pub(crate) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
         if client.id != session.client.id {
             client.kill();
         } else if target.with_self {
-            // Closed after its reply is sent.
+            // The caller's own connection is closed only after the reply is sent.
             flow = Flow::Close;
         } else {
             continue;

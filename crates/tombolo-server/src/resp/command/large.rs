@@ -1,8 +1,8 @@
-//! Commands that write more than one batch holds, such as RENAME of a hash with a million fields.
+//! Commands whose writes exceed one batch, such as RENAME of a hash with a million fields.
 //!
-//! In one step they would stop the node for seconds, and its peers would declare it down. So
-//! another thread plans the writes, and they are made in short steps. Meanwhile the commands of
-//! this node's clients on the same keys wait, and all others go on.
+//! Done in one step, they would stall the node for seconds, and its peers would declare it down. So
+//! another thread plans the writes, which are then applied in short steps. Meanwhile, local
+//! commands on the same keys wait, and all others proceed.
 
 use std::collections::BTreeSet;
 use std::sync::{
@@ -26,21 +26,21 @@ use super::{
     spec::Spec,
 };
 
-/// The large command that is running. There is one at a time, which bounds the memory of plans.
+/// State of the running large command. Only one runs at a time, which bounds the memory for plans.
 #[derive(Default)]
 pub(crate) struct LargeCommand {
     turn: tokio::sync::Mutex<()>,
-    /// True while there is one, so that commands are spared the lock at all other times.
+    /// True while a large command runs. While false, other commands skip the lock.
     runs: AtomicBool,
-    /// Its table, and the keys that it names.
+    /// Table and keys of the running large command.
     keys: Mutex<(String, BTreeSet<Vec<u8>>)>,
 }
 
 impl LargeCommand {
-    /// Returns true if a command has to wait, because it names one of the keys.
+    /// Returns true if a command must wait, because it names a key of the running large command.
     #[inline]
     pub(super) fn holds(&self, table: &RawTable, spec: &Spec, args: Args<'_>) -> bool {
-        // The large command waits for the end of a pause. Reads must go on meanwhile.
+        // While the table is paused, the large command is stalled, and reads must not wait for it.
         if !self.runs.load(Relaxed) || table.is_paused() {
             return false;
         }
@@ -54,6 +54,7 @@ impl LargeCommand {
 
     /// Waits for the end of the large commands that have begun.
     pub(super) async fn ended(&self) {
+        // The mutex is fair, so acquiring it waits for every large command that queued earlier.
         drop(self.turn.lock().await);
     }
 
@@ -78,8 +79,8 @@ impl LargeCommand {
     }
 }
 
-/// Makes the writes of `run` in steps. `keys` are those that it uses, at least one. Returns the
-/// receipt of the last write, and the result of `run`.
+/// Applies the writes of `run` in steps. `keys` are the keys that `run` uses, at least one. Returns
+/// the receipt of the last write, and the result of `run`.
 pub(super) async fn transact<R: Send + 'static>(
     session: &Session,
     table: &RawTable,
@@ -88,7 +89,7 @@ pub(super) async fn transact<R: Send + 'static>(
 ) -> Result<(Option<Receipt>, R), Failure> {
     let shared = Arc::clone(&session.shared);
     let table = table.clone();
-    // A task of its own, because CLIENT KILL ends that of the connection at any step.
+    // Use a separate task, because CLIENT KILL could abort the connection's task between two steps.
     tokio::spawn(async move { shared.large.run(table, keys, run).await }).await.map_err(failed)?
 }
 
@@ -97,7 +98,8 @@ async fn write(table: &RawTable, mut plan: Plan) -> Result<Option<Receipt>, Fail
     let mut last = None;
     while !plan.is_done() {
         match plan.step() {
-            // A pause ends by itself, and the command has no answer for half of its writes.
+            // Wait instead of failing: pauses are time-limited, and the command cannot report
+            // partial success.
             Err(WriteError::Paused) => drop(table.unpaused().await?),
             written => last = written?.or(last),
         }
@@ -119,7 +121,7 @@ pub(super) async fn in_thread<R: Send + 'static>(
     spawn_blocking(work).await.map_err(failed)?
 }
 
-/// Returns true if a transaction has failed because one batch does not hold its writes.
+/// Returns true if a transaction failed because its writes do not fit into one batch.
 pub(super) fn is_needed(failure: &Failure) -> bool {
     use TransactionError::{TooLarge, TooMany};
     matches!(failure, Failure::Transaction(TooMany { .. } | TooLarge { .. }))

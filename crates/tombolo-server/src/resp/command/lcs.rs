@@ -50,6 +50,7 @@ pub(crate) fn lcs(records: &mut impl Records, args: Args<'_>, reply: &mut Reply)
         |key| records.read(key, |found| found.map_or_else(Vec::new, |it| it.value.into()));
     let one = &value(args.at(1))?[..];
     let other = &value(args.at(2))?[..];
+    // Time and memory grow with the product of the lengths, and the comparison never yields.
     if one.len().saturating_mul(other.len()) > WORK {
         return Err(Failure::Other(format!(
             "ERR the values are too long to compare: the product of their lengths may be {WORK}"
@@ -61,7 +62,7 @@ pub(crate) fn lcs(records: &mut impl Records, args: Args<'_>, reply: &mut Reply)
     } else if options.indexes {
         write_indexes(&common, &options, reply);
     } else {
-        // The matches come last to first.
+        // The matches are stored last to first, so reverse them.
         let parts = common.matches.iter().rev().map(|(place, _)| &one[place.clone()]);
         reply.bulk(&parts.collect::<Vec<_>>().concat());
     }
@@ -79,7 +80,7 @@ fn write_indexes(common: &Common, options: &Options, reply: &mut Reply) {
         for range in [place, other] {
             reply.array(2);
             reply.count(range.start);
-            // Redis counts the last byte in.
+            // Redis reports the end of a range inclusively.
             reply.count(range.end - 1);
         }
         if options.with_lengths {
@@ -99,8 +100,8 @@ struct Common {
 impl Common {
     fn of(one: &[u8], other: &[u8]) -> Common {
         let width = other.len() + 1;
-        // The cell at (i, j) has the length for the first i bytes of one and the first j of the
-        // other.
+        // Cell (i, j) holds the LCS length of the first i bytes of `one` and the first j bytes of
+        // `other`.
         let mut lengths = vec![0_u32; (one.len() + 1) * width];
         for (i, byte) in one.iter().enumerate() {
             for (j, with) in other.iter().enumerate() {
@@ -117,7 +118,7 @@ impl Common {
         let mut j = other.len();
         while i > 0 && j > 0 {
             if one[i - 1] != other[j - 1] {
-                // Of two equally good ways Redis takes the one that shortens the second string.
+                // On a tie, Redis steps back in the second string.
                 if lengths[(i - 1) * width + j] > lengths[i * width + j - 1] {
                     i -= 1;
                 } else {

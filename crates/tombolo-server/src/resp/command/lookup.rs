@@ -9,11 +9,12 @@ use super::{
     spec::Spec,
 };
 
-/// Length limit of command names. Of longer ones than 16 letters only the last are hashed.
+/// Maximum length of a command name. Only the last 16 letters of a name are hashed.
 const NAME_LIMIT: usize = 20;
 const SLOTS: usize = 1024;
 const EMPTY: u16 = u16::MAX;
-/// Number of bits of a command's number that hold its position. Those above hold its subcommand.
+/// Number of low bits in a command number that hold the command's position. The higher bits
+/// identify the subcommand.
 const POSITION_BITS: u32 = 10;
 /// Open-addressing hash table from names to positions in [`COMMANDS`], built at compile time.
 static INDEX: [u16; SLOTS] = index();
@@ -35,7 +36,7 @@ pub(crate) fn find(name: &[u8]) -> Option<(u16, &'static Spec)> {
         if spec.name.as_bytes().eq_ignore_ascii_case(name) {
             return Some((position, spec));
         }
-        // Another name has the same hash. Names that share one follow each other.
+        // On a hash collision, probe the next slot.
         slot = (slot + 1) % SLOTS;
     }
     None

@@ -108,9 +108,9 @@ pub(crate) enum Slow {
     },
     /// DEL or UNLINK of large collections.
     Delete(Command),
-    /// Another command that writes more than one batch holds.
+    /// Any other command whose writes exceed one batch.
     Large(Command),
-    /// FLUSHDB.
+    /// FLUSHDB of the selected table.
     Flush,
     FlushAll,
     /// The refusal of a wrong password.
@@ -129,11 +129,11 @@ pub(crate) enum Slow {
         timeout: Duration,
     },
     Range(Box<Range>),
-    /// The transaction that EXEC ends.
+    /// The EXEC of a queued transaction.
     Exec(Box<multi::Exec>),
     Eval(Box<scripts::Eval>),
     LoadScript(Vec<u8>),
-    /// Keeps the script of a command that was queued.
+    /// Stores the script of a command that was queued after MULTI.
     QueueScript(Vec<u8>),
     /// A change of the libraries of functions.
     Functions(functions::Change),
@@ -143,9 +143,11 @@ pub(crate) enum Slow {
     Atomic(Box<atomic::AtomicOperation>),
     /// A command on typed keys that the leader executes, or that waits for members.
     Typed(Box<types::waiting::Request>),
-    /// Such a command that its neighbours in a pipeline can travel with.
+    /// A command on a collection that is sent to the leader together with its neighbours in a
+    /// pipeline.
     Run(Box<types::run::Run>),
-    /// A write to a paused table, a command during CLIENT PAUSE, or one behind a large command.
+    /// A write to a paused table, a command during CLIENT PAUSE, or a command blocked by a large
+    /// command.
     Paused(Command),
 }
 
@@ -176,14 +178,14 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     let start = reply.begin(session.shared.settings.max_reply);
     let done = attempt(session, args, reply);
     if matches!(done, Ok(Flow::Slow(Slow::Paused(_)))) {
-        // A write may have met the pause after it wrote part of its reply. It runs again from the
-        // beginning.
+        // A write may hit the pause after writing part of its reply. Discard that part, because the
+        // command will run again.
         reply.truncate(start);
     }
     conclude(session, done, start, reply)
 }
 
-/// Returns the next step after a command. An error takes the place of the reply from `start` on.
+/// Returns the next step after a command. An error replaces the reply from offset `start` on.
 fn conclude(session: &Session, done: CommandResult, start: usize, reply: &mut Reply) -> Flow {
     match done {
         Ok(flow) if !reply.has_overflowed() => flow,
@@ -203,8 +205,8 @@ fn refuse(session: &Session, failure: &Failure, start: usize, reply: &mut Reply)
     Flow::Next
 }
 
-/// Finishes a command that has to wait, and writes its reply. After a pause the command may have to
-/// wait for something else, as the result says.
+/// Finishes a command that has to wait, and writes its reply. After a pause, the result may be
+/// another wait.
 pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply) -> Flow {
     let start = reply.begin(session.shared.settings.max_reply);
     let done = match slow {
@@ -267,7 +269,7 @@ pub(crate) fn refuse_unread(session: &mut Session, failure: &Failure, reply: &mu
 }
 
 fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    // An error in the name must not count for the command before.
+    // Reset the current command, so that an unknown name is not charged to the previous command.
     session.received(u16::MAX);
     let found = lookup::resolve(args).and_then(|found| {
         let Some((number, spec)) = found else { return Ok(None) };
@@ -299,6 +301,7 @@ fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     if writes && session.table.is_paused() {
         return pause::wait_in_line(session, args);
     }
+    // Keys with this prefix hold the members of collections, which clients must not touch directly.
     if spec.keys_of(args).any(|key| key.starts_with(&RESERVED)) {
         return Err(Failure::Reserved);
     }
@@ -333,7 +336,7 @@ fn check(
         return Err(Failure::Listening(spec.name));
     }
     // A table that waits for its first sync would show too few records. Redis reports the same
-    // error while it loads its data file, so that clients know it.
+    // error while it loads its data file, so clients know how to handle it.
     if spec.has(spec::READ | spec::WRITE) && !session.table.is_writable() {
         session.open_again()?;
     }
@@ -346,8 +349,8 @@ fn check(
 fn unknown(args: Args<'_>) -> CommandResult {
     let name = args.at(0);
     if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
-        // An HTTP request. A web page can make a browser send one here with commands in its body,
-        // so the connection is closed before they are read.
+        // This is an HTTP request. A web page can make a browser send one here, with commands in
+        // its body. So close the connection before the body is read.
         tracing::warn!(
             "closed a Redis connection that sent an HTTP request, maybe a cross-site attack"
         );

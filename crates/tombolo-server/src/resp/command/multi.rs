@@ -1,7 +1,7 @@
 //! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 //!
-//! The leader executes the commands on records together. The others, which do not concern the
-//! records, are executed by the asked node once the leader has answered.
+//! The leader executes all commands on records together. The client's node executes the other
+//! commands once the leader has answered.
 
 use std::{collections::HashSet, mem::take};
 
@@ -20,25 +20,26 @@ use super::{
     spec::{self, Spec},
 };
 
-/// Limit of the keys that a connection watches.
+/// Maximum number of keys that a connection can watch.
 const WATCHED: usize = 64 * 1024;
-/// Limit of these keys together, in bytes.
+/// Maximum total size of a connection's watched keys, in bytes.
 const WATCHED_BYTES: usize = 4 << 20;
 
-/// The commands since MULTI.
+/// The commands that were queued since MULTI.
 pub(crate) struct Queue {
     /// The table that was selected before MULTI. A SELECT counts only if EXEC succeeds.
     home: Selected,
-    /// The table of the commands on records.
+    /// The table that the queued commands on records work in.
     place: Option<Selected>,
-    /// Commands on records.
+    /// Queued commands on records, for the leader.
     for_leader: Commands,
-    /// The other commands.
+    /// Queued commands that touch no records, for this node.
     for_this_node: Commands,
-    /// For each command in its order its number, and true if the leader executes it.
+    /// For each queued command in order: its number, and true if the leader executes it.
     order: Vec<(u16, bool)>,
     writes: bool,
-    /// First key of the commands. In a table of several fragments it selects the one that they use.
+    /// First key of the queued commands. In a table with several fragments, this key selects the
+    /// fragment.
     key: Option<Vec<u8>>,
     /// True if a command was refused, so that EXEC has to fail.
     is_broken: bool,
@@ -142,7 +143,7 @@ pub(super) fn queue(
         return greeting::select(session, args, reply);
     }
     if let Some(source) = scripts::source_in(spec, args) {
-        // Clients send EVALSHA from now on, perhaps in this very transaction.
+        // Store the script now: clients may send EVALSHA next, even within this transaction.
         return Ok(Flow::Slow(Slow::QueueScript(source.to_vec())));
     }
     reply.simple("QUEUED");
@@ -175,14 +176,14 @@ impl Queue {
 
 pub(crate) fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let queue = session.queue.take().ok_or_else(|| Failure::other("ERR EXEC without MULTI"))?;
-    // EXEC ends all watches, whatever comes of it.
+    // EXEC ends all watches, whether it succeeds or not.
     let watch = take(&mut session.watch);
     session.select(queue.home.clone());
     if queue.is_broken {
         return Err(Failure::other("EXECABORT Transaction discarded because of previous errors."));
     }
-    // The leader compares the keys of the transaction's table, at the moment at which it executes
-    // the transaction. For the others this node's copy has to do.
+    // The leader checks the watched keys of the transaction's table when it executes the
+    // transaction. Watched keys of other tables can only be checked against this node's copy.
     let place = queue.place.as_ref().unwrap_or(&queue.home).table.name();
     let is_here = |watch: &Watch| watch.table.name() == place;
     let (here, elsewhere): (Vec<Watch>, Vec<Watch>) = watch.into_iter().partition(is_here);
@@ -205,7 +206,7 @@ async fn ask(
 ) -> Result<Replies, Failure> {
     let rights = session.rights();
     let call = Call::new(session, protocol, &rights, session.number, watched, commands, key)?;
-    // Only a transaction that writes needs the leader. Any other reads the copy of this node.
+    // Only a transaction that writes needs the leader. A read-only one uses this node's copy.
     if writes {
         pause::wait_for_end(session).await?;
         call.ask_leader(session).await
@@ -217,16 +218,17 @@ async fn ask(
 /// Executes a command of a transaction whose reply begins at `start`.
 async fn execute_here(session: &mut Session, command: &Command, start: usize, reply: &mut Reply) {
     let limit = session.shared.settings.max_reply;
-    // Each command has the limit for itself, and there can be many.
+    // The reply limit applies to each command separately, so also limit the transaction's total.
     if reply.len() - start > limit {
         refuse(session, &Failure::ReplyTooLarge(limit), reply.len(), reply);
         return;
     }
-    // Monitors were shown it when it was queued.
+    // `in_turn` keeps the command from MONITOR, which already showed it when it was queued.
     session.in_turn = true;
     let mut flow = execute(session, command.args(), reply);
     session.in_turn = false;
     while let Flow::Slow(slow) = flow {
+        // `finish` can call this function again, and a recursive future must be boxed.
         flow = Box::pin(finish(slow, session, reply)).await;
     }
 }
@@ -245,7 +247,7 @@ pub(super) async fn exec_now(
         if let Some(tracking) = &session.tracking {
             tracking.transaction_reads(&for_leader);
         }
-        // Without a key in the commands, the watched ones say where to compare them.
+        // If no command names a key, the first watched key selects the fragment.
         let key = key.or_else(|| Some(watched.first()?.key.clone())).unwrap_or_default();
         let answer = ask(session, reply.protocol, &watched, &for_leader, &key, writes).await;
         session.select(home);
@@ -257,7 +259,7 @@ pub(super) async fn exec_now(
         replies = answer;
     }
     let mut replies = replies.into_iter();
-    // Copied first: a command that waits must not borrow from the queue meanwhile.
+    // Copy the commands first: a command that waits must not keep borrowing from the queue.
     let mut others = Vec::new();
     let Ok(()) = for_this_node.for_each::<std::convert::Infallible>(|args| {
         others.push(args.from(0).collect::<Command>());
@@ -278,6 +280,7 @@ pub(super) async fn exec_now(
             session.ended_inside();
         }
     }
+    // The queued commands replaced the current command. Restore EXEC for the statistics.
     session.received(own_number);
     Ok(())
 }

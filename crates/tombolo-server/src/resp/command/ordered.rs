@@ -23,7 +23,7 @@ const STEP: usize = 512;
 
 pub(crate) fn range(session: &mut Session, args: Args<'_>, _: &mut Reply) -> CommandResult {
     let range = parse(args)?;
-    // Fails at once for a table without order, before the command has to wait.
+    // Probe the table, so that an unordered table fails before the command starts to wait.
     session.table.first(|_, _| ())?;
     Ok(Flow::Slow(Slow::Range(Box::new(range))))
 }
@@ -101,9 +101,10 @@ pub(crate) async fn range_in_steps(
             session.table.range(from, to, see)?;
         }
         count += step;
-        // Fewer records than asked for: the end of the range.
+        // Fewer records than requested means that the range is exhausted.
         let Some(last) = last else { break };
-        // The next step begins at the last key, whatever has been written or deleted around it.
+        // Resume after the last key, so that concurrent writes and deletes cannot shift the
+        // position.
         let end = if range.back { &mut range.to } else { &mut range.from };
         *end = Bound::Excluded(last);
         tokio::task::yield_now().await;

@@ -21,8 +21,8 @@ use crate::operate;
 /// Limit of the pauses that one connection holds.
 const MOST_PAUSES: usize = 1024;
 
-/// Longest pause in milliseconds. A pause holds up the writers of all nodes, so that a client that
-/// hangs must not hold it for ever.
+/// Longest pause in milliseconds. A pause holds up the writers of all nodes, so a hung client must
+/// not keep it for ever.
 pub(super) const LONGEST: i64 = 600_000;
 
 /// Pause of a table. It ends after its time, or when it is dropped.
@@ -55,7 +55,7 @@ pub(crate) fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     let time = time.ok_or_else(|| {
         Failure::Other(format!("ERR a pause takes 1 to {LONGEST} milliseconds, and then ends"))
     })?;
-    // Pauses that ended by their time are still in the list.
+    // Remove the pauses that have timed out, so that they do not count against the limit.
     session.pauses.retain(|pause| !pause.timer.is_finished());
     if session.pauses.len() >= MOST_PAUSES {
         return Err(Failure::other("ERR this connection has paused too often; UNPAUSE first"));
@@ -111,6 +111,7 @@ pub(crate) async fn execute_in_turn(
     waiting: &Command,
     reply: &mut Reply,
 ) -> CommandResult {
+    // The turn borrows the table, while `attempt` needs the whole session mutably.
     let table = session.table.clone();
     loop {
         session.shared.client_pause.ended().await;

@@ -15,7 +15,7 @@ use super::{
 };
 
 impl Spec {
-    /// Positions of the channels that a command of so many words sends to or listens to. True if
+    /// Returns the positions of the channel arguments in a command of `words` words, and true if
     /// they are patterns.
     pub(crate) fn channel_positions(&self, words: usize) -> (Range<usize>, bool) {
         match self.name {
@@ -34,8 +34,8 @@ pub(crate) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     Ok(Flow::Next)
 }
 
-/// PUBLISH and SPUBLISH in a script. The message is sent after the script, so that its receivers
-/// are not known yet.
+/// PUBLISH and SPUBLISH in a script. The message is sent after the script, so the reply counts no
+/// receivers.
 pub(crate) fn publish_inside(
     _: &mut Transaction,
     args: Args<'_>,
@@ -85,8 +85,8 @@ fn listen(kind: Kind, session: &mut Session, args: Args<'_>, reply: &mut Reply) 
             Ok(true) => added.push(name),
             Ok(false) => {}
             Err(error) => {
-                // An error takes the place of all confirmations, so none of the subscriptions may
-                // stay.
+                // The error replaces all confirmations, so undo the subscriptions that this command
+                // added.
                 added.iter().for_each(|name| session.listening.unsubscribe(kind, name));
                 return Err(Failure::Other(format!("ERR {error}")));
             }
@@ -138,7 +138,8 @@ fn stop_listening(
     }
     for name in &names {
         session.listening.unsubscribe(kind, name);
-        // No message of a channel may follow the confirmation of its end.
+        // Write pending messages first: no message may follow the unsubscribe confirmation of its
+        // channel.
         let mut come = Reply::new(reply.protocol);
         session.listening.write(&mut come, usize::MAX);
         reply.raw(come.bytes());
@@ -148,7 +149,7 @@ fn stop_listening(
     Ok(Flow::Next)
 }
 
-/// Number of subscriptions that a confirmation reports. Shard channels are counted by themselves.
+/// Number of subscriptions that a confirmation reports. Shard channels are counted separately.
 fn confirmed(kind: Kind, session: &Session) -> usize {
     let count = |kind| session.listening.count(kind);
     match kind {
@@ -194,7 +195,7 @@ fn list(kind: Kind, session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     let mut is_wanted = |name: &[u8]| matcher.as_mut().is_none_or(|matcher| matcher.matches(name));
     let found: Vec<&[u8]> = topics
         .keys()
-        // Topics of other kinds are no channels of this one.
+        // Skip the topics that belong to another kind of channel.
         .filter_map(|topic| kind.channel(topic))
         .filter(|name| is_wanted(name))
         .collect();

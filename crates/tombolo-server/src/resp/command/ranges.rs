@@ -13,7 +13,8 @@ use super::{
     strings,
 };
 
-/// Longest value that SETRANGE makes in a transaction, whatever the settings of the asked node say.
+/// Maximum length of a value that SETRANGE creates in a transaction, regardless of the node's
+/// settings.
 const MOST: usize = 64 << 20;
 
 pub(crate) fn getrange(
@@ -33,7 +34,7 @@ pub(crate) fn getrange(
 
 /// The bytes from `start` to `end`, both included. Negative numbers count from the end.
 fn part(value: &[u8], start: i64, end: i64) -> &[u8] {
-    // Both could be before the first byte, where they would be cut to the same place.
+    // Check before clamping: if both offsets lie before the first byte, both would become 0.
     if start < 0 && end < 0 && start > end {
         return &[];
     }
@@ -97,7 +98,8 @@ impl SetRange {
         held.map_or(0, <[u8]>::len).max(self.offset + self.bytes.len())
     }
 
-    /// Writes the range into `held`, on condition that the key still holds that.
+    /// Returns an operation that writes the range into `held`, provided that the key still holds
+    /// `held`.
     fn over(&self, held: Option<&[u8]>) -> AtomicOp {
         let mut value = held.unwrap_or_default().to_vec();
         let end = self.offset + self.bytes.len();
@@ -113,7 +115,8 @@ impl SetRange {
     }
 }
 
-/// Replaces the value by a changed copy. Starts again if another client has changed it meanwhile.
+/// Replaces the value with a modified copy. Retries if another client has changed the value
+/// meanwhile.
 pub(crate) async fn write_now(
     session: &mut Session,
     range: SetRange,
@@ -122,7 +125,8 @@ pub(crate) async fn write_now(
     let ack = session.shared.settings.ack;
     let timeout = session.shared.settings.ack_timeout;
     let mut held = session.table.get(&range.key).map(|value| (*value).into());
-    // An attempt fails only because another client has written, so some client always gets on.
+    // An attempt fails only if another client's write succeeded, so some client always makes
+    // progress.
     loop {
         let op = range.over(held.as_deref());
         let length = range.length_over(held.as_deref());
@@ -133,7 +137,7 @@ pub(crate) async fn write_now(
                 reply.count(length);
                 return Ok(());
             }
-            // The answer has the value that is there now, so the next attempt needs no read.
+            // The answer carries the current value, so the next attempt needs no read.
             Ok((_, AtomicResult::Unmet(holds))) => held = holds,
             Err(AtomicError::Timeout(lacking)) => {
                 return Err(Failure::Other(refusal(&lacking, timeout)));

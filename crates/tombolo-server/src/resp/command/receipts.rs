@@ -46,7 +46,7 @@ fn parse(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
         b"stable" => Ack::Stable,
         number => {
             let nodes = parse_i64(number).and_then(|nodes| usize::try_from(nodes).ok());
-            // This node counts and has the write, so 0 would ask for nothing.
+            // The count includes this node, which already has the write, so 0 is meaningless.
             let nodes = nodes.filter(|nodes| *nodes > 0);
             Ack::Count(nodes.ok_or_else(|| {
                 let word = quoted(word, 128);

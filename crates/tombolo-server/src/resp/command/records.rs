@@ -16,7 +16,8 @@ use super::{
 
 /// Records of the selected table, or of a transaction on it.
 pub(crate) trait Records {
-    /// The time in milliseconds since the Unix epoch. In a transaction it stands still.
+    /// Returns the time in milliseconds since the Unix epoch. Within a transaction the time is
+    /// frozen.
     fn now(&self) -> u64;
 
     /// Calls `look` with the record of a key.
@@ -26,10 +27,10 @@ pub(crate) trait Records {
         look: impl FnOnce(Option<RawRecord<'_>>) -> R,
     ) -> Result<R, Failure>;
 
-    /// True if the key holds something.
+    /// True if the key exists, with any type.
     fn holds(&mut self, key: &[u8]) -> Result<bool, Failure>;
 
-    /// Shows the value of a key. In a bag these are all objects of the key.
+    /// Calls `see` with the value of a key, or in a bag with each object of the key.
     fn each_value(&mut self, key: &[u8], see: impl FnMut(&[u8])) -> Result<(), Failure>;
 
     fn put(&mut self, key: &[u8], value: &[u8], expires: Option<u64>) -> Result<(), Failure>;
@@ -48,8 +49,8 @@ pub(crate) trait Records {
         choose: impl FnOnce(Option<RawRecord<'_>>) -> (Change, R),
     ) -> Result<R, Failure>;
 
-    /// Moves a value to another key. Returns false if that key holds a value which must stay, and
-    /// `None` if there is nothing to move.
+    /// Moves a value to another key. Returns false if the destination exists and must not be
+    /// replaced, and `None` if the source is missing.
     fn rename(&mut self, from: &[u8], to: &[u8], replace: bool) -> Result<Option<bool>, Failure>;
 
     /// Executes an atomic operation, and writes its reply.
@@ -211,7 +212,7 @@ impl Records for Transaction {
         if !replace && self.holds(to)? {
             return Ok(Some(false));
         }
-        // The delete comes first, so that a value that is renamed to its own key stays.
+        // Delete before writing, so that renaming a key to itself keeps the value.
         Transaction::delete(self, from)?;
         Transaction::put(self, to, &value, expires)?;
         Ok(Some(true))
@@ -221,6 +222,7 @@ impl Records for Transaction {
         let AtomicOperation { op, answer } = operation;
         let outcome: AtomicResult = match Transaction::execute(self, &op) {
             Ok(outcome) => outcome,
+            // A refusal fails only this command, with the same error as outside a transaction.
             Err(TransactionError::Refused(refused)) => {
                 return Err(atomic::failure(refused.into(), answer));
             }

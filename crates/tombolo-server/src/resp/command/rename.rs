@@ -39,7 +39,7 @@ pub(crate) fn copy(records: &mut impl Records, args: Args<'_>, reply: &mut Reply
     let expect = match (args.get(3), args.len()) {
         (None, _) => Expect::Absent,
         (Some(word), 4) if word.eq_ignore_ascii_case(b"replace") => Expect::Anything,
-        // Reached only in transactions, which work in one table.
+        // The DB option gets here only in a transaction, which is limited to one table.
         (Some(word), _) if word.eq_ignore_ascii_case(b"db") => {
             return Err(Failure::other("ERR COPY works within the selected database only"));
         }
@@ -55,6 +55,7 @@ pub(crate) fn copy(records: &mut impl Records, args: Args<'_>, reply: &mut Reply
         return Ok(Flow::Next);
     };
     let expiry = expires.map_or(Expiry::Default, |at| Expiry::At(Millis(at)));
+    // Without REPLACE the destination must be absent, which only the leader can guarantee.
     let op = atomic::put(args.at(2), &value, expect, expiry);
     records.execute(AtomicOperation { op, answer: Answer::Whether }, reply)
 }

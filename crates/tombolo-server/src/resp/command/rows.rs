@@ -3,7 +3,7 @@
 //!
 //! A row has the parts of [`Spec`]: name, number of words, flags, positions of the keys, group,
 //! arguments, summary, and the function that executes the command. `inside` names the function for
-//! MULTI and scripts. It is mostly the same one, compiled for a transaction.
+//! MULTI and scripts. That is usually the same generic function, instantiated for a transaction.
 
 use super::{
     acl, across, atomic,

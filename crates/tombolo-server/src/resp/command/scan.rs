@@ -30,7 +30,7 @@ impl<'a> Options<'a> {
         while let Some(word) = words.next() {
             let value = words.next().ok_or(Failure::Syntax)?;
             match word.to_ascii_lowercase().as_slice() {
-                // Every key matches a star, so there is nothing to test.
+                // Every key matches `*`, so that pattern needs no matcher.
                 b"match" => options.pattern = Some(value).filter(|pattern| *pattern != b"*"),
                 b"count" => options.count = parse_page_size(value)?,
                 b"type" => options.wanted = Some(value),
@@ -49,6 +49,7 @@ pub(super) fn parse_page_size(text: &[u8]) -> Result<usize, Failure> {
 }
 
 pub(super) fn parse_cursor(text: &[u8]) -> Result<u64, Failure> {
+    // Rust's parser would accept a leading `+`, which no cursor of this server has.
     let digits = std::str::from_utf8(text).ok().filter(|text| !text.starts_with('+'));
     let cursor = digits.and_then(|text| text.parse().ok());
     cursor.ok_or_else(|| Failure::other("ERR invalid cursor"))
@@ -63,7 +64,7 @@ pub(crate) fn scan(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
             begin_page(0, 0, reply);
             return Ok(Flow::Next);
         }
-        // All at once: there is no cursor for the keys of a bag.
+        // Return all keys at once, because there is no cursor over the keys of a bag.
         let pattern = options.pattern.unwrap_or(b"*").to_vec();
         return Ok(Flow::Slow(Slow::Keys { pattern, as_scan: true }));
     }
@@ -136,14 +137,14 @@ pub(super) fn each_key(
         if cursor == 0 {
             return Ok(());
         }
-        // Nothing interrupts a transaction, so it has to watch its time itself.
+        // Nothing can interrupt a transaction, so the scan must check the time limit itself.
         if transaction.time_left().is_zero() {
             return Err(Failure::other("ERR the table has too many keys for a transaction"));
         }
     }
 }
 
-/// Keys that match a pattern, on their way into a reply.
+/// Collector that writes the keys which match a pattern into a reply.
 struct Found<'p, 'r> {
     matcher: Matcher<'p>,
     reply: &'r mut Reply,
@@ -160,7 +161,7 @@ impl<'p, 'r> Found<'p, 'r> {
 
     fn see(&mut self, key: &[u8]) {
         self.seen += 1;
-        // The limit on comparisons is for each step, so that a table of any size can be searched.
+        // Reset the matcher's work limit at each step, so that a table of any size can be searched.
         if self.seen.is_multiple_of(bags::STEP) {
             self.matcher.go_on();
         }
@@ -170,7 +171,7 @@ impl<'p, 'r> Found<'p, 'r> {
         }
     }
 
-    /// Writes the head of the reply, whose keys are counted by now.
+    /// Inserts the head of the reply, now that the number of keys is known.
     fn end(self, head: impl FnOnce(&mut Reply, usize)) -> CommandResult {
         if self.matcher.gave_up() {
             return Err(Failure::Pattern);

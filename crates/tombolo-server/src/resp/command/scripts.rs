@@ -1,6 +1,6 @@
 //! EVAL, EVALSHA and SCRIPT.
 //!
-//! Scripts are records of a table of their own, under their SHA1, so that every node knows them.
+//! Scripts are stored in a replicated table under their SHA1, so that every node knows them.
 
 use std::time::{Duration, Instant};
 
@@ -27,15 +27,15 @@ use crate::declare::{PATIENCE, declare};
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
 const SCRIPTS: &str = "tombolo:scripts";
-/// Limit of the scripts that the nodes keep.
+/// Maximum number of scripts that the cluster stores.
 const MOST: usize = 10_000;
-/// Time for which a script is kept that came with EVAL, from its latest use on. One that was loaded
-/// stays.
+/// Time for which a script sent with EVAL is kept after its last use. Scripts from SCRIPT LOAD do
+/// not expire.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// A script that has to be executed.
 pub(crate) struct Eval {
-    /// Text of the script, to keep it for EVALSHA. None for a function.
+    /// Source of the script, to be stored for EVALSHA. `None` for a function.
     source: Option<Vec<u8>>,
     command: Commands,
     /// A key of the fragment that the script works on.
@@ -44,8 +44,8 @@ pub(crate) struct Eval {
 }
 
 impl Eval {
-    /// Lets the script run in the selected table, for a client that has selected the database with
-    /// the number `selected`.
+    /// Runs the script in the session's table. `selected` is the database number that the client
+    /// has selected.
     async fn run(&self, session: &mut Session, selected: Option<u8>) -> Result<Replies, Failure> {
         let protocol = session.client.details().protocol;
         let rights = session.rights();
@@ -92,18 +92,19 @@ impl Shared {
         let kept = KEPT.as_millis() as u64;
         let is_fresh = self
             .script(lua::sha1_of(source).as_bytes())
-            // Renewed once half of the time is over. To write at each call would cost more than
-            // most scripts.
+            // Renew only after half of the lifetime: a write per call would cost more than most
+            // scripts.
             .is_some_and(|known| known.expires().is_none_or(|expires| expires > now + kept / 2));
         if !is_fresh {
-            // Without the record, EVALSHA is refused, and clients send the whole script again.
+            // Ignore a failure: EVALSHA is then refused, and clients fall back to sending the whole
+            // script.
             let _ = self.keep_script(source, Some(now + kept)).await;
         }
     }
 }
 
-/// Returns a command with the text of the script or function that it names, so that the leader need
-/// not know it. `None` if the command names none, or a script that nobody knows.
+/// Rewrites a command to include the source of the script or function that it names, for the
+/// leader. Returns `None` if the command names no script, or an unknown one.
 pub(super) fn with_source(
     session: &Session,
     spec: &Spec,
@@ -127,7 +128,7 @@ pub(super) fn only_reads(session: &Session, spec: &Spec, args: Args<'_>) -> bool
         || args.at(0).eq_ignore_ascii_case(b"eval") && lua::only_reads(args.at(1))
 }
 
-/// Returns the text of the script that a command brings along.
+/// Returns the script source that a command contains, if any.
 pub(super) fn source_in<'a>(spec: &Spec, args: Args<'a>) -> Option<&'a [u8]> {
     match spec.name {
         "eval" | "eval_ro" => args.get(1),
@@ -165,7 +166,7 @@ pub(crate) fn evalsha_ro(session: &mut Session, args: Args<'_>, _: &mut Reply) -
 }
 
 fn start(source: Vec<u8>, args: Args<'_>, only_reads: bool) -> CommandResult {
-    // Parsed here only for its errors and for the first key. The leader parses the words again.
+    // Parse only to validate and to find the first key. The leader parses the arguments again.
     let script = parse(&source, args)?;
     // A script that only reads runs on this node, without a round trip to the leader.
     let only_reads = only_reads || lua::only_reads(&source);
@@ -191,7 +192,7 @@ pub(super) async fn eval_now(
     eval: Eval,
     reply: &mut Reply,
 ) -> Result<(), Failure> {
-    // Kept before the script runs, so that EVALSHA works once the client has the reply.
+    // Store the script before running it, so that EVALSHA works once the client has the reply.
     if let Some(source) = &eval.source {
         session.shared.note_use(source).await;
     }
@@ -201,7 +202,7 @@ pub(super) async fn eval_now(
     if let Some(tracking) = &mut session.tracking {
         tracking.script_ended(own);
     }
-    // The script works in another database than the client.
+    // The script selected another database before its first access, so run it again there.
     if let Err(Failure::Elsewhere(number)) = replies {
         let table = session.shared.open_database(number).await?;
         session.select(Selected { table, number: Some(number) });
@@ -245,7 +246,7 @@ pub(crate) fn eval_ro_inside(
     run(transaction, caller, &parse(args.at(1), args)?, true, reply)
 }
 
-/// An EVALSHA in a transaction whose script nobody knew when it was queued.
+/// Fails an EVALSHA in a transaction: its script was unknown when the command was queued.
 pub(crate) fn evalsha_inside(
     _: &mut Transaction,
     _: &Caller,
@@ -255,7 +256,7 @@ pub(crate) fn evalsha_inside(
     Err(Failure::NoScript)
 }
 
-/// Runs a script in a transaction. One that ends with an error has written nothing.
+/// Runs a script in a transaction. If the script fails, its writes are rolled back.
 pub(super) fn run(
     transaction: &mut Transaction,
     caller: &Caller,
@@ -266,9 +267,10 @@ pub(super) fn run(
     let only_reads = only_reads || lua::only_reads(script.source);
     let until = Instant::now() + transaction.time_left();
     caller.begins_script();
-    // A script that fails must leave nothing behind. In a transaction, the commands before it stay.
+    // A failing script is rolled back to this point. Earlier commands of the transaction keep their
+    // effect.
     let savepoint = transaction.savepoint();
-    // A script can catch the errors of its commands, but not these: they end it.
+    // A script can catch the errors of its commands, but a failure stored here always ends it.
     let mut fatal = None;
     let mut messages = Vec::new();
     let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
@@ -295,6 +297,7 @@ pub(super) fn run(
         transaction.roll_back_to(savepoint);
         Failure::Other(text)
     })?;
+    // Messages are handed on only now, so that a failed script publishes nothing.
     reply.messages = messages;
     Ok(Flow::Next)
 }
@@ -334,7 +337,7 @@ pub(crate) fn kill(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandRe
     Ok(Flow::Next)
 }
 
-/// True for a mode of a FLUSH command. Both do the same here.
+/// True for ASYNC or SYNC, the modes of a FLUSH command. Both behave the same here.
 pub(super) fn is_mode(word: &[u8]) -> bool {
     word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync")
 }
@@ -346,7 +349,7 @@ pub(crate) fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     if let Some(table) = session.shared.scripts() {
         let mut names = Vec::new();
         table.for_each(|sha1, _| names.push(sha1.to_vec()));
-        // The names are gathered first, so that the walk does not wait for the writes.
+        // Collect the names first, so that no delete runs during the walk over the table.
         for sha1 in names {
             if let Some(receipt) = table.delete(&sha1)? {
                 session.wrote_to(table.clone(), receipt);

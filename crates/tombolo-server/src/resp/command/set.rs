@@ -57,14 +57,14 @@ impl<'a> Options<'a> {
                 expiry = Some((kind, words.next().ok_or(Failure::Syntax)?));
             }
         }
-        // Evaluated last, because Redis reports a syntax error anywhere in the options first.
+        // Evaluate the expiry last, because Redis reports any syntax error in the options first.
         if let Some((kind, time)) = expiry {
             options.expires = Some(kind.positive(time, now, "set")?);
         }
         Ok(options)
     }
 
-    /// Sets the condition. As in Redis it may be repeated, but there is only one.
+    /// Sets the condition. As in Redis, a condition may be repeated, but not combined with another.
     fn require(&mut self, condition: Condition<'a>) -> Result<(), Failure> {
         let is_new = self.condition == Condition::Always || self.condition == condition;
         self.condition = condition;
@@ -86,7 +86,7 @@ impl<'a> Options<'a> {
         let expiry = match self.expires {
             Some(at) => tombolo::raw::Expiry::At(Millis(at)),
             None if self.keep_ttl => tombolo::raw::Expiry::Keep,
-            // Without an option, SET takes the expiry of the old value away.
+            // Without an expiry option, SET discards the expiry of the old value.
             None => tombolo::raw::Expiry::Default,
         };
         let op = AtomicOp { tell_previous: self.get, ..atomic::put(key, value, expect, expiry) };
@@ -97,6 +97,7 @@ impl<'a> Options<'a> {
 /// Parses a SET whose outcome depends on the present record. Refuses any other.
 pub(crate) fn conditional(args: Args<'_>) -> Result<AtomicOperation, Failure> {
     let options = Options::parse(args, unix_millis())?;
+    // A plain SET needs no leader, so it must not join a group of atomic operations.
     let conditional = options.look_first().then(|| options.to_atomic(args.at(1), args.at(2)));
     conditional.ok_or(Failure::Syntax)
 }

@@ -15,7 +15,7 @@ use super::{
 pub(crate) struct Spec {
     /// Name in lower case. For subcommands with the command in front, as in `client|list`.
     pub(crate) name: &'static str,
-    /// Number of words, including the name. If negative, the minimum.
+    /// Number of words, including the name. A negative number gives the minimum, as in Redis.
     pub(crate) arity: i64,
     flags: u16,
     pub(crate) keys: Keys,
@@ -47,31 +47,31 @@ pub(crate) type RunByCaller = fn(&mut Transaction, &Caller, Args<'_>, &mut Reply
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Keys(pub(crate) i64, pub(crate) i64, pub(crate) i64);
 
-/// Reads the selected table.
+/// Flag: the command reads the selected table.
 pub(crate) const READ: u16 = 1;
-/// Writes to the selected table.
+/// Flag: the command writes to the selected table.
 pub(crate) const WRITE: u16 = 1 << 1;
-/// Takes the same short time however large the table is.
+/// Flag: the command takes constant, short time, however large the table is.
 pub(crate) const FAST: u16 = 1 << 2;
-/// Available before authentication.
+/// Flag: the command is available before authentication.
 pub(crate) const NO_AUTH: u16 = 1 << 3;
-/// Concerns the server rather than the data.
+/// Flag: the command administers the server rather than accessing data.
 pub(crate) const ADMIN: u16 = 1 << 4;
-/// Needs a table with one value per key.
+/// Flag: the command needs a table with one value per key, not a bag.
 pub(crate) const VALUES: u16 = 1 << 5;
-/// Happens only once in an island, so the leader executes it.
+/// Flag: the command must take effect only once per island, so the leader executes it.
 pub(crate) const LEADER: u16 = 1 << 6;
-/// Available to a client of RESP2 that has subscribed to channels.
+/// Flag: the command is available to a RESP2 client that has subscribed to channels.
 pub(crate) const LISTENING: u16 = 1 << 7;
-/// Executed at once also after MULTI, not queued.
+/// Flag: the command is executed immediately even after MULTI, and is not queued.
 pub(crate) const AT_ONCE: u16 = 1 << 8;
-/// Waits until there is something to take.
+/// Flag: the command blocks until there is an element to pop.
 pub(crate) const BLOCKING: u16 = 1 << 9;
-/// Its function works on keys of any type.
+/// Flag: the command's own function handles keys of any type.
 pub(crate) const ANY_TYPE: u16 = 1 << 10;
 
 impl Spec {
-    /// The name without the command in front.
+    /// Returns the name without the parent command: `list` for `client|list`.
     pub(crate) fn own_name(&self) -> &'static str {
         self.name.rsplit_once('|').map_or(self.name, |(_, own)| own)
     }
@@ -100,7 +100,7 @@ impl Spec {
         self.key_positions(args.len()).filter_map(move |at| args.get(at))
     }
 
-    /// Positions of the keys in a command of so many words.
+    /// Returns the positions of the keys in a command of `words` words.
     pub(crate) fn key_positions(&self, words: usize) -> impl Iterator<Item = usize> + use<> {
         let Keys(first, last, step) = self.keys;
         let last = if last < 0 { words as i64 + last } else { last };
@@ -132,16 +132,17 @@ impl Spec {
 
     /// The first key among the words of a command, if there is one.
     pub(crate) fn first_key<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
+        // The keys of a script follow its source and the number of keys.
         let place = if self.group == SCRIPTING { 3 } else { usize::try_from(self.keys.0).ok()? };
         args.get(place).filter(|_| place > 0)
     }
 
-    /// A subcommand whose fourth word is a key.
+    /// Declares the subcommand's fourth word as its key.
     pub(super) const fn on_key_of_table(self) -> Spec {
         Spec { keys: Keys(3, 3, 1), ..self }
     }
 
-    /// A subcommand whose third word is a key.
+    /// Declares the subcommand's third word as its key.
     pub(super) const fn on_key(self) -> Spec {
         Spec { keys: Keys(2, 2, 1), ..self }
     }
@@ -166,7 +167,7 @@ impl Spec {
         Spec { by_caller: Some(run), ..self }
     }
 
-    /// The command has these categories in place of that of its group.
+    /// Lists the command in these categories instead of its group's category.
     pub(super) const fn listed_in(self, categories: &'static [Category]) -> Spec {
         Spec { categories: Some(categories), ..self }
     }

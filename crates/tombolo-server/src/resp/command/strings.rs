@@ -18,7 +18,7 @@ pub(crate) fn mget(records: &mut impl Records, args: Args<'_>, reply: &mut Reply
     reply.array(args.len() - 1);
     for key in args.from(1) {
         read_value(records, key, reply)?;
-        // The reply becomes an error, so there is no use in reading on.
+        // An overflowed reply is replaced by an error, so stop reading.
         if reply.has_overflowed() {
             break;
         }
@@ -81,7 +81,7 @@ pub(crate) fn getex(
         NewExpiry::Never => None,
         NewExpiry::At(kind, time) => match kind.positive(time, now, "getex") {
             Ok(when) => Some(when),
-            // Redis looks at the time only if there is a value.
+            // Redis validates the expiry only if the key exists.
             Err(_) if !records.holds(key)? => {
                 reply.null();
                 return Ok(Flow::Next);

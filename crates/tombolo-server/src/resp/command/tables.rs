@@ -289,7 +289,7 @@ pub(crate) fn create(_: &mut Session, args: Args<'_>, _: &mut Reply) -> CommandR
 }
 
 fn parse_create(args: Args<'_>) -> Result<(String, Declaration, Option<u8>), Failure> {
-    // `check_name` refuses the replacement characters of what is not UTF-8.
+    // Invalid UTF-8 becomes replacement characters, which `check_name` refuses.
     let name = String::from_utf8_lossy(args.at(2)).into_owned();
     declare::check_name(&name).map_err(|text| Failure::Other(format!("ERR {text}")))?;
     let (changes, index) = parse_changes(args)?;
@@ -320,7 +320,8 @@ pub(crate) fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS, QUORUM, MAX_MEMORY, \
                        EVICT or INDEX, each with a value";
 
-/// Parses the options. Returns the database number, which is no part of a declaration, beside them.
+/// Parses the options of CREATE and ALTER. The database number is returned separately, because it
+/// is not part of a declaration.
 fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Failure> {
     let mut changes = DeclarationChanges::default();
     let mut index = None;

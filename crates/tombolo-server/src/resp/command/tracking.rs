@@ -23,22 +23,22 @@ use super::{
     spec::{READ, SCRIPTING, Spec, WRITE},
 };
 
-/// Limit of the prefixes of one client. Every changed key is compared with all of them.
+/// Maximum number of prefixes per client. Every changed key is compared with all of them.
 const PREFIXES: usize = 1024;
 
-/// The cache of a connection's client, as the server knows it.
+/// Server-side state of a connection that has CLIENT TRACKING on.
 pub(crate) struct Tracking {
     shared: Arc<Shared>,
     client: u64,
     options: Options,
     /// Choice of CLIENT CACHING for the next command or transaction.
     caching: Option<bool>,
-    /// The same for the current one.
+    /// Choice of CLIENT CACHING for the current command or transaction.
     current: Option<bool>,
     /// The selected table.
     followed: Arc<Followed>,
-    /// Keys of the running script, as they were before it. True for one that the client is a reader
-    /// of, once the script has ended.
+    /// Keys of the running script, with their versions before it ran. The flag is true if the key
+    /// must be tracked afterwards.
     script_keys: Vec<(Watched, bool)>,
 }
 
@@ -67,7 +67,8 @@ impl Tracking {
 
     /// True if the client caches what the current command reads.
     fn caches(&self) -> bool {
-        // With OPTIN only reads after CLIENT CACHING YES count, and without it all.
+        // With OPTIN, only reads after CLIENT CACHING YES are tracked. Otherwise reads are tracked
+        // by default.
         !self.options.broadcast && self.current.unwrap_or(!self.options.opt_in)
     }
 
@@ -92,32 +93,35 @@ impl Tracking {
         });
     }
 
-    /// Notes the keys that a script names. Only its end shows if it reads or writes them.
+    /// Records the keys that a script declares. Only its end reveals whether it reads or writes
+    /// them.
     fn script_begins(&mut self, spec: &Spec, args: Args<'_>) {
         let Followed { table, readers, .. } = &*self.followed;
         let note = |at| {
             let key = args.at(at);
-            // Otherwise the client would be told of its own write before the script has ended.
+            // With NOLOOP, stop tracking the key for now, or the script's own write would
+            // invalidate it.
             let has_read = self.options.skips_own && readers.forget(self.client, key);
             (Watched::new(table, key), has_read)
         };
         self.script_keys = key_positions(spec, args).map(note).collect();
     }
 
-    /// Notes a command of the script. As in Redis, any read counts for all keys that it names.
+    /// Records a command that the script ran. As in Redis, any read counts for all keys that the
+    /// script declares.
     pub(super) fn script_ran(&mut self, spec: &Spec) {
         if spec.has(READ) && self.caches() {
             self.script_keys.iter_mut().for_each(|(_, has_read)| *has_read = true);
         }
     }
 
-    /// Makes the client a reader of the keys that the script has read, and tells it of those that
-    /// have changed meanwhile. `own` is the latest write of the client.
+    /// Tracks the keys that the script has read, and invalidates those that changed meanwhile.
+    /// `own` is the client's latest write.
     pub(super) fn script_ended(&mut self, own: Option<Receipt>) {
         let Followed { table, readers, .. } = &*self.followed;
         for (before, _) in take(&mut self.script_keys).iter().filter(|(_, has_read)| *has_read) {
             let key = &before.key;
-            // Noted before the comparison, so that no change falls in between.
+            // Track the key before comparing versions, so that no change is missed in between.
             readers.note(&self.shared, self.client, table, key);
             if Watched::new(table, key) == *before {
                 continue;
@@ -197,7 +201,7 @@ impl Options {
         } else if self.broadcast && (self.opt_in || self.opt_out) {
             "ERR OPTIN and OPTOUT are not compatible with BCAST"
         } else {
-            // Each pair is compared once.
+            // Compare each prefix only with the later ones, so that each pair is checked once.
             let mut given = self.prefixes.iter().enumerate();
             return given.try_for_each(|(index, prefix)| {
                 check_overlap(prefix, "another provided", &self.prefixes[index + 1..])
@@ -266,7 +270,7 @@ pub(crate) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         options.join(&old.options)?;
     }
     if asks_for_all && !options.prefixes.iter().any(Vec::is_empty) {
-        // Every key begins with it.
+        // The empty prefix matches every key.
         options.prefixes.push(Vec::new());
     }
     session.client.details().cache =
@@ -280,9 +284,9 @@ fn enable(session: &mut Session, options: Options) {
     let shared = Arc::clone(&session.shared);
     let caches = &shared.changes.caches;
     let client = session.client.id;
-    // Counted first. Otherwise the table could be dropped as unwanted.
+    // Count the client first. Otherwise the table's task could see no interested client and stop.
     caches.enter();
-    // The old entry goes before the new one comes, because its end removes the prefixes.
+    // Drop the old tracking state first, because dropping it removes the client's prefixes.
     session.tracking = None;
     if options.broadcast {
         let prefixes = options.prefixes.clone();
@@ -313,7 +317,7 @@ pub(crate) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         b"no" => false,
         _ => return Err(Failure::Syntax),
     };
-    // Each mode has a default, and only the opposite of it can be asked for.
+    // CLIENT CACHING can only ask for the opposite of the mode's default.
     if chosen != tracking.options.opt_in {
         let (word, mode) = if chosen { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
         return Err(Failure::Other(format!(
@@ -325,7 +329,8 @@ pub(crate) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     Ok(Flow::Next)
 }
 
-/// Number that says for GETREDIR and TRACKINGINFO to whom changes are told.
+/// Returns the redirect target for GETREDIR and TRACKINGINFO: a client id, 0 for none, or -1 if
+/// tracking is off.
 fn redirect(session: &Session) -> i64 {
     match &session.tracking {
         None => -1,

@@ -10,7 +10,7 @@ use super::{
     CommandResult, Flow, Slow,
 };
 
-/// Limit of a wait, also when the client asks to wait for ever.
+/// Maximum duration of a wait, even if the client asks for no timeout.
 const LONGEST: Duration = Duration::from_secs(60);
 
 pub(crate) fn wait(_: &mut Session, args: Args<'_>, _: &mut Reply) -> CommandResult {
@@ -52,7 +52,7 @@ pub(crate) async fn wait_now(
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;
         let by = table.acknowledged_by(receipt).len();
-        // With writes to several tables, the one that the fewest peers have decides.
+        // With writes to several tables, report the lowest number of acknowledging peers.
         fewest = Some(fewest.map_or(by, |fewest: usize| fewest.min(by)));
     }
     reply.count(fewest.unwrap_or_else(|| session.shared.node.status().links.len()));

@@ -17,7 +17,7 @@ struct Kind {
     width: u32,
 }
 
-/// Result of an increment that leaves the range of its integer.
+/// Behaviour when a result does not fit into its integer type.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Overflow {
     Wrap,
@@ -31,7 +31,7 @@ enum Step {
     Add(i64, Overflow),
 }
 
-/// One operation, with the integer that it is about.
+/// One BITFIELD operation, with the type and offset of its integer.
 struct Operation {
     kind: Kind,
     offset: usize,
@@ -42,7 +42,7 @@ impl Kind {
     fn parse(text: &[u8]) -> Result<Kind, Failure> {
         let refusal = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
                        supported but i64 is.";
-        // Replies are signed numbers of 64 bits, which have no room for all of `u64`.
+        // Replies are signed 64-bit integers, which cannot hold every `u64`.
         let (signed, most) = match text.first() {
             Some(b'i' | b'I') => (true, 64),
             Some(b'u' | b'U') => (false, 63),
@@ -61,7 +61,7 @@ impl Kind {
         }
     }
 
-    /// The value that the lowest bits of a number stand for.
+    /// Wraps a number into the range of this integer type.
     fn wrap(self, value: i128) -> i64 {
         let size = 1_i128 << self.width;
         let wrapped = value.rem_euclid(size);
@@ -109,7 +109,7 @@ fn parse(args: Args<'_>) -> Result<Vec<Operation>, Failure> {
     while let Some(word) = words.next() {
         let first = words.next().ok_or(Failure::Syntax)?;
         let name = word.to_ascii_lowercase();
-        // OVERFLOW is no operation. It applies to all operations behind it.
+        // OVERFLOW is not an operation: it sets the behaviour of all later operations.
         if name == b"overflow" {
             overflow = match first.to_ascii_lowercase().as_slice() {
                 b"wrap" => Overflow::Wrap,
@@ -167,7 +167,7 @@ fn run(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, may_write: bool)
                 continue;
             }
             Step::Set(number, overflow) => {
-                // As in Redis, a negative number is a great one without a sign.
+                // As in Redis, a negative number is reinterpreted as a large unsigned one.
                 let number = match kind.signed {
                     true => i128::from(number),
                     false => i128::from(number as u64),

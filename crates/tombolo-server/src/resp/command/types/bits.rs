@@ -11,7 +11,7 @@ use super::{
     strings::{grow, string},
 };
 
-/// Number of bits that a string of Redis may have.
+/// Maximum number of bits in a Redis string.
 const MOST_BITS: i64 = 1 << 32;
 
 pub(super) fn parse_offset(text: &[u8]) -> Result<usize, Failure> {
@@ -47,7 +47,7 @@ pub(crate) fn setbit(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
     let new = parse_bit(args.at(3), "ERR bit is not an integer or out of range")?;
     let (mut value, expires) = string(at, args.at(1))?.unwrap_or_default();
     let old = bit(&value, index);
-    // A string is as long as its last bit needs, also if that is 0.
+    // The string grows to include the addressed bit, even if that bit is set to 0.
     grow(&mut value, index / 8 + 1)?;
     set_bit(&mut value, index, new);
     at.put(args.at(1), &value, expires)?;
@@ -62,7 +62,7 @@ pub(crate) fn getbit(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
     Ok(())
 }
 
-/// True if positions count bits, as the word after two positions says.
+/// Parses the unit of a range. Returns true for BIT, and false for BYTE, the default.
 fn counts_bits(word: Option<&[u8]>) -> Result<bool, Failure> {
     match word.map(<[u8]>::to_ascii_lowercase).as_deref() {
         None | Some(b"byte") => Ok(false),
@@ -71,7 +71,8 @@ fn counts_bits(word: Option<&[u8]>) -> Result<bool, Failure> {
     }
 }
 
-/// The bits between two positions. As in Redis an end before the first position is the first one.
+/// Returns the range of bits between two positions. As in Redis, an end before the string's
+/// beginning is clamped to position 0.
 fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
     if start < 0 && end < 0 && start > end {
         return 0..0;
@@ -89,7 +90,7 @@ pub(crate) fn bitcount(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) 
     };
     let within = match args.len() {
         2 => 0..value.len() * 8,
-        // With BYTE or BIT as a fifth word, which says what the range counts.
+        // The optional fifth word, BYTE or BIT, gives the unit of the range.
         4 | 5 => {
             let start = parse_integer(args.at(2))?;
             let end = parse_integer(args.at(3))?;
@@ -102,7 +103,7 @@ pub(crate) fn bitcount(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) 
 }
 
 fn count_ones(value: &[u8], within: Range<usize>) -> usize {
-    // Whole bytes are counted at once, the bits before and behind them one by one.
+    // Whole bytes are counted at once, and the bits before and after them one by one.
     let first = within.start.next_multiple_of(8).min(within.end);
     let last = (within.end / 8 * 8).max(first);
     let ones = |bits: Range<usize>| bits.filter(|index| bit(value, *index)).count();
@@ -114,7 +115,7 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
 pub(crate) fn bitpos(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
     let Some((value, _)) = string(at, args.at(1))? else {
-        // A missing string counts as one of zeros.
+        // A missing key counts as a string of zero bits.
         reply.integer(if wanted { -1 } else { 0 });
         return Ok(());
     };
@@ -129,13 +130,13 @@ pub(crate) fn bitpos(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
     let skipped = if wanted { 0 } else { u8::MAX };
     let mut index = within.start;
     while index < end_of_value && bit(&value, index) != wanted {
-        // Bytes without the wanted bit are passed as a whole.
+        // Skip whole bytes that do not contain the wanted bit.
         let is_skipped = index.is_multiple_of(8) && value[index / 8] == skipped;
         index += if is_skipped { 8 } else { 1 };
     }
     reply.integer(match index < end_of_value {
         true => index as i64,
-        // Without an end the string counts as followed by zeros.
+        // If no end is given, the string counts as padded with zeros.
         false if !wanted && end.is_none() && !is_empty => end_of_value as i64,
         false => -1,
     });
@@ -155,10 +156,10 @@ pub(crate) fn bitop(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
         _ => return Err(Failure::Syntax),
     };
     let mut result = string(at, args.at(3))?.unwrap_or_default().0;
-    // One after the other, because many large values could fill the memory.
+    // Read the sources one at a time, because many large values together could fill the memory.
     for key in args.from(4) {
         let mut value = string(at, key)?.unwrap_or_default().0;
-        // The shorter one counts as followed by zeros.
+        // The shorter operand is padded with zeros.
         let length = result.len().max(value.len());
         result.resize(length, 0);
         value.resize(length, 0);

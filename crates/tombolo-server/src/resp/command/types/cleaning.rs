@@ -1,8 +1,8 @@
-//! The end of collections that expired, and of members that lost their key to another type.
+//! Background removal of expired collections, and of members whose key now shows another type.
 //!
-//! Readers do not see them any more. The leader of each island deletes them once every member of
-//! the cluster is known to have the write that hides them. Until then another island may turn out
-//! to have renewed the collection in time.
+//! Readers no longer see these records. Each island's leader deletes them once every node is known
+//! to have the write that hides them. Until then, another island may turn out to have renewed the
+//! collection in time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,12 +20,12 @@ use super::deleting::STEP;
 
 /// Time between two rounds.
 const ROUND: Duration = Duration::from_secs(1);
-/// Most keys that a round ends.
+/// Maximum number of expired keys that one round processes.
 const MOST_ENDED: usize = 1_024;
 /// Number of keys that a round searches for members of several types.
 const SEARCHED: usize = 4_096;
-/// Number of tables for each of which the list of tables is made one round later. Thousands of
-/// tables at rest must not cost time in every round.
+/// The list of tables is reused for one more round per this many tables. So thousands of idle
+/// tables do not cost time in every round.
 const LISTED: usize = 256;
 /// Largest difference between two clocks, in milliseconds. The end of a collection is written that
 /// much later, so that a node with a fast clock does not decide for all.
@@ -33,7 +33,7 @@ const MAX_DRIFT: u64 = 1_000;
 
 /// Cleans all tables for as long as the server runs.
 pub(crate) async fn run(shared: Arc<Shared>) {
-    // Positions at which the searches go on.
+    // For each table, the scan cursor at which the next round resumes.
     let mut cursors: BTreeMap<String, u64> = BTreeMap::new();
     let mut rounds = tokio::time::interval(ROUND);
     loop {
@@ -43,6 +43,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         tables.retain(|it| it.takes_collections() && !it.collections().is_empty());
         cursors.retain(|name, _| tables.iter().any(|table| table.name() == name));
         clean_all(&tables, &mut cursors).await;
+        // Listing thousands of tables is costly, so the list is reused for several rounds.
         for _ in 0..repeats {
             rounds.tick().await;
             clean_all(&tables, &mut cursors).await;
@@ -53,7 +54,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 async fn clean_all(tables: &[RawTable], cursors: &mut BTreeMap<String, u64>) {
     for table in tables.iter().filter(|table| table.is_writable()) {
         let cursor = cursors.entry(table.name().to_owned()).or_default();
-        // If more has come to its end than one round cleans, the next one begins at once.
+        // If more keys have expired than one round handles, start the next round at once.
         while clean(table, cursor).await >= MOST_ENDED {}
     }
 }
@@ -61,7 +62,7 @@ async fn clean_all(tables: &[RawTable], cursors: &mut BTreeMap<String, u64>) {
 /// Cleans some keys of a table. Returns the number of those that have changed.
 async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
     let ended = table.collections().due(Millis(unix_millis() - MAX_DRIFT), MOST_ENDED);
-    // Only the keys are kept: clients go on writing until a collection has its turn.
+    // Keep only the keys: clients may change a collection before it is processed.
     let mut keys: BTreeSet<Vec<u8>> = ended.into_iter().map(|it| it.key().to_vec()).collect();
     *cursor = table.collections().scan(*cursor, SEARCHED, |it| {
         let has_string = || table.read(it.key(), |found| found.is_some());
@@ -71,7 +72,7 @@ async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
         }
     });
     if !keys.is_empty() {
-        // Perhaps no client has needed a leader yet.
+        // The table may have no leader yet, because no client has needed one.
         table.prepare_to_lead();
     }
     let mut changed = 0;
@@ -81,7 +82,8 @@ async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
         // A table that does not take writes now is cleaned later.
         while end_some(table, key).unwrap_or(false) {
             has_changed = true;
-            // The remains stay until the next round: they tell an expiry from an earlier delete.
+            // Keep the leftover records until the next round: they distinguish an expiry from an
+            // earlier delete.
             if is_ending {
                 break;
             }
@@ -102,8 +104,8 @@ fn is_stable(table: &RawTable, part: PartKey<'_>) -> bool {
     table.is_stable_everywhere(&part.to_bytes())
 }
 
-/// Does a step of ending a collection: marks it as ended, or deletes some of its remains. Returns
-/// true if it has written anything.
+/// Does one step of removing a collection: marks it as ended, or deletes some leftover records.
+/// Returns true if anything was written.
 fn end_some(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
     let Some(seen) = current(table, key) else { return Ok(false) };
     let ending = seen.lifetime().filter(|_| seen.expires().is_some());
@@ -113,7 +115,7 @@ fn end_some(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
         return Ok(false);
     }
     let done = table.transact_as_leader(|at: &mut Transaction| {
-        // Another thread may have written one of the remains anew, which must not be deleted.
+        // Another thread may have rewritten one of the leftover records, which must then stay.
         if !at.collection(key)?.is_some_and(|found| found.is_same(&seen)) {
             return Ok(());
         }
@@ -123,7 +125,7 @@ fn end_some(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
             }
             Some(_) => {}
             None => {
-                // The names of members may be long.
+                // Member names may be long, so the deletes may exceed the size limit of one batch.
                 at.allow_batches();
                 remains().try_for_each(|part| at.remove_part(part, None))?;
                 // The record of the lifetime hides the remaining members. So it is deleted last.
@@ -143,8 +145,8 @@ async fn drop_losers(table: &RawTable, key: &[u8]) -> Result<(), Failure> {
     let has_string = table.read(key, |found| found.is_some());
     let seen = current(table, key).filter(|it| has_losers(it, has_string));
     let Some(seen) = seen.filter(|_| table.is_stable_everywhere(key)) else { return Ok(()) };
-    // Nothing is dropped before every node has all records: one that is still on its way could
-    // change which type is shown.
+    // Drop nothing until every node has all records: a record still in transit could change which
+    // type is shown.
     for (number, (part, _)) in (1usize..).zip(seen.records()) {
         if !is_stable(table, part) {
             return Ok(());
@@ -153,7 +155,7 @@ async fn drop_losers(table: &RawTable, key: &[u8]) -> Result<(), Failure> {
             yield_now().await;
         }
     }
-    // The last holder frees all members in one step.
+    // Release the reference now, or dropping it later would free all members in one long step.
     drop(seen);
     if drop_some_losers(table, key)? {
         tracing::warn!(
@@ -169,10 +171,11 @@ async fn drop_losers(table: &RawTable, key: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns false if there is nothing to drop, or if another node leads.
+/// Deletes some members of the hidden types. Returns false if there are none, or if another node
+/// leads.
 fn drop_some_losers(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
     let done = table.transact_as_leader(|at: &mut Transaction| {
-        // The key may have changed since the look without the lock.
+        // Check again: the key may have changed since it was read without the lock.
         let has_string = at.read(key, |found| found.is_some())?;
         let found = at.collection(key)?.filter(|found| has_losers(found, has_string));
         let Some(found) = found else { return Ok(None) };
@@ -188,7 +191,7 @@ fn drop_some_losers(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// The type whose members readers see. Increments belong to the string beside them.
+/// Returns the type that readers see. If the key has a string, its increments count as part of it.
 fn shown_type(found: &Collection, has_string: bool) -> Option<CollectionType> {
     match has_string {
         true => Some(CollectionType::Counter),

@@ -41,12 +41,12 @@ pub(crate) fn read(
         }
         CollectionType::Counter => return Ok(None),
     };
-    // All fields of a hash may have expired by themselves.
+    // All fields of a hash may have expired individually, which leaves the content empty.
     let expires = found.expires().map(|at| at.0);
     Ok(Some((content, expires)).filter(|(content, _)| !content.is_empty()))
 }
 
-/// Writes a value in the place of whatever a key holds.
+/// Writes a value, replacing whatever the key holds.
 pub(crate) fn write(
     at: &mut Transaction,
     key: &[u8],
@@ -54,7 +54,7 @@ pub(crate) fn write(
     expires: Option<u64>,
 ) -> Result<(), Failure> {
     at.delete(key)?;
-    // A value whose time is over only takes the old one away.
+    // An already expired value only deletes the old one.
     if expires.is_some_and(|when| when <= at.now()) {
         return Ok(());
     }

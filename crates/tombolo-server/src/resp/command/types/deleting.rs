@@ -1,8 +1,8 @@
 //! DEL and UNLINK of large collections.
 //!
-//! Each member takes a write. In one step, a million of them would stop the node for seconds, and
-//! its peers would declare it down. So they are deleted in steps, between which other clients are
-//! served. The last step deletes whatever the key holds by then.
+//! Each member needs its own write. A million writes in one step would stall the node for seconds,
+//! and its peers would declare it down. So members are deleted in steps, and other clients are
+//! served in between. The last step deletes whatever the key holds by then.
 
 use tombolo::raw::Transaction;
 
@@ -37,7 +37,8 @@ pub(crate) async fn delete_in_steps(
     let mut deleted = 0;
     for key in args.from(1) {
         let size = size(session, key);
-        // Counted beforehand, so that the command ends although other clients keep adding members.
+        // Fix the number of steps now, so that the command ends even if other clients keep adding
+        // members.
         let steps = if size > LARGE { size / STEP } else { 0 };
         for _ in 0..steps {
             step(session, key, delete_some).await?;

@@ -49,7 +49,7 @@ pub(super) fn parse_time(
     when.ok_or(Failure::ExpireTime(command))
 }
 
-/// Writes a field that expires at `expires`. Deletes it if that time is over.
+/// Writes a field that expires at `expires`. Deletes it if that time has passed.
 pub(super) fn put_until(
     at: &mut Transaction,
     members: &Members,
@@ -65,7 +65,7 @@ pub(super) fn put_until(
     Ok(())
 }
 
-/// Changes the expiry of a field. Deletes the field if that time is over.
+/// Changes the expiry of a field. Deletes the field if that time has passed.
 pub(super) fn keep_until(
     at: &mut Transaction,
     members: &Members,
@@ -106,7 +106,7 @@ fn expire(
             continue;
         }
         keep_until(at, &members, PartKey::member(Hash, key, field), Some(when))?;
-        // As in Redis, 2 says that the time was over and the field is deleted.
+        // As in Redis, 2 means that the expiry was in the past and the field was deleted.
         reply.integer(if when <= at.now() { 2 } else { 1 });
     }
     Ok(())
@@ -147,7 +147,7 @@ pub(crate) fn hpersist(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) 
     Ok(())
 }
 
-/// Writes for each field what `show` makes of its expiry, given the time of now.
+/// Replies with `show(expiry, now)` for each requested field.
 fn tell(
     at: &mut Transaction,
     args: Args<'_>,

@@ -43,7 +43,7 @@ pub(crate) fn hgetdel(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
     let wanted = parse_fields(args, 2, 1)?;
     let key = args.at(1);
     let members = held(at, key, Hash)?;
-    // A field that is named twice is gone at the second time.
+    // If a field is named twice, its second occurrence replies with null.
     let mut taken = BTreeSet::new();
     reply.array(wanted.len());
     for field in wanted {
@@ -81,7 +81,7 @@ pub(crate) fn hgetex(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
 /// Options of HSETEX.
 #[derive(Debug, PartialEq, Eq)]
 struct Options {
-    /// True if all fields must exist already, and false if none may.
+    /// Condition on the fields: true if all must exist (FXX), false if none may exist (FNX).
     exist: Option<bool>,
     expiry: NewExpiry,
     /// Position of the word `FIELDS`.

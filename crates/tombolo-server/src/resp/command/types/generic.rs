@@ -13,8 +13,8 @@ use super::super::{
 use super::{Command, Done, numbers::parse_integer};
 use crate::collections::type_name;
 
-/// Finds the function of a command on strings, or on any type, for keys that hold a collection.
-/// Returns `None` if the usual function will do.
+/// Finds the variant of a string or generic command for keys that hold a collection. Returns `None`
+/// if the command's normal function applies.
 pub(crate) fn find(
     spec: &Spec,
     at: &mut Transaction,
@@ -52,26 +52,27 @@ pub(crate) fn find(
             reply.integer(at.delete(args.at(1))?.into());
             Ok(())
         },
-        // The key is taken, whatever it holds.
+        // The key exists, whatever its type, so SETNX fails.
         "setnx" => |_, _, reply| {
             reply.integer(0);
             Ok(())
         },
         "incrby" | "decrby" => {
-            // Redis looks at the number before it looks at the key.
+            // Redis validates the increment before it checks the key's type.
             spec.atomic.map(|parse| parse(args)).transpose()?;
             return Err(Failure::WrongType);
         }
-        // These replace whatever the keys hold. For MGET a key of another type counts as missing.
+        // The SET variants overwrite any type. MGET treats a key of another type as missing.
         "setex" | "psetex" | "mset" | "mget" => return Ok(None),
-        // All others of this group, such as DEL, work on any type.
+        // The remaining generic commands, such as DEL, work on any type.
         _ if spec.group == "generic" => return Ok(None),
         _ => return Err(Failure::WrongType),
     };
     Ok(Some(command))
 }
 
-/// The collection that readers see under a key: it has members, and there is no string.
+/// Returns the collection that readers see under a key: one that has members and is not hidden by a
+/// string.
 pub(super) fn shown(at: &mut Transaction, key: &[u8]) -> Result<Option<Arc<Collection>>, Failure> {
     let found = at.collection(key)?.filter(|found| found.members().is_some() && !found.is_number());
     match found {
@@ -125,18 +126,18 @@ fn persist(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// Replies with what `show` makes of the expiry, given the time of now.
+/// Replies with `show(expiry, now)`, or with -1 if the collection does not expire.
 fn ttl(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, show: fn(u64, u64) -> u64) -> Done {
     let key = args.at(1);
     let expires = shown(at, key)?.and_then(|found| found.expires()).map(|at| at.0);
     let now = at.now();
-    // A value that is about to expire has 0 left, and no negative time.
+    // A value that is about to expire reports 0, never a negative time.
     let left = expires.map(|when| i64::try_from(show(when.max(now), now)).unwrap_or(i64::MAX));
     reply.integer(left.unwrap_or(-1));
     Ok(())
 }
 
-/// Copies whatever a key holds to another, in the place of what that holds.
+/// Copies a key of any type, replacing whatever the destination holds.
 fn copy_key(at: &mut Transaction, from: &[u8], to: &[u8]) -> Done {
     at.delete(to)?;
     // A string is a single record. A collection has one for each member.
@@ -152,14 +153,14 @@ fn copy_key(at: &mut Transaction, from: &[u8], to: &[u8]) -> Done {
         let part = PartKey::member(members.of(), to, member.name());
         at.put_part(part, member.value(), expires)?;
     }
-    // The collection ends as a whole, and its members may end earlier.
+    // The collection has its own expiry, in addition to those of its members.
     if let Some(when) = found.expires() {
         at.set_expiry(to, Some(when.0))?;
     }
     Ok(())
 }
 
-/// Moves whatever a key holds. Returns false if the new key holds something that must stay.
+/// Moves a key of any type. Returns false if the destination exists and must not be replaced.
 fn move_key(at: &mut Transaction, args: Args<'_>, replace: bool) -> Result<bool, Failure> {
     let from = args.at(1);
     let to = args.at(2);
@@ -169,7 +170,7 @@ fn move_key(at: &mut Transaction, args: Args<'_>, replace: bool) -> Result<bool,
     if !replace && is_there(at, to)? {
         return Ok(false);
     }
-    // Renamed to its own name, the key would be deleted.
+    // Renaming a key to itself must do nothing, or the key would be deleted.
     if from != to {
         copy_key(at, from, to)?;
         at.delete(from)?;
@@ -219,7 +220,8 @@ fn encoding(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
         return Err(Failure::WrongType);
     };
     let mut sizes = members.iter().map(|member| member.name().len().max(member.value().len()));
-    // Redis's default limits. Programs only use the names to see if a value is small.
+    // These are Redis's default limits. Programs use the encoding only to see whether a value is
+    // small.
     let most = if members.of() == CollectionType::Hash { 512 } else { 128 };
     let is_small = members.len() <= most && sizes.all(|size| size <= 64);
     let is_number = |name: &[u8]| parse_i64(name).is_some();
@@ -256,7 +258,7 @@ pub(crate) fn msetnx(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
             return Ok(());
         }
     }
-    // The leader runs this as one transaction, so no key can have come in between.
+    // The leader runs MSETNX as one transaction, so no key can have appeared since the check.
     for pair in (1..args.len()).step_by(2) {
         at.put(args.at(pair), args.at(pair + 1), None)?;
     }
@@ -269,7 +271,7 @@ fn set(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let key = args.at(1);
     let options = Options::parse(args, at.now())?;
     match options.condition {
-        // Both look at the value.
+        // The options GET and IFEQ read the old value, which must be a string.
         _ if options.get => return Err(Failure::WrongType),
         Condition::IfEqual(_) => return Err(Failure::WrongType),
         Condition::IfAbsent => {
@@ -278,7 +280,7 @@ fn set(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
         }
         Condition::Always | Condition::IfPresent => {}
     }
-    // Read before the delete, which takes the expiry away.
+    // Read the expiry before the delete removes it.
     let kept = shown(at, key)?.and_then(|found| found.expires()).filter(|_| options.keep_ttl);
     at.delete(key)?;
     at.put(key, args.at(2), options.expires.or(kept.map(|at| at.0)))?;

@@ -1,7 +1,6 @@
-//! Places on the earth: sorted sets whose scores are positions.
+//! Geospatial commands, on sorted sets whose scores encode positions.
 //!
-//! A score has 52 bits: those of the latitude and of the longitude in turn, which Redis computes in
-//! the same way.
+//! A score interleaves the bits of latitude and longitude, 52 in all, exactly as in Redis.
 
 use tombolo::raw::{CollectionType::SortedSet, Transaction};
 
@@ -59,7 +58,7 @@ impl Position {
         let middle = |cell: u64, most: f64| {
             let size = 2.0 * most / f64::from(1 << STEPS);
             let low = -most + cell as f64 * size;
-            // Redis computes the middle in this way, too, and clients see its last digits.
+            // Use Redis's exact formula, because clients see even the last digits of the result.
             (low + (low + size)) / 2.0
         };
         let bits = score as u64;
@@ -72,26 +71,27 @@ impl Position {
     /// Distance to another position in metres, by the haversine formula.
     pub(super) fn distance(self, other: Position) -> f64 {
         let latitudes = [self.latitude, other.latitude].map(f64::to_radians);
-        // Redis converts before it subtracts, too, and clients see the last digits.
+        // Convert to radians before subtracting, as Redis does, so that the last digits match.
         let longitudes = [self.longitude, other.longitude].map(f64::to_radians);
         let u = ((latitudes[1] - latitudes[0]) / 2.0).sin();
         let v = ((longitudes[1] - longitudes[0]) / 2.0).sin();
         let a = u * u + latitudes[0].cos() * latitudes[1].cos() * v * v;
+        // Rounding can push the root above 1, for which `asin` would return NaN.
         2.0 * EARTH * a.sqrt().min(1.0).asin()
     }
 
-    /// The usual geohash: eleven characters.
+    /// Returns the standard geohash of eleven characters.
     fn geohash(self) -> String {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let cell = |value: f64, most: f64| {
             let share = (value + most) / (2.0 * most);
             (share * f64::from(1 << STEPS)) as u64
         };
-        // Other programs count latitudes from pole to pole.
+        // Standard geohashes use the full latitude range of ±90 degrees, unlike the scores.
         let bits = spread(cell(self.latitude, 90.0)) | spread(cell(self.longitude, 180.0)) << 1;
         let letter = |number: u32| {
             let shift = 52_i64 - i64::from(number + 1) * 5;
-            // The last letter has only two bits left. Redis makes it a zero, too.
+            // Only two bits are left for the last character, so Redis always writes `0` there.
             let index = if shift < 0 { 0 } else { bits >> shift & 0x1f };
             char::from(ALPHABET[index as usize])
         };
@@ -99,7 +99,7 @@ impl Position {
     }
 }
 
-/// Puts a zero before each of the lowest 32 bits.
+/// Spreads the low 32 bits over the even bit positions, with zeros in between.
 fn spread(bits: u64) -> u64 {
     (0..32).fold(0, |all, place| all | (bits >> place & 1) << (2 * place))
 }
@@ -137,12 +137,12 @@ pub(crate) fn geoadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
         words.push(position.to_score().to_string().into_bytes());
         words.push(args.at(place + 2).to_vec());
     }
-    // A position is a member of a sorted set whose score has both coordinates.
+    // A position is a sorted-set member whose score encodes both coordinates, so ZADD stores it.
     let command: Command = words.iter().map(Vec::as_slice).collect();
     sorted::zadd(at, command.args(), reply)
 }
 
-/// Writes the position of a member, in the digits that Redis has.
+/// Writes the position of a member, with the same precision as Redis.
 pub(super) fn reply_position(position: Position, reply: &mut Reply) {
     reply.array(2);
     for degrees in [position.longitude, position.latitude] {
@@ -183,7 +183,7 @@ pub(crate) fn geodist(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
     let members = held(at, args.at(1), SortedSet)?;
     let position = |name| members.get(name).map(|member| Position::of_score(member.score()));
     match position(args.at(2)).zip(position(args.at(3))) {
-        // Redis replies with four digits.
+        // Redis replies with four decimal places.
         Some((one, other)) => reply.text(&format!("{:.4}", one.distance(other) / unit)),
         None => reply.null(),
     }

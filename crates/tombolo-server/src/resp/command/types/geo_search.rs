@@ -1,4 +1,4 @@
-//! Searches for places: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS.
+//! Geospatial searches: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS.
 
 use tombolo::raw::{CollectionType::SortedSet, Member, Transaction};
 
@@ -65,7 +65,7 @@ fn float(text: Option<&[u8]>, refusal: &str) -> Result<f64, Failure> {
     parse_float(text.ok_or(Failure::Syntax)?).ok_or_else(|| Failure::other(refusal))
 }
 
-/// A length that must not be negative.
+/// Parses a length, which must not be negative.
 fn length(text: Option<&[u8]>, name: &str) -> Result<f64, Failure> {
     let length = float(text, &format!("ERR need numeric {name}"))?;
     let refusal = || Failure::Other(format!("ERR {name} cannot be negative"));
@@ -112,7 +112,7 @@ impl<'a> Request<'a> {
                 }
                 b"store" if old => self.store = Some((optional_key(words.next())?, false)),
                 b"storedist" if old => self.store = Some((optional_key(words.next())?, true)),
-                // GEOSEARCHSTORE has named its key before the options.
+                // In GEOSEARCHSTORE, STOREDIST takes no key: the destination precedes the options.
                 b"storedist" if self.store.is_some() => {
                     self.store = self.store.map(|(key, _)| (key, true));
                 }
@@ -156,11 +156,12 @@ impl<'a> Request<'a> {
             let distance = shape.distance(centre, Position::of_score(member.score()))?;
             Some(Found { member, distance })
         });
+        // ANY accepts arbitrary matches, so the search can stop as soon as it has enough.
         if self.any && self.descending.is_none() {
             return Ok(inside.take(self.count).collect());
         }
         let mut found: Vec<Found<'m>> = inside.collect();
-        // The nearest ones are wanted if not all are.
+        // If COUNT truncates the result, the nearest members must be kept, so sort by distance.
         if self.descending.is_some() || self.count < found.len() {
             found.sort_by(|one, other| one.distance.total_cmp(&other.distance));
         }
@@ -242,7 +243,7 @@ pub(crate) fn geosearchstore(at: &mut Transaction, args: Args<'_>, reply: &mut R
     request.options(&members, args.from(3), false)?.answer(at, &members, reply)
 }
 
-/// Searches around a position, whose radius and unit are the words from `radius` on.
+/// Searches around a position. The radius is the argument at index `radius`, followed by its unit.
 fn around(
     at: &mut Transaction,
     args: Args<'_>,
@@ -251,7 +252,7 @@ fn around(
     radius: usize,
 ) -> Done {
     let members = held(at, args.at(1), SortedSet)?;
-    // Without members only the destination matters, which becomes empty, too.
+    // An empty source gives an empty result, so a STORE destination is deleted.
     if members.is_empty() {
         match Request::new().options(&members, args.from(radius + 2), true)?.store {
             Some((destination, _)) => {

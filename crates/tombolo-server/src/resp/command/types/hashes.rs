@@ -81,7 +81,7 @@ pub(crate) fn hgetall(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
         reply.bulk(member.value());
     };
     let (start, count) = reply_fields(at, args.at(1), reply, see)?;
-    // Only the walk knows how many fields are visible.
+    // The number of unexpired fields is known only after the walk, so the header is inserted last.
     reply.put_before(start, |reply| reply.map(count));
     Ok(())
 }
@@ -100,10 +100,11 @@ pub(crate) fn hvals(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
-/// Number of fields up to which Redis keeps them in the order of their writes. Programs rely on it.
+/// Hash size up to which Redis keeps fields in insertion order. Programs rely on that order.
 pub(super) const ORDERED: usize = 128;
 
-/// Writes something of every field. Returns where that begins, and the number of fields.
+/// Calls `see` to write each visible field. Returns the reply offset of the first field, and the
+/// number of fields.
 fn reply_fields(
     at: &mut Transaction,
     key: &[u8],
@@ -143,7 +144,7 @@ pub(crate) fn hexists(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
 }
 
 pub(crate) fn hlen(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
-    // As in Redis, fields that have expired by themselves count until they are deleted.
+    // As in Redis, individually expired fields count until they are deleted.
     reply.count(held(at, args.at(1), Hash)?.len());
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! HyperLogLogs: counts of distinct elements in strings of 12 KB.
+//! HyperLogLogs: estimates of the number of distinct elements, in strings of 12 KB.
 //!
-//! The strings have Redis's dense form, so that those of Redis can be read and used by it. Redis's
-//! sparse form is read, but not written.
+//! The strings use Redis's dense encoding, so they can be exchanged with Redis. Redis's sparse
+//! encoding is read, but never written.
 
 use tombolo::raw::Transaction;
 
@@ -19,7 +19,8 @@ const SPARSE: u8 = 1;
 
 const INVALID: &str = "WRONGTYPE Key is not a valid HyperLogLog string value.";
 
-/// The greatest number of leading zeros that each register has seen, plus one.
+/// Registers of a HyperLogLog. Each holds the longest run of trailing zeros among its hashes, plus
+/// one.
 struct Registers(Vec<u8>);
 
 impl Registers {
@@ -74,7 +75,7 @@ impl Registers {
             let bit = index * REGISTER_BITS;
             let word = u16::from(*count) << (bit % 8);
             registers[bit / 8] |= word as u8;
-            // Behind the last register there is no further byte.
+            // Touch the next byte only if bits spill over: no byte follows the last register.
             if word > 0xff {
                 registers[bit / 8 + 1] |= (word >> 8) as u8;
             }
@@ -86,7 +87,7 @@ impl Registers {
     fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur(element);
         let register = &mut self.0[hash as usize % REGISTERS];
-        // The highest bit ends the count in any case.
+        // A sentinel bit above the hash bounds the count of trailing zeros.
         let count = ((hash >> INDEX_BITS) | 1 << (64 - INDEX_BITS)).trailing_zeros() as u8 + 1;
         let grows = count > *register;
         *register = count.max(*register);
@@ -114,7 +115,7 @@ impl Registers {
     }
 }
 
-/// The register with an index.
+/// Reads the six-bit register at `index`.
 fn read(registers: &[u8], index: usize) -> u8 {
     let bit = index * REGISTER_BITS;
     let next = registers.get(bit / 8 + 1).copied().unwrap_or(0);
@@ -123,8 +124,8 @@ fn read(registers: &[u8], index: usize) -> u8 {
 }
 
 fn sigma(mut x: f64) -> f64 {
-    // A series of Ertl's estimator, summed until further terms change nothing. At 1 all registers
-    // are empty, and it has no limit.
+    // This series of Ertl's estimator is summed until it converges. At 1, when all registers are
+    // empty, it diverges.
     if x == 1.0 {
         return f64::INFINITY;
     }
@@ -142,7 +143,7 @@ fn sigma(mut x: f64) -> f64 {
 }
 
 fn tau(mut x: f64) -> f64 {
-    // As in `sigma`. Both ends have no terms.
+    // This series is also summed until it converges. At 0 and 1 its value is 0.
     if x == 0.0 || x == 1.0 {
         return 0.0;
     }
@@ -209,7 +210,7 @@ pub(crate) fn pfadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
-/// The registers of several keys together.
+/// Returns the union of the HyperLogLogs under several keys.
 fn merged<'a>(
     at: &mut Transaction,
     keys: impl Iterator<Item = &'a [u8]>,

@@ -1,4 +1,4 @@
-//! Commands that take elements of one list of several, and their blocking forms.
+//! LMOVE, LMPOP and the other list commands on several keys, and their blocking forms.
 
 use tombolo::raw::{CollectionType::List, Transaction};
 
@@ -36,11 +36,12 @@ fn move_element(
     if list.is_empty() {
         return Ok(false);
     }
-    // Checked before an element is taken: in a transaction, what a command wrote before its error
-    // stays.
+    // Check the destination's type before popping: in a transaction, a failed command's writes are
+    // not undone.
     held(at, destination, List)?;
     if source == destination && list.len() == 1 {
-        // Nothing moves. Without its only element the list would lose its expiry.
+        // Rotating a single element changes nothing. Popping it would delete the list and its
+        // expiry.
         list.iter().for_each(|element| reply.bulk(element.value()));
         return Ok(true);
     }

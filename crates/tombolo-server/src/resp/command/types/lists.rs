@@ -43,7 +43,7 @@ pub(super) fn push<'a>(
     let list = held_to_add(at, key, List)?;
     let mut last = end.of(&list).map(|member| member.name().to_vec());
     for element in elements {
-        // Names give the order of a list, so each follows from the one before.
+        // Element names determine the list's order, so each name is derived from the previous one.
         let name = at.pushed_name(last.as_deref(), end == End::Right);
         at.put_part(PartKey::member(List, key, &name), element, None)?;
         last = Some(name);
@@ -65,7 +65,7 @@ fn push_all(
         return Ok(());
     }
     push(at, key, end, args.from(2))?;
-    // The new length, without reading the list again.
+    // Compute the new length without reading the list again.
     reply.count(before + args.len() - 2);
     Ok(())
 }
@@ -115,7 +115,7 @@ fn pop_some(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, end: End) -
     let is_there = !held(at, args.at(1), List)?.is_empty();
     let elements = pop(at, args.at(1), end, count.unwrap_or(1))?;
     match count {
-        // Redis tells a missing list from one of which no element was wanted.
+        // Redis distinguishes a missing list (null) from a count of 0 (empty array).
         Some(_) if !is_there => reply.null_array(),
         Some(_) => reply.array(elements.len()),
         None if elements.is_empty() => reply.null(),
@@ -151,14 +151,14 @@ pub(crate) fn lrange(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
 /// The element with an index, which counts from the end if it is negative.
 fn element(list: &Held, index: i64) -> Option<Member<'_>> {
     let ranks = ranks(index, index, list.len());
-    // An index beyond the beginning would be taken for the first element.
+    // `ranks` would clamp an index before the list's beginning to the first element.
     let is_inside = index >= -(list.len() as i64);
     list.range(ranks).next().filter(|_| is_inside)
 }
 
 pub(crate) fn lindex(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let list = held(at, args.at(1), List)?;
-    // Redis looks at the index only if there is a list.
+    // Redis validates the index only if the list exists.
     if list.is_empty() {
         reply.null();
         return Ok(());
@@ -173,7 +173,7 @@ pub(crate) fn lindex(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
 pub(crate) fn lset(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let key = args.at(1);
     let list = held(at, key, List)?;
-    // Here, too, Redis looks at the index only if there is a list.
+    // Redis validates the index only if the list exists.
     if list.is_empty() {
         return Err(Failure::other("ERR no such key"));
     }
@@ -197,7 +197,7 @@ pub(crate) fn linsert(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
         reply.integer(if list.is_empty() { 0 } else { -1 });
         return Ok(());
     };
-    // An element goes behind the one before it.
+    // The new element is named after its predecessor. At the head there is none, so push instead.
     match rank + usize::from(is_after) {
         0 => push(at, key, End::Left, [args.at(4)].into_iter())?,
         next => {
@@ -216,7 +216,7 @@ pub(crate) fn lrem(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> D
     let element = args.at(3);
     let count = parse_integer(args.at(2))?;
     let list = held(at, key, List)?;
-    // As in Redis, 0 stands for all.
+    // As in Redis, a count of 0 removes all matches.
     let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
     let is_equal = |member: &Member<'_>| member.value() == element;
     let gone: Vec<Member<'_>> = match count < 0 {
@@ -248,7 +248,7 @@ pub(crate) fn ltrim(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
 struct Search {
     /// Number of the match to begin with. If negative, the search goes from the end.
     first: i64,
-    /// Number of matches to return, 0 for all. `None` asks for one alone.
+    /// Number of matches to return, 0 for all. `None` asks for a single match instead of an array.
     count: Option<usize>,
     /// Number of elements to compare.
     most: usize,
@@ -268,7 +268,7 @@ impl Search {
             match word.to_ascii_lowercase().as_slice() {
                 b"rank" => search.first = parse_rank(value)?,
                 b"count" => search.count = Some(count("COUNT")?),
-                // 0 stands for no limit.
+                // A MAXLEN of 0 means no limit.
                 b"maxlen" => {
                     search.most =
                         Some(count("MAXLEN")?).filter(|most| *most > 0).unwrap_or(usize::MAX);

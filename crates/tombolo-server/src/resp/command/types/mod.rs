@@ -50,8 +50,8 @@ pub(crate) type Command = fn(&mut Transaction, Args<'_>, &mut Reply) -> Done;
 /// Result of a command that has written its reply, or is refused.
 type Done = Result<(), Failure>;
 
-/// Returns true if [`execute`] has to execute a command on strings, because one of its keys holds
-/// something else, or a number with increments.
+/// Returns true if a string command must go through [`execute`], because one of its keys holds a
+/// collection or a counter with increments.
 pub(crate) fn concerns(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let table = &session.table;
     if table.collections().is_empty() || spec.typed.is_some() || spec.has(spec::AT_ONCE) {
@@ -77,7 +77,8 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         session.table.glance(|transaction| inside::command(spec, transaction, args, reply))?;
         for key in spec.keys_of(args) {
             let table = &session.table;
-            // This costs less than a look at the members, which may have expired just now.
+            // Checking the index is cheaper than inspecting the members, which may have just
+            // expired.
             let found = table.collections().has(key) || table.version(key).is_some();
             session.looked_up(found);
         }
@@ -95,6 +96,7 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     let run = |transaction: &mut Transaction| inside::alone(spec, transaction, args, reply, limit);
     match session.table.transact(args.at(1), run) {
         Err(failure) if large::is_needed(&failure) => {
+            // The command runs again in steps, so discard its partial reply.
             reply.truncate(start);
             Ok(Flow::Slow(Slow::Large(args.from(0).collect())))
         }
@@ -113,25 +115,27 @@ fn only_reads(spec: &Spec, args: Args<'_>) -> bool {
     matches!(spec.name, "sort" | "georadius" | "georadiusbymember") && !args.from(2).any(stores)
 }
 
-/// True for a command without a condition that the leader would have to decide.
+/// True if the command's arguments make it unconditional, so that it needs no leader.
 fn replaces(spec: &Spec, args: Args<'_>) -> bool {
     match spec.name {
         "restore" => args.from(4).any(|word| word.eq_ignore_ascii_case(b"replace")),
         "zadd" => !sorted::has_condition(args),
-        // Queues claim a job by ZREM of one member. The count of several is no use for that.
+        // Job queues claim a job by ZREM of one member, which needs the leader. With several
+        // members, the count cannot serve as a claim.
         "zrem" => args.len() > 3,
         "hsetex" => !fields::has_condition(args),
         _ => false,
     }
 }
 
-/// Returns the key that follows an option. The usual check of keys leaves these out.
+/// Returns the key that follows an option such as STORE. Refuses reserved keys, because the general
+/// check skips this position.
 fn optional_key(word: Option<&[u8]>) -> Result<&[u8], Failure> {
     let key = word.ok_or(Failure::Syntax)?;
     if key.starts_with(&RESERVED) { Err(Failure::Reserved) } else { Ok(key) }
 }
 
-/// The members under a key, as they were when the command looked.
+/// Snapshot of the members under a key, taken when the command read it.
 struct Held(Option<Arc<Collection>>);
 
 impl Deref for Held {
@@ -145,7 +149,7 @@ impl Deref for Held {
 /// Returns the members under a key, which may be none. Refuses a key of another type.
 fn held(at: &mut Transaction, key: &[u8], of: CollectionType) -> Result<Held, Failure> {
     let found = at.collection(key)?.filter(|found| found.members().is_some());
-    // Readers see a string and not the members beside it.
+    // A string hides any members under the same key, so the key's type is string.
     if at.is_set(key)? {
         return Err(Failure::WrongType);
     }
@@ -153,7 +157,7 @@ fn held(at: &mut Transaction, key: &[u8], of: CollectionType) -> Result<Held, Fa
     if held.is_empty() || held.of() == of { Ok(held) } else { Err(Failure::WrongType) }
 }
 
-/// Returns the members under a key to which others will be added.
+/// Returns the members under a key before an insert, and begins a new collection if there are none.
 fn held_to_add(at: &mut Transaction, key: &[u8], of: CollectionType) -> Result<Held, Failure> {
     let held = held(at, key, of)?;
     if held.is_empty() {

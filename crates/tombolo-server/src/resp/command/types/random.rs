@@ -13,8 +13,8 @@ use super::super::super::{
 
 /// Number and form of the random members that a command asks for.
 pub(super) struct Request {
-    /// Number of members. If negative, the same one may come several times. `None` asks for one
-    /// member alone.
+    /// Number of members. If negative, members may repeat. `None` asks for a single member instead
+    /// of an array.
     count: Option<i64>,
     /// True if each member comes with its value or score.
     pub(super) with_more: bool,
@@ -34,7 +34,7 @@ impl Request {
         if args.len() > 4 {
             return Err(Failure::Syntax);
         }
-        // The reply has two words for each member, and its length must fit a number.
+        // The reply has two items per member, and its length must fit into an `i64`.
         if with_more && count.unsigned_abs() > i64::MAX as u64 / 2 {
             return Err(Failure::other("ERR value is out of range"));
         }
@@ -42,7 +42,7 @@ impl Request {
     }
 }
 
-/// Writes random members, each by `see`.
+/// Writes random members to the reply, calling `see` for each.
 pub(super) fn reply(
     at: &Transaction,
     members: &Members,
@@ -65,7 +65,7 @@ pub(super) fn reply(
     };
     if count < 0 {
         for _ in 0..count.unsigned_abs() {
-            // The client may ask for any number of members. The limit of the reply ends that.
+            // The count is unbounded, so the loop also stops when the reply reaches its size limit.
             let Some(member) = any(at, members).filter(|_| !reply.has_overflowed()) else { break };
             show(member, reply);
         }
@@ -79,19 +79,19 @@ pub(super) fn reply(
     reply.put_before(start, |reply| reply.array(if flat { 2 * written } else { written }));
 }
 
-/// A random member, or the next one that has not expired by itself.
+/// Returns a random member. If that member has expired, returns the next unexpired one.
 fn any<'m>(at: &Transaction, members: &'m Members) -> Option<Member<'m>> {
     let first = below(members.len());
     let mut from_first = members.range(first..members.len()).chain(members.range(0..first));
     from_first.find(|member| at.shows(member))
 }
 
-/// Random ranks of `len` members, each once, at most `count` of them.
+/// Returns up to `count` distinct random ranks below `len`.
 pub(super) fn distinct(len: usize, count: usize) -> Vec<usize> {
     if count >= len {
         return (0..len).collect();
     }
-    // Floyd's algorithm: as many steps as ranks are wanted.
+    // Floyd's sampling algorithm needs only one step per wanted rank.
     let mut chosen = BTreeSet::new();
     for last in len - count..len {
         let rank = below(last + 1);
@@ -100,7 +100,7 @@ pub(super) fn distinct(len: usize, count: usize) -> Vec<usize> {
     chosen.into_iter().collect()
 }
 
-/// A random number below `end`, 0 if that is 0.
+/// Returns a random number below `end`, or 0 if `end` is 0.
 pub(super) fn below(end: usize) -> usize {
     if end == 0 { 0 } else { rand::random_range(0..end) }
 }

@@ -12,7 +12,7 @@ use super::{
 /// All words but the last are keys.
 const BUT_LAST: Keys = Keys(1, -2, 1);
 
-/// Categories of the commands that sort any of these types.
+/// ACL categories of SORT and SORT_RO.
 const SORTING: &[Category] =
     &[Category::Set, Category::SortedSet, Category::List, Category::Dangerous];
 

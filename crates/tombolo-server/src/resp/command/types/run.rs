@@ -1,5 +1,5 @@
-//! Neighbouring commands of a pipeline that the leader executes on members, such as HINCRBY. They
-//! travel as one call. Otherwise each would cost a round trip of its own.
+//! Batching of consecutive pipelined commands on collections, such as HINCRBY, into one call to the
+//! leader. Otherwise each command would cost its own round trip.
 
 use super::super::{
     super::{parser::Args, reply::Reply, session::Session},
@@ -7,12 +7,13 @@ use super::super::{
     lookup, refuse,
 };
 
-/// Commands that write and reply no more than they name, so that many fit into one transaction.
+/// Commands whose writes and replies are bounded by their arguments, so that many fit into one
+/// transaction.
 const SMALL: [&str; 6] = ["hincrby", "hincrbyfloat", "hsetnx", "zadd", "zincrby", "zrem"];
-/// Limits of such a command: its words, and their bytes.
+/// Maximum number of words in a batched command. `BYTES` limits their total size.
 const WORDS: usize = 16;
 const BYTES: usize = 2 * 1024;
-/// Limit of the commands in a run.
+/// Maximum number of commands in a run.
 const COMMANDS: usize = 128;
 
 /// Commands that the leader executes together, in their order.
@@ -23,7 +24,8 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Begins a run with a command that was checked. `None` if it has to travel alone.
+    /// Begins a run with an already checked command. Returns `None` if the command must be sent
+    /// alone.
     pub(super) fn begin(args: Args<'_>) -> Option<Run> {
         let mut run = Run::default();
         run.add(args).then_some(run)
@@ -33,11 +35,12 @@ impl Run {
         self.numbers.clone()
     }
 
-    /// Adds the next command of the client. Returns false, and has done nothing, if the command has
-    /// to wait for the others.
+    /// Adds the client's next command to the run. Returns false and changes nothing if the command
+    /// cannot join it.
     pub(crate) fn take(&mut self, session: &mut Session, args: Args<'_>) -> bool {
         let Some((number, spec)) = lookup::find(args.at(0)) else { return false };
-        // A command that is refused has to run by itself, which replies and logs the refusal.
+        // A forbidden command must take the normal path, which replies with the refusal and logs
+        // it.
         let taken = spec.takes(args.len())
             && session.permits(spec, args).is_ok()
             && !session.shared.large.holds(&session.table, spec, args)
@@ -62,12 +65,14 @@ impl Run {
 
     /// Asks the leader, and writes a reply for each command.
     pub(crate) async fn finish(self, session: &mut Session, reply: &mut Reply) {
-        // This node has checked the rights, and a table with collections has one fragment.
+        // The call needs no rights and no key: this node has checked the rights, and the table has
+        // one fragment.
         let call =
             Call::new(session, reply.protocol, &[], session.number, &[], &self.commands, &[]);
         match async { call?.ask_leader(session).await }.await {
             Ok(answers) => answers.iter().flatten().for_each(|answer| reply.raw(answer)),
             Err(failure) => {
+                // The client expects one reply per pipelined command, so the error is repeated.
                 for _ in &self.numbers {
                     refuse(session, &failure, reply.len(), reply);
                 }

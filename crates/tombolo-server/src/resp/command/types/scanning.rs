@@ -57,7 +57,7 @@ fn scan(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, of: CollectionT
             written += 1;
         }
     };
-    // As in Redis, a small hash comes at once, in the order of HGETALL.
+    // As in Redis, a small hash is returned in one page, in the order of HGETALL.
     let next = if of == CollectionType::Hash && cursor == 0 && members.len() <= ORDERED {
         members.by_age().into_iter().for_each(show);
         0

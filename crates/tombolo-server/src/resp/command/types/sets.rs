@@ -7,8 +7,8 @@ use tombolo::raw::{CollectionType::Set, PartKey, Transaction};
 use super::super::super::{failure::Failure, number::parse_i64, parser::Args, reply::Reply};
 use super::{Done, Held, held, held_to_add, numbers::parse_count, random};
 
-/// SADD. Also writes members that are there: otherwise a concurrent SREM on another node would
-/// remove them.
+/// Executes SADD. Existing members are written again: otherwise a concurrent SREM on another node
+/// would remove them.
 pub(crate) fn sadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let key = args.at(1);
     let members = held_to_add(at, key, Set)?;
@@ -67,7 +67,7 @@ pub(crate) fn smove(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> 
     let member = args.at(3);
     let source = held(at, from, Set)?;
     if source.is_empty() {
-        // As in Redis, the type of the destination does not matter then.
+        // As in Redis, the destination's type is not checked if the source is empty.
         reply.integer(0);
         return Ok(());
     }
@@ -122,7 +122,7 @@ enum Operation {
 }
 
 impl Operation {
-    /// The members that result, at most `most` of them.
+    /// Returns up to `most` members of the operation's result.
     fn apply(self, sets: &[Held], most: usize) -> Vec<&[u8]> {
         let Some((first, others)) = sets.split_first() else { return Vec::new() };
         match self {
@@ -166,7 +166,7 @@ fn combine(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, operation: O
     Ok(())
 }
 
-/// Stores the result under the first key, in the place of whatever it holds.
+/// Stores the result under the first key, replacing whatever that key holds.
 fn combine_and_store(
     at: &mut Transaction,
     args: Args<'_>,
@@ -176,7 +176,7 @@ fn combine_and_store(
     let key = args.at(1);
     let sets = sets(at, args.from(2))?;
     let members = operation.apply(&sets, usize::MAX);
-    // The sets do not change with this, so the key can be one of theirs.
+    // The source sets are snapshots, so the destination may also be a source.
     at.delete(key)?;
     held_to_add(at, key, Set)?;
     for member in &members {
@@ -234,7 +234,7 @@ pub(super) fn parse_intercard(args: Args<'_>) -> Result<(usize, usize), Failure>
         let limit = parse_i64(words.next().ok_or(Failure::Syntax)?);
         let limit = limit.and_then(|limit| usize::try_from(limit).ok());
         let limit = limit.ok_or_else(|| Failure::other("ERR LIMIT can't be negative"))?;
-        // As in Redis, 0 stands for no limit.
+        // As in Redis, a LIMIT of 0 means no limit.
         most = if limit == 0 { usize::MAX } else { limit };
     }
     Ok((keys, most))

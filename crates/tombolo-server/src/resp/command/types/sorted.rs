@@ -64,7 +64,7 @@ impl Options {
         Err(Failure::other(text))
     }
 
-    /// The score that a member gets, if the conditions let it.
+    /// Returns the member's new score, or `None` if the options forbid the write.
     fn decide(self, before: Option<f64>, score: f64) -> Result<Option<f64>, Failure> {
         let Some(before) = before else { return Ok((!self.only_present).then_some(score)) };
         // From here on the member exists.
@@ -85,8 +85,8 @@ fn parse_score(text: &[u8]) -> Result<f64, Failure> {
     parse_float(text).ok_or_else(|| Failure::other("ERR value is not a valid float"))
 }
 
-/// ZADD. Also writes members that have this score: otherwise a concurrent ZREM on another node
-/// would remove them.
+/// Executes ZADD. Members with an unchanged score are written again: otherwise a concurrent ZREM on
+/// another node would remove them.
 pub(crate) fn zadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let (options, first) = Options::parse(args)?;
     // As in Redis nothing is written if any score is wrong.
@@ -99,7 +99,7 @@ pub(crate) fn zadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> D
     let mut changed = 0;
     let mut result = None;
     for (score, name) in scores.iter().copied().zip(args.from(first + 1).step_by(2)) {
-        // A member that is named twice has its new score the second time.
+        // If a member is named twice, the second occurrence sees the score from the first.
         let before = written.get(name).copied().or_else(|| members.get(name).map(Member::score));
         result = options.decide(before, score)?;
         if let Some(after) = result {
@@ -108,13 +108,14 @@ pub(crate) fn zadd(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> D
             written.insert(name, after);
         }
     }
-    // Options such as XX may have kept every member out. Then no sorted set begins.
+    // Options such as XX may have excluded every member. The sorted set must not be created then.
     if !written.is_empty() {
         held_to_add(at, key, SortedSet)?;
     }
     for (name, score) in written {
         let part = PartKey::member(SortedSet, key, name);
         if options.increment {
+            // Store the increment instead of the sum, so that increments of other islands add up.
             result = Some(add(at, &members, part, scores[0])?);
         } else {
             at.put_member(&members, part, &score.to_be_bytes(), None)?;
@@ -133,7 +134,7 @@ pub(crate) fn zincrby(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -
     let key = args.at(1);
     let name = args.at(3);
     let members = held_to_add(at, key, SortedSet)?;
-    // Checks that the sum is a number.
+    // `decide` is called only to refuse a sum that would be NaN.
     let options = Options { increment: true, ..Options::default() };
     options.decide(members.get(name).map(Member::score), by)?;
     reply.precise_double(add(at, &members, PartKey::member(SortedSet, key, name), by)?);
@@ -234,7 +235,7 @@ pub(crate) fn zrandmember(at: &mut Transaction, args: Args<'_>, reply: &mut Repl
     Ok(())
 }
 
-/// Writes a member, with its score if that is wanted. In RESP3 both are an array of their own.
+/// Writes a member, optionally with its score. In RESP3, member and score form a nested array.
 pub(super) fn reply_pair(name: &[u8], score: f64, with_score: bool, reply: &mut Reply) {
     if with_score && reply.protocol == Protocol::Resp3 {
         reply.array(2);
@@ -280,7 +281,7 @@ fn pop_some(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, greatest: b
     let count = args.get(2).map(parse_count).transpose()?;
     let popped = pop(at, args.at(1), greatest, count.unwrap_or(1))?;
     match (count, &popped[..]) {
-        // Without a count RESP3 has no array for each member.
+        // Without a count, even RESP3 replies with a flat pair instead of nested arrays.
         (None, [(name, score)]) => {
             reply.array(2);
             reply.bulk(name);

@@ -36,7 +36,7 @@ enum Aggregate {
 impl Aggregate {
     fn of(self, one: f64, other: f64) -> f64 {
         match self {
-            // Infinity less infinity counts as nothing.
+            // The sum of opposite infinities is NaN, which counts as 0, as in Redis.
             Aggregate::Sum if (one + other).is_nan() => 0.0,
             Aggregate::Sum => one + other,
             Aggregate::Min => one.min(other),
@@ -56,7 +56,7 @@ fn no_keys(command: &str) -> Failure {
     Failure::Other(format!("ERR at least 1 input key is needed for '{command}' command"))
 }
 
-/// Returns the members under a key of either type.
+/// Returns the members of the set or sorted set under a key.
 fn held(at: &mut Transaction, key: &[u8]) -> Result<Held, Failure> {
     match super::held(at, key, SortedSet) {
         Err(Failure::WrongType) => super::held(at, key, tombolo::raw::CollectionType::Set),
@@ -85,7 +85,7 @@ impl Request {
         // ZDIFF takes neither weights nor a function, because its result has the scores of the
         // first set.
         let has_scores = operation != Operation::Difference;
-        // The forms that store have the name of the destination before the number of keys.
+        // In the STORE variants, the destination precedes the number of keys.
         let is_stored = first > 1;
         let mut words = args.from(first + 1 + count);
         while let Some(word) = words.next() {
@@ -121,7 +121,7 @@ impl Request {
                 for (set, weight) in &self.sets {
                     for member in set.iter() {
                         let score = weighted(set, member, *weight);
-                        // No score is NaN, which marks a member that was not seen before.
+                        // No score is ever NaN, so NaN can mark a member that was not seen before.
                         let sum = all.entry(member.name()).or_insert(f64::NAN);
                         *sum = if sum.is_nan() { score } else { self.aggregate.of(*sum, score) };
                     }
@@ -151,7 +151,7 @@ impl Request {
             }
         }
         let mut all: Vec<(&[u8], f64)> = all.into_iter().collect();
-        // 0 and -0 are equal scores.
+        // Adding 0.0 turns -0 into 0, because both must compare as equal scores.
         all.sort_by(|one, other| (one.1 + 0.0).total_cmp(&(other.1 + 0.0)));
         all
     }
@@ -161,7 +161,7 @@ impl Request {
 fn weighted(set: &Held, member: Member<'_>, weight: f64) -> f64 {
     let score = if set.of() == SortedSet { member.score() } else { 1.0 };
     let product = score * weight;
-    // Infinity times zero.
+    // Infinity times zero is NaN, which counts as 0, as in Redis.
     if product.is_nan() { 0.0 } else { product }
 }
 
@@ -219,7 +219,7 @@ pub(crate) fn zdiffstore(at: &mut Transaction, args: Args<'_>, reply: &mut Reply
 }
 
 pub(crate) fn zintercard(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
-    // Redis has another text for this error than SINTERCARD has.
+    // Redis words this error differently for ZINTERCARD than for SINTERCARD.
     if parse_i64(args.at(1)).is_some_and(|keys| keys < 1) {
         return Err(no_keys("zintercard"));
     }

@@ -36,12 +36,12 @@ impl ScoreEnd {
         Ok(ScoreEnd { score, is_inside })
     }
 
-    /// Number of members before this end; `above` is true for the lower end if it is outside, and
-    /// for the upper one if it is inside.
+    /// Returns the number of members below this bound. With `above`, members with exactly this
+    /// score count too.
     fn rank(&self, members: &Members, above: bool) -> usize {
         match above {
             false => members.count_before(self.score, &[]),
-            // The next score. No member lies between the two.
+            // Counting up to the next float includes this score. Infinity has no next float.
             true if self.score == f64::INFINITY => members.len(),
             true => members.count_before((self.score + 0.0).next_up(), &[]),
         }
@@ -66,7 +66,7 @@ impl<'a> NameEnd<'a> {
         }
     }
 
-    /// True if a member with this name is on the inner side of this end.
+    /// True if a member's name satisfies this bound.
     fn admits(&self, member: &[u8], is_lower: bool) -> bool {
         match self {
             NameEnd::Lowest => is_lower,
@@ -76,7 +76,7 @@ impl<'a> NameEnd<'a> {
         }
     }
 
-    /// Number of members before this end. All have the same score.
+    /// Returns the number of members before this bound. All members must have the same score.
     fn rank(&self, members: &Members, is_lower: bool) -> usize {
         let score = members.range(0..1).next().map_or(0.0, Member::score);
         match self {
@@ -86,8 +86,8 @@ impl<'a> NameEnd<'a> {
                 let before = members.count_before(score, name);
                 let next = members.range(before..before + 1).next();
                 let is_there = next.is_some_and(|next| next.name() == *name);
-                // The member itself is before a lower end that leaves it out, and before an upper
-                // end that takes it in.
+                // A member equal to the bound counts as before an exclusive lower or an inclusive
+                // upper bound.
                 before + usize::from(is_there && is_lower != *is_inside)
             }
         }
@@ -113,7 +113,8 @@ fn by_name(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, Fa
         let start = min.rank(members, true);
         return Ok(start..max.rank(members, false).max(start));
     }
-    // Redis asks for equal scores. Otherwise it takes the first members in a row that are inside.
+    // Redis expects equal scores. If they differ, it returns the first consecutive members within
+    // the bounds.
     if !min.admits(last.name(), true) || !max.admits(first.name(), false) {
         return Ok(0..0);
     }
@@ -127,7 +128,7 @@ struct Request {
     by: By,
     reverse: bool,
     with_scores: bool,
-    /// Members to skip, and the number of those to return; all if that is negative.
+    /// Offset and count of LIMIT. A negative count means all remaining members.
     limit: Option<(i64, i64)>,
 }
 
@@ -148,7 +149,8 @@ impl Request {
                     let count = words.next().ok_or(Failure::Syntax)?;
                     self.limit = Some((parse_integer(skip)?, parse_integer(count)?));
                 }
-                // The older commands have a name for each form, and refuse these words.
+                // Only ZRANGE and ZRANGESTORE take these options. The older commands imply the form
+                // by their name.
                 b"rev" if any_form => self.reverse = true,
                 b"byscore" if any_form => self.by = By::Score,
                 b"bylex" if any_form => self.by = By::Name,
@@ -185,7 +187,7 @@ impl Request {
             }
         };
         let Some((skip, count)) = self.limit else { return Ok(found) };
-        // As in Redis, a negative offset leaves nothing.
+        // As in Redis, a negative offset gives an empty result.
         let Ok(skip) = usize::try_from(skip) else { return Ok(0..0) };
         let skip = skip.min(found.len());
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(found.len() - skip);
@@ -202,7 +204,7 @@ fn collect(members: &Members, ranks: Range<usize>, reverse: bool) -> Vec<Member<
 }
 
 fn range(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, request: &Request) -> Done {
-    // The ends are checked also if there is no such key.
+    // Validate the bounds first, so that a syntax error takes precedence over a wrong key type.
     request.ranks(Members::none(), args.at(2), args.at(3))?;
     let members = held(at, args.at(1), SortedSet)?;
     let ranks = request.ranks(&members, args.at(2), args.at(3))?;
@@ -240,7 +242,7 @@ pub(crate) fn zrevrangebylex(at: &mut Transaction, args: Args<'_>, reply: &mut R
 
 pub(crate) fn zrangestore(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     let request = Request::new(By::Rank, false).options(args, 5, true)?;
-    // The scores are stored in any case.
+    // ZRANGESTORE always stores the scores, so WITHSCORES is a syntax error.
     if request.with_scores {
         return Err(Failure::Syntax);
     }
@@ -252,7 +254,7 @@ pub(crate) fn zrangestore(at: &mut Transaction, args: Args<'_>, reply: &mut Repl
     Ok(())
 }
 
-/// Stores a sorted set in the place of whatever the key holds.
+/// Stores a sorted set, replacing whatever the key holds.
 pub(super) fn store<'a>(
     at: &mut Transaction,
     key: &[u8],
@@ -269,7 +271,7 @@ pub(super) fn store<'a>(
 }
 
 pub(crate) fn zcount(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
-    // The ends are checked also if there is no such key.
+    // Validate the bounds first, so that a syntax error takes precedence over a wrong key type.
     by_score(Members::none(), args.at(2), args.at(3))?;
     let members = held(at, args.at(1), SortedSet)?;
     reply.count(by_score(&members, args.at(2), args.at(3))?.len());
@@ -277,7 +279,7 @@ pub(crate) fn zcount(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
 }
 
 pub(crate) fn zlexcount(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
-    // The ends are checked also if there is no such key.
+    // Validate the bounds first, so that a syntax error takes precedence over a wrong key type.
     by_name(Members::none(), args.at(2), args.at(3))?;
     let members = held(at, args.at(1), SortedSet)?;
     reply.count(by_name(&members, args.at(2), args.at(3))?.len());
@@ -286,7 +288,7 @@ pub(crate) fn zlexcount(at: &mut Transaction, args: Args<'_>, reply: &mut Reply)
 
 fn remove(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
     let request = Request::new(by, false);
-    // The ends are checked also if there is no such key.
+    // Validate the bounds first, so that a syntax error takes precedence over a wrong key type.
     request.ranks(Members::none(), args.at(2), args.at(3))?;
     let key = args.at(1);
     let members = held(at, key, SortedSet)?;

@@ -1,5 +1,5 @@
-//! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or what other keys
-//! hold for them.
+//! SORT and SORT_RO: sorting the elements of a list, set or sorted set, optionally with lookups in
+//! other keys.
 
 use std::cmp::Ordering;
 
@@ -14,20 +14,21 @@ use super::{
     strings::string,
 };
 
-/// Limit of the memory for what a request looks up in other keys, in bytes.
+/// Maximum memory for the values that one request looks up in other keys, in bytes.
 const MOST: usize = 64 << 20;
 
 /// Options of SORT.
 #[derive(Default)]
 struct Request<'a> {
-    /// Pattern of the keys whose values decide the order. Without a star it stands for no order.
+    /// BY pattern of the keys whose values decide the order. A pattern without `*` turns sorting
+    /// off.
     by: Option<&'a [u8]>,
-    /// Patterns of the keys whose values are returned in the place of the elements.
+    /// GET patterns of the keys whose values are returned instead of the elements.
     get: Vec<&'a [u8]>,
-    /// Elements to skip, and the number of those to return; all if that is negative.
+    /// Offset and count of LIMIT. A negative count means all remaining elements.
     limit: Option<(i64, i64)>,
     descending: bool,
-    /// Compares bytes and not numbers.
+    /// True if elements are compared as bytes and not as numbers (ALPHA).
     alphabetic: bool,
     store: Option<&'a [u8]>,
 }
@@ -40,7 +41,8 @@ struct LookUps<'t> {
 }
 
 impl LookUps<'_> {
-    /// Returns what the key holds that `pattern` names for an element.
+    /// Looks up the key that `pattern` names for an element, and counts the result against the
+    /// memory limit.
     fn find(&mut self, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
         let found = look_up(self.at, pattern, element)?;
         self.size += size_of_val(&found) + found.as_ref().map_or(0, Vec::len);
@@ -56,10 +58,10 @@ impl LookUps<'_> {
     }
 }
 
-/// The rank of an element.
+/// The sort key of an element.
 enum Weight {
     Number(f64),
-    /// `None` if there is no value to compare, which comes first.
+    /// A textual sort key. `None` stands for a missing value, which sorts first.
     Text(Option<Vec<u8>>),
 }
 
@@ -88,7 +90,8 @@ impl<'a> Request<'a> {
                 b"alpha" => request.alphabetic = true,
                 b"by" => request.by = Some(value()?),
                 b"get" => request.get.push(value()?),
-                // The check for reserved keys only sees keys at fixed places.
+                // The general check for reserved keys sees only keys at fixed positions, so check
+                // this one here.
                 b"store" => request.store = Some(optional_key(words.next())?),
                 b"limit" => {
                     let skip = parse_integer(value()?)?;
@@ -110,7 +113,7 @@ impl<'a> Request<'a> {
         }
         let number = match text.as_deref() {
             None | Some(b"") => Some(0.0),
-            // Redis parses numbers by `strtod` of C, which skips spaces at the beginning.
+            // Redis parses numbers with C's `strtod`, which skips leading spaces.
             Some(text) => parse_float(text.trim_ascii_start()),
         };
         let text = "ERR One or more scores can't be converted into double";
@@ -168,7 +171,7 @@ fn elements(at: &mut Transaction, key: &[u8]) -> Result<(CollectionType, Vec<Vec
     Ok((members.of(), elements))
 }
 
-/// Returns what the key holds that a pattern names for an element: `weight_*` is a string, and
+/// Looks up the key that a pattern names for an element. `weight_*` names a string, and
 /// `object_*->weight` a field of a hash.
 fn look_up(
     at: &mut Transaction,
@@ -183,6 +186,7 @@ fn look_up(
     let arrow = rest.windows(2).position(|pair| pair == b"->");
     let arrow = arrow.filter(|arrow| arrow + 2 < rest.len());
     let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
+    // The key is built from an element, so it could name a reserved record of a member.
     optional_key(Some(&key))?;
     let found = match arrow {
         None => string(at, &key).map(|found| found.map(|(value, _)| value)),
@@ -220,7 +224,7 @@ pub(crate) fn sort(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> D
         });
         return Ok(());
     };
-    // The old value goes first, because it may have another type.
+    // Delete the old value first, because it may have another type.
     at.delete(destination)?;
     if !found.is_empty() {
         push(

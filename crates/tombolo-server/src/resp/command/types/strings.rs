@@ -4,7 +4,8 @@ use tombolo::raw::Transaction;
 
 use super::super::super::failure::Failure;
 
-/// Longest string that a command may make, as the limit of a value that a client sends.
+/// Maximum length of a string that a command may create. It equals the default limit for a client's
+/// values.
 pub(super) const LONGEST: usize = 64 << 20;
 
 /// A string, and its expiry.
@@ -17,7 +18,7 @@ pub(super) fn string(at: &mut Transaction, key: &[u8]) -> Result<Option<Found>, 
     if is_other { Err(Failure::WrongType) } else { Ok(found) }
 }
 
-/// Makes a string at least `length` bytes long, with zeros.
+/// Pads a string with zero bytes to at least `length` bytes.
 pub(super) fn grow(value: &mut Vec<u8>, length: usize) -> Result<(), Failure> {
     if length > LONGEST {
         return Err(Failure::TooLarge { size: length, limit: LONGEST });

@@ -1,4 +1,4 @@
-//! Commands that the leader executes, and commands that wait until there is something to take.
+//! Commands that the leader executes, and blocking commands that wait for an element.
 
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ use super::{list_moves::parse_keys, run::Run};
 /// A command that could not be finished at once.
 pub(crate) struct Request {
     command: Command,
-    /// The keys that the command waits for; none if it does not wait.
+    /// The keys that the command waits for; empty for a non-blocking command.
     keys: Vec<Vec<u8>>,
-    /// Longest wait. `None` stands for ever.
+    /// Timeout of the wait. `None` means no timeout.
     patience: Option<Duration>,
 }
 
@@ -38,7 +38,7 @@ impl Request {
         }
         let (keys, timeout) = match spec.name {
             "blmpop" | "bzmpop" => (parse_keys(args, 2)?.0, args.at(1)),
-            // Nobody has to wait for the destination.
+            // A blocking move waits only for its source, not for its destination.
             "blmove" | "brpoplpush" => (vec![args.at(1)], args.at(args.len() - 1)),
             _ => (spec.keys_of(args).collect(), args.at(args.len() - 1)),
         };
@@ -48,12 +48,12 @@ impl Request {
         if seconds < 0.0 {
             return Err(Failure::other("ERR timeout is negative"));
         }
-        // Redis counts milliseconds in an `i64`. No clock could show the end of a longer wait.
+        // Redis counts milliseconds in an `i64`, and a longer timeout could overflow the deadline.
         if seconds * 1e3 >= i64::MAX as f64 {
             return Err(Failure::other("ERR timeout is out of range"));
         }
         let patience = Duration::try_from_secs_f64(seconds).map_err(|_| Failure::other(text))?;
-        // As in Redis, 0 stands for ever.
+        // As in Redis, a timeout of 0 means waiting for ever.
         let patience = Some(patience).filter(|patience| !patience.is_zero());
         Ok(Request { command, keys: keys.into_iter().map(<[u8]>::to_vec).collect(), patience })
     }
@@ -73,15 +73,15 @@ pub(crate) fn reply_nothing(spec: &Spec, reply: &mut Reply) {
     }
 }
 
-/// Executes a command for which the leader is responsible, if that is this node. Otherwise, and if
-/// the command has to wait, the connection goes on with [`finish`].
+/// Executes a leader-only command if this node is the leader. If another node leads or the command
+/// must block, the connection continues with [`finish`].
 pub(super) fn execute(
     session: &mut Session,
     spec: &Spec,
     args: Args<'_>,
     reply: &mut Reply,
 ) -> CommandResult {
-    // A wrong timeout is an error also if there is something to take.
+    // Parse the timeout first: an invalid one is an error even if an element is available.
     let request = spec.has(spec::BLOCKING).then(|| Request::parse(spec, args)).transpose()?;
     if execute_here(session, spec, args, reply)? == Some(true) {
         return Ok(Flow::Next);
@@ -93,8 +93,8 @@ pub(super) fn execute(
     Ok(Flow::Slow(Slow::Typed(Box::new(request))))
 }
 
-/// Executes a command if this node is the leader. Returns `None` if it is not, and false if there
-/// was nothing to take.
+/// Executes a command if this node is the leader. Returns `None` if another node leads, and false
+/// if there was nothing to pop.
 fn execute_here(
     session: &mut Session,
     spec: &Spec,
@@ -108,7 +108,7 @@ fn execute_here(
         transaction.allow_batches();
         inside::alone(spec, transaction, args, reply, limit)
     };
-    // `None` if another node leads, which the caller then asks.
+    // The result is `None` if another node leads. The caller then asks that node.
     let Some((receipt, _)) = session.table.transact_as_leader(run)? else { return Ok(None) };
     session.wrote(receipt);
     Ok(Some(reply.len() > start))
@@ -122,12 +122,13 @@ pub(crate) async fn finish(
     let spec = lookup::by_number(session.command).ok_or(Failure::Syntax)?;
     let Request { command, keys, patience } = request;
     let deadline = patience.map(|patience| Instant::now() + patience);
-    // Joined before the first attempt, so that no member is missed.
+    // Register as a waiter before the first attempt, so that no new member is missed.
     let waiting = (!keys.is_empty()).then(|| session.table.wait_for_members(keys));
     let mut unblocked = session.client.expect_unblock();
     loop {
         pause::wait_for_end(session).await?;
-        // The first members of a large command wake this client before the last are there.
+        // A large command's first members wake this client early, so wait until that command is
+        // complete.
         if session.shared.large.holds(&session.table, spec, command.args()) {
             session.shared.large.ended().await;
             continue;
@@ -162,14 +163,14 @@ pub(crate) async fn finish(
             },
         };
         if !is_woken {
-            // Redis replies so to all commands that have waited in vain, also to BLMOVE.
+            // Redis answers every timed-out blocking command with a null array, even BLMOVE.
             reply.null_array();
             return Ok(());
         }
     }
 }
 
-/// Lets the leader execute a command. Returns false if there was nothing to take.
+/// Lets the leader execute a command. Returns false if there was nothing to pop.
 async fn ask_leader(
     session: &mut Session,
     spec: &Spec,
@@ -178,7 +179,7 @@ async fn ask_leader(
 ) -> Result<bool, Failure> {
     let mut commands = Commands::default();
     commands.push(args.from(0))?;
-    // This node has checked the rights of the client.
+    // The call carries no rights, because this node has already checked them.
     let selected = session.number;
     let call = Call::new(session, reply.protocol, &[], selected, &[], &commands, args.at(1))?;
     let answer = call.ask_leader(session).await?.unwrap_or_default();
