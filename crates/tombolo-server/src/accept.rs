@@ -9,12 +9,12 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Time after which a lasting failure is logged again.
 const LOG_AGAIN: Duration = Duration::from_secs(30);
 
-/// Failures of one listener. The usual cause is a lack of file descriptors. Other connections will
-/// close and free some.
+/// Accept failures of one listener. The usual cause is a lack of file descriptors, which ends when
+/// other connections close.
 pub(crate) struct Failures {
     /// Protocol of the listener, for the log.
     protocol: &'static str,
-    /// Time of the last line in the log.
+    /// Time at which a failure was last logged.
     logged: Option<Instant>,
 }
 

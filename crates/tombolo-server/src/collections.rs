@@ -1,4 +1,4 @@
-//! Collections as people look at them: the name of the type, and the members as JSON.
+//! Readable form of collections: the name of the type, and the members as JSON.
 
 use serde_json::{Map, Value, json};
 use tombolo::raw::{CollectionType, Member, Members};
@@ -23,13 +23,13 @@ pub(crate) fn value_of(of: CollectionType, member: Member<'_>) -> Value {
     }
 }
 
-/// Returns the members as JSON, up to some `most` bytes, and the number of members that are left
-/// out. Hashes and sorted sets become objects, the others arrays.
+/// Returns about `most` bytes of members as JSON, and the number of omitted members. Hashes and
+/// sorted sets become objects; sets and lists become arrays.
 pub(crate) fn to_json(members: &Members, most: usize) -> (String, usize) {
     let mut bytes = 0;
     let fits = |member: &Member<'_>| {
         let before = bytes;
-        // Compared before the member is added, so that a single large one is still shown.
+        // The size is compared before the member is added, so a single large member is still shown.
         bytes += member.name().len() + member.value().len();
         before < most
     };

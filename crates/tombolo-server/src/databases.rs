@@ -1,7 +1,7 @@
 //! Database numbers of tables. Most Redis clients can select a table only by its number.
 //!
-//! Number 0 is the table `default`, and 7 is `db7`, unless another table was given the number. Such
-//! numbers are records of a table of their own, so that every node knows them.
+//! Number 0 is the table `default`, and 7 is `db7`, unless another table was given the number.
+//! Assigned numbers are stored in a replicated table, so that every node knows them.
 
 use std::time::Duration;
 
@@ -14,20 +14,20 @@ use crate::declare::declare;
 pub(crate) const DEFAULT_TABLE: &str = "default";
 /// Number of databases that SELECT accepts.
 pub(crate) const DATABASES: u8 = 16;
-/// Beginning of the names of Tombolo's own tables. Whoever can write them can change the rights and
-/// scripts of others.
+/// Name prefix of Tombolo's internal tables. A user who can write these tables can change the
+/// rights and scripts of other users.
 pub(crate) const OWN_TABLES: &str = "tombolo:";
-/// Table of the numbers that were given. Its keys are numbers, and its values names of tables.
+/// Table of the assigned database numbers. Its keys are numbers, and its values are table names.
 pub(crate) const NUMBERS: &str = "tombolo:databases";
 /// Table of the users and their rights.
 pub(crate) const USERS: &str = "tombolo:users";
 
-/// Name of the table that a number stands for unless another table was given the number.
+/// Returns the default table name for a database number. An assigned number overrides this name.
 pub(crate) fn usual_name(database: u8) -> String {
     if database == 0 { DEFAULT_TABLE.to_owned() } else { format!("db{database}") }
 }
 
-/// Opens a numbered database, or creates it. A table that is there keeps its declaration.
+/// Opens a numbered database, or creates it. An existing table keeps its declaration.
 ///
 /// The policy keeps concurrent values, so that a delete removes only what its writer saw.
 pub(crate) async fn open(
@@ -37,7 +37,7 @@ pub(crate) async fn open(
 ) -> Result<RawTable, CreateError> {
     let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
     match declare(node, name, declaration, patience).await {
-        // Somebody has declared the database otherwise. Clients use it as it is.
+        // The database already exists with another declaration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {
             node.raw_table(name).ok_or(CreateError::Mismatch(mismatch))
         }
@@ -45,7 +45,7 @@ pub(crate) async fn open(
     }
 }
 
-/// Releases the numbers of a table that was dropped, so that others can get them.
+/// Releases the database numbers of a dropped table, so that other tables can get them.
 pub(crate) fn release_numbers(node: &Node, name: &str) {
     let Some(numbers) = node.raw_table(NUMBERS) else { return };
     for database in 0..DATABASES {
@@ -58,20 +58,20 @@ pub(crate) fn release_numbers(node: &Node, name: &str) {
     }
 }
 
-/// Names of the tables that the numbers stand for, from 0 on.
+/// Returns the table name for each database number, starting at 0.
 pub(crate) fn table_names(node: &Node) -> Vec<String> {
     let numbers = node.raw_table(NUMBERS);
     (0..DATABASES).map(|database| name_in(numbers.as_ref(), database)).collect()
 }
 
-/// Name of the table that a number stands for.
+/// Returns the table name for a database number.
 pub(crate) fn table_name(node: &Node, database: u8) -> String {
     name_in(node.raw_table(NUMBERS).as_ref(), database)
 }
 
 fn name_in(numbers: Option<&RawTable>, database: u8) -> String {
     let given = numbers.and_then(|numbers| numbers.get(database.to_string().as_bytes()));
-    // The table of numbers can be written like any other, so its values may be no text.
+    // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
     given.unwrap_or_else(|| usual_name(database))
 }

@@ -33,9 +33,10 @@ pub(crate) struct DeclarationChanges {
     /// Time to live in milliseconds. When a table is altered, 0 removes its time to live.
     pub(crate) ttl: Option<u64>,
     pub(crate) fragments: Option<u16>,
-    /// Members that must be reachable for atomic operations. When a table is altered, 0 removes it.
+    /// Number of members that must be reachable for atomic operations. In an alteration, 0 removes
+    /// the quorum.
     pub(crate) quorum: Option<u16>,
-    /// Limit of the table's memory in bytes. When a table is altered, 0 removes it.
+    /// Memory limit of the table in bytes. In an alteration, 0 removes the limit.
     pub(crate) max_memory: Option<u64>,
 }
 
@@ -58,8 +59,8 @@ impl DeclarationChanges {
         let ttl = self.ttl.map(Duration::from_millis);
         let quorum = self.quorum;
         let max_memory = self.max_memory;
-        // `over` reads 0 as "remove". A new table has nothing to remove, so that 0 stays and is
-        // refused.
+        // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
+        // kept and refused later.
         Declaration { ttl, quorum, max_memory, ..self.over(Declaration::default()) }
     }
 
@@ -94,7 +95,8 @@ fn in_any_case<T: FromStr>(word: &str) -> Result<T, T::Err> {
     word.parse().or_else(|error| word.to_ascii_lowercase().parse().map_err(|_| error))
 }
 
-/// Parses a policy. Only its name is lowered: the field path in brackets is case-sensitive.
+/// Parses a policy. Only its name is converted to lower case: the field path in brackets is
+/// case-sensitive.
 fn policy(word: &str) -> Result<Policy, UnknownWord> {
     let name = word.find('(').unwrap_or(word.len());
     let lower = word[..name].to_ascii_lowercase() + &word[name..];
@@ -127,7 +129,7 @@ pub(crate) fn check_ttl(millis: u64) -> Result<u64, String> {
     }
 }
 
-/// Refuses another table while the memory is full: even an empty one takes some 40 KB.
+/// Refuses a new table while the memory is full: even an empty table takes about 40 KB.
 pub(crate) fn check_room(node: &Node, name: &str) -> Result<(), tombolo::WriteError> {
     let is_full = node.memory().percent().is_some_and(|percent| percent >= 100);
     let is_refused = is_full && node.raw_table(name).is_none();
@@ -144,7 +146,7 @@ pub(crate) async fn declare(
 ) -> Result<RawTable, CreateError> {
     match tokio::time::timeout(patience, node.create_table(name, declaration)).await {
         Ok(created) => created,
-        // The table exists since the call began. Only the wait for its content was cut short.
+        // The table was created when the call began. Only the wait for its content timed out.
         Err(_) => node.raw_table(name).ok_or(CreateError::Stopped),
     }
 }

@@ -19,7 +19,7 @@ pub(crate) const MOST_LISTED: usize = 100_000;
 /// Limit on the bytes of keys and values in one list. Its first entry may exceed it.
 const LISTED_BYTES: usize = 16 << 20;
 
-/// Error of an operation. The operation changed nothing.
+/// Error of an operator's action. The action changed nothing.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OperationError {
     /// The table, sibling or ledger entry does not exist.
@@ -95,7 +95,7 @@ pub(crate) fn filled_table(node: &Node, name: &str) -> Result<RawTable, Operatio
     check_filled(&table).map(|()| table)
 }
 
-/// Refuses a table that waits for its first sync. It would show too few records.
+/// Refuses a table that waits for its first sync, because reads would miss records.
 pub(crate) fn check_filled(table: &RawTable) -> Result<(), OperationError> {
     if table.is_writable() {
         return Ok(());
@@ -111,8 +111,9 @@ pub(crate) fn tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, O
     name.map_or_else(|| Ok(node.raw_tables()), |name| Ok(vec![table(node, name)?]))
 }
 
-/// Tables whose conflicts a user may see and undo: one, or all if no name is given. Only a user who
-/// may do everything gets Tombolo's own tables. An outcome there may be the rights of a user.
+/// Returns the tables whose conflicts a user may see and undo: the named one, or all. Only
+/// unrestricted users get Tombolo's internal tables, because a conflict there may contain a user's
+/// rights.
 pub(crate) fn tables_in_conflict(
     node: &Node,
     name: Option<&str>,
@@ -138,7 +139,7 @@ pub(crate) fn alter(
     Ok(node.admin().alter(name, changes.over(table.declaration()))?)
 }
 
-/// Drops a table. The one that clients get without SELECT stays, because they could do nothing.
+/// Drops a table. The default table cannot be dropped, because clients use it without SELECT.
 pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
     if name == DEFAULT_TABLE {
         let text =
@@ -146,7 +147,7 @@ pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
         return Err(OperationError::Conflict(text));
     }
     if name == USERS {
-        // Without it, the users of the ACL files would return.
+        // Dropping the table of users would reactivate the users of the ACL files.
         let text = "the table has the users of the cluster; delete them with ACL DELUSER";
         return Err(OperationError::Conflict(text.to_owned()));
     }
@@ -155,7 +156,7 @@ pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
         DropError::Unknown(_) => OperationError::Missing(error.to_string()),
         _ => OperationError::Conflict(error.to_string()),
     })?;
-    // Numbers are released last: a table whose drop was refused keeps its own.
+    // Release the database numbers last, so that a table keeps them if the drop is refused.
     databases::release_numbers(node, name);
     Ok(())
 }
@@ -170,7 +171,7 @@ pub(crate) fn conflicts(tables: &[RawTable], limit: usize) -> ConflictsView {
         // A ledger has its oldest entry first.
         conflicts.extend(table.conflicts().into_iter().rev().take(limit));
         undecided.extend(table.undecided(limit));
-        // Cut after each table rather than at the end, which bounds the memory to one table's
+        // Truncate after each table rather than at the end, which bounds the memory to one table's
         // conflicts beyond the limit. The sort is stable: entries of the same millisecond keep
         // their ledger's order.
         conflicts.sort_by_key(|one| std::cmp::Reverse(one.at));
@@ -230,6 +231,7 @@ pub(crate) fn undo(tables: &[RawTable], id: &str) -> Result<(RawTable, Receipt),
             Ok(receipt) => return Ok((table.clone(), receipt)),
         }
     }
+    // A cluster can have thousands of tables, too many for an error message.
     let names: Vec<&str> = tables.iter().take(20).map(RawTable::name).collect();
     Err(OperationError::Missing(format!(
         "no ledger of {} has an entry {id:?}; list the conflicts that it still has, older ones \

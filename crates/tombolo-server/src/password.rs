@@ -2,7 +2,7 @@
 
 use std::{fmt, ops::Deref};
 
-/// A password of the settings. `Debug` does not print it.
+/// A configured password. `Debug` does not print it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password(String);
 

@@ -22,7 +22,7 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
-    /// Returns the connection below the encryption, if there is any.
+    /// Returns the underlying TCP stream.
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Socket::Plain(stream) => stream,
@@ -38,16 +38,17 @@ impl Socket {
         refusal: &str,
     ) -> io::Result<Socket> {
         let Some(tls) = tls else { return Ok(Socket::Plain(stream)) };
-        // A socket that also takes IPv6 shows an IPv4 client by a mapped address.
+        // A dual-stack socket reports an IPv4 client by a mapped address, so canonicalise it first.
         let is_local = stream.peer_addr()?.ip().to_canonical().is_loopback();
         let first = async {
             let mut first = [0];
-            // The byte stays in the socket, because the TLS handshake begins with it.
+            // Only peek: the TLS handshake must still be able to read this byte.
             stream.peek(&mut first).await.map(|_| first[0])
         };
-        // A local client may connect long before its first request, as pools do.
+        // Local clients get no timeout, because pools may connect long before their first request.
         let first =
             if is_local { first.await? } else { timeout(HANDSHAKE_WITHIN, first).await?? };
+        // TLS and plain clients share one port, and only the first byte tells them apart.
         if first == tombolo_tls::FIRST_BYTE {
             let stream = timeout(HANDSHAKE_WITHIN, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));
@@ -55,11 +56,13 @@ impl Socket {
         if is_local {
             return Ok(Socket::Plain(stream));
         }
+        // Refuse in plain text, so that the client can show its user why the connection failed.
         stream.write_all(refusal.as_bytes()).await?;
         Err(io::Error::other("a client on another machine does not use TLS"))
     }
 
-    /// Resolves when a read may succeed. With TLS that cannot be told before.
+    /// Resolves when a read may succeed. A TLS stream is always reported ready, because it may hold
+    /// buffered data.
     pub(crate) fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Socket::Plain(stream) => stream.poll_read_ready(context),
@@ -75,7 +78,7 @@ impl Socket {
         }
     }
 
-    /// Writes what TLS has held back, as far as that is possible without waiting.
+    /// Flushes the data that TLS has buffered, as far as possible without waiting.
     pub(crate) fn try_flush(&mut self) -> io::Result<()> {
         match self {
             Socket::Plain(_) => Ok(()),
@@ -92,7 +95,7 @@ impl Socket {
     }
 }
 
-/// Polls once. The caller waits for the socket by other means, so nobody has to be woken.
+/// Polls once with a no-op waker. The caller waits for the socket by other means.
 fn at_once<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<io::Result<T>>) -> io::Result<T> {
     match poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,

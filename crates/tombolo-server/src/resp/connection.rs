@@ -34,10 +34,10 @@ use super::{
     wanted::Wanted,
 };
 
-/// Limit of the replies that wait to be sent. Beyond it they are sent before further commands run,
-/// so that a client that does not read its replies cannot fill the server's memory.
+/// Maximum bytes of unsent replies. Beyond this limit, replies are sent before further commands
+/// run. So a client that does not read cannot fill the server's memory.
 const REPLY_LIMIT: usize = 256 * 1024;
-/// Limit of pending write replies, for the same reason.
+/// Maximum number of write replies that await acknowledgement, which bounds a connection's memory.
 const PENDING_LIMIT: usize = 8 * 1024;
 /// Commands of one connection that run before it yields to the others.
 const TURN: usize = 512;
@@ -54,29 +54,29 @@ pub(crate) struct Connection {
     session: Session,
     reply: Reply,
     pending: PendingReplies,
-    /// Deadline of the request that has arrived in part.
+    /// Deadline for the rest of a partly received request.
     unfinished: Stall,
     /// Deadline for the authentication.
     login: Option<Instant>,
 }
 
-/// Reason why a connection goes on.
+/// Event that wakes a waiting connection.
 enum Event {
     /// Input has arrived.
     Input,
-    /// A message has come that answers no command.
+    /// A push message has arrived, such as a published message or an invalidation.
     Message,
     /// The input has ended, or a time limit is over.
     End,
 }
 
-/// Time between two looks if a client whose command waits is still there.
+/// Interval at which a blocked connection checks whether its client has disconnected.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Returns when the client has closed the connection. What it sends meanwhile stays unread.
+/// Resolves when the client has closed the connection. Input that arrives meanwhile stays unread.
 async fn hung_up(stream: &TcpStream) {
     while stream.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
-        // With unread input the socket is always ready.
+        // Unread input keeps the socket ready, so sleep to avoid a busy loop.
         sleep(LOOK).await;
     }
 }
@@ -159,7 +159,7 @@ impl Connection {
             self.unfinished.moved(received);
             return Poll::Ready(Ok(if received == 0 { Event::End } else { Event::Input }));
         }
-        // A change of the user also wakes the connection, although nothing has arrived.
+        // A change of the user's rights also wakes the connection, without any input.
         if !self.session.follows_user() {
             return Poll::Ready(Ok(Event::End));
         }
@@ -181,14 +181,14 @@ impl Connection {
             let begins = || Instant::now() + settings.login_timeout;
             return Some(*self.login.get_or_insert_with(begins));
         }
-        // RESET can log the client out again. It then has the whole time once more.
+        // Clear the deadline: if RESET logs the client out, it gets the full login timeout again.
         self.login = None;
         // All complete commands have been executed, so the rest is the beginning of a request.
         if !self.read_buffer.is_empty() {
             return Some(self.unfinished.deadline(settings.stall_timeout));
         }
         self.unfinished = Stall::default();
-        // A subscriber may wait for messages for any time.
+        // Subscribers and monitors are exempt from the idle timeout.
         let listens = self.session.listening.is_subscribed() || self.session.monitoring.is_some();
         let limit = self.session.shared.idle_timeout().filter(|_| !listens);
         limit.map(|limit| Instant::now() + limit)
@@ -222,7 +222,8 @@ impl Connection {
     /// Executes every complete command that has arrived, and sends the replies.
     async fn answer(&mut self) -> io::Result<Next> {
         if self.session.tracking.is_some() {
-            // A client with the reply to its PING has been told of all earlier changes.
+            // Send pending invalidations first, so that the reply to a PING follows all earlier
+            // ones.
             let listens = self.session.listening.is_subscribed();
             self.session.client.stale.write(listens, &mut self.reply);
         }
@@ -257,7 +258,7 @@ impl Connection {
                 }
                 end => end,
             };
-            // The acknowledgements can take long. Other connections can use the buffer meanwhile.
+            // Release the buffer for other connections, because the acknowledgements can take long.
             self.read_buffer.release();
             if matches!(end, BatchEnd::Close) {
                 self.session.client.ends();
@@ -272,13 +273,13 @@ impl Connection {
         }
     }
 
-    /// Finishes a command that takes longer. Waits for others only as long as its own client is
-    /// there. Returns the next step if that is not the next command.
+    /// Finishes a slow command. A blocking command is abandoned if its client disconnects. Returns
+    /// the next step, or `None` to continue with the next command.
     async fn finish(&mut self, slow: Slow) -> io::Result<Option<BatchEnd>> {
         let waits = slow.waits();
         if waits {
-            // The client may need the earlier replies before it, or another client, sends what this
-            // command waits for.
+            // Send the earlier replies first: the client may need them to produce what this command
+            // waits for.
             self.send().await?;
         }
         let start = self.reply.len();
@@ -300,7 +301,8 @@ impl Connection {
             return Ok(Some(BatchEnd::Slow(slow)));
         }
         if waits {
-            // Time that passes on other nodes or clients is not that of the command.
+            // Restart the clock: time spent waiting for other nodes or clients is not the command's
+            // run time.
             self.session.begin_batch();
         }
         self.session.ended_late([self.session.command]);
@@ -318,20 +320,21 @@ impl Connection {
         self.session.ended_late(numbers);
     }
 
-    /// Takes the next commands out of the input, as long as `take` lets them go to the leader
-    /// together with the last one.
+    /// Consumes further commands from the input while `take` accepts them for the same request to
+    /// the leader.
     fn gather(&mut self, mut take: impl FnMut(&mut Session, Args<'_>) -> bool) {
-        // Each of the others would need a reply of its own.
+        // Batch only while replies are on, because CLIENT REPLY applies to each command separately.
         while self.session.wanted == Wanted::All {
             let input = self.read_buffer.unread();
-            // Only whole commands are parsed, because one that is not taken is parsed again.
+            // Parse only complete commands, because a command that `take` declines is parsed again.
             if !prefetch::has_command(input) {
                 return;
             }
-            // The client is authenticated, because the command before these was executed.
+            // Parse as authenticated: the preceding command was executed, so the client is logged
+            // in.
             let Ok(Advance { used, outcome: Outcome::Command }) = self.parser.advance(input, true)
             else {
-                // `execute_one` parses the same input again, and replies what is wrong with it.
+                // `execute_one` parses the same input again, and reports the error.
                 self.parser.restart();
                 return;
             };
@@ -350,7 +353,7 @@ impl Connection {
         }
         self.session.begin_batch();
         let mut executed = 0;
-        // Number of the next commands whose records are prefetched already.
+        // Number of upcoming commands whose records are already prefetched.
         let mut fetched = 0;
         let end = loop {
             if self.reply.len() > REPLY_LIMIT || self.pending.len() > PENDING_LIMIT {
@@ -377,7 +380,8 @@ impl Connection {
 
     /// Prefetches the records of the next commands if there are several. Returns their number.
     fn fetch_ahead(&self) -> usize {
-        // A long command arrives in many parts. Each would be searched from the beginning.
+        // Skip the prefetch inside a long command, which would be rescanned for every part that
+        // arrives.
         if self.parser.is_inside() {
             return 0;
         }
@@ -385,7 +389,7 @@ impl Connection {
         let ahead = UpcomingKeys::scan(input);
         let keys = ahead.keys(input);
         let count = keys.len();
-        // A single look-up has no other one to overlap with.
+        // Prefetching pays off only if several lookups can overlap.
         if count > 1 {
             self.session.table.prefetch(keys);
         }
@@ -398,6 +402,8 @@ impl Connection {
         let advance = match parser.advance(input, session.login.is_done) {
             Ok(advance) => advance,
             Err(error) => {
+                // After a protocol error the next command cannot be located, so the connection must
+                // close.
                 reply.error(&format!("ERR {error}"));
                 return Some(BatchEnd::Close);
             }
@@ -418,7 +424,8 @@ impl Connection {
                 }
                 pending.note(session, start, reply);
                 if let Flow::Slow(slow) = flow {
-                    // Time that passes on other nodes or clients does not make a command slow.
+                    // Time spent waiting for other nodes or clients does not belong in the slow
+                    // log.
                     let is_logged =
                         !slow.waits() && !matches!(slow, Slow::Atomic(_) | Slow::Run(_));
                     session.goes_on(parser.args(input), is_logged);
@@ -433,21 +440,22 @@ impl Connection {
         end
     }
 
-    /// Sends all replies, and the messages that have come. If there are writes among the replies,
-    /// waits first until these are acknowledged.
+    /// Sends all replies and pending push messages. Replies to writes first wait for their
+    /// acknowledgements.
     async fn send(&mut self) -> io::Result<()> {
         if self.pending.len() > 0 {
             self.await_acknowledgements().await;
             self.pending.clear();
         }
+        // As in Redis, a write's notifications are on their way before its client gets the reply.
         self.session.tell_of_writes();
         // The replies may confirm subscriptions, which the other nodes must know by then.
         self.session.listening.settled().await;
         let listens = self.session.listening.is_subscribed();
-        // The limit of the latest reply does not hold for messages.
+        // The size limit of the last reply does not apply to push messages.
         self.reply.begin(usize::MAX);
-        // Messages on stale keys follow the replies. Before them, a client would cache an old value
-        // after it was told of the change.
+        // Invalidations must follow the replies. Otherwise a client could cache an old value after
+        // its invalidation.
         self.session.client.stale.write(listens, &mut self.reply);
         self.session.listening.write(&mut self.reply, REPLY_LIMIT);
         if let Some(monitoring) = &mut self.session.monitoring {
@@ -456,7 +464,7 @@ impl Connection {
         let mut rest = self.reply.bytes();
         let mut stall = Stall::default();
         loop {
-            // With TLS, the socket may not have taken all that was written.
+            // TLS may still buffer written data, so flush after the last byte.
             let written = if rest.is_empty() {
                 self.stream.try_flush().map(|()| 0)
             } else {
@@ -473,6 +481,8 @@ impl Connection {
                     tokio::select! {
                         writable = timeout_at(deadline, self.stream.writable()) => writable
                             .map_err(|_| io::Error::other("the client reads no replies"))??,
+                        // A subscriber that does not read is disconnected as soon as its queue
+                        // overflows.
                         error = self.session.listening.cut_off() => return Err(error),
                     }
                 }
@@ -481,7 +491,7 @@ impl Connection {
         }
         let counters = &self.session.shared.counters;
         counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
-        // The buffer doubles as it grows, so a usual batch leaves up to twice its limit.
+        // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
         self.reply.sent(2 * REPLY_LIMIT);
         Ok(())
     }

@@ -22,7 +22,7 @@ pub(crate) enum Failure {
     UnknownSubcommand { command: String, got: String },
     #[error("NOAUTH Authentication required.")]
     NotAuthenticated,
-    /// The user lacks a right. Contains what for.
+    /// The user lacks a right. Contains the action that was refused.
     #[error("NOPERM this user has no permissions to {0}")]
     NoPermission(String),
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
@@ -69,7 +69,7 @@ pub(crate) enum Failure {
     TransactionTooLarge,
     #[error("ERR '{0}' cannot be part of a transaction or script")]
     NotInside(&'static str),
-    /// A script has selected another database before it used any key. It has to run there.
+    /// A script selected another database before using any key, and must be run again there.
     #[error(
         "ERR a transaction works in one database; SELECT {0} before it, or call the script alone"
     )]
@@ -99,7 +99,7 @@ impl Failure {
 impl From<WriteError> for Failure {
     fn from(error: WriteError) -> Failure {
         match error {
-            // A table that was dropped may be there again: the next command looks
+            // A dropped table may have been recreated. The next command checks that
             // (`Session::open_again`).
             WriteError::NotReady | WriteError::Withdrawn => Failure::Loading,
             WriteError::TooLarge { size, limit } => Failure::TooLarge { size, limit },

@@ -1,4 +1,5 @@
-//! The request parser and whole connections, for `fuzz/`. They exist only in builds of cargo-fuzz.
+//! Fuzz targets for `fuzz/`: the request parser and whole connections. Only cargo-fuzz builds
+//! include them.
 
 use std::{net::SocketAddr, sync::OnceLock};
 
@@ -33,7 +34,8 @@ impl Treasure {
         Treasure(table)
     }
 
-    /// Checks that a stranger, who got `replies`, has neither read nor changed anything.
+    /// Checks that an unauthenticated client, which got `replies`, has neither read nor changed
+    /// anything.
     pub(crate) fn check(&self, replies: &[u8]) {
         let holds = self.0.get(Treasure::KEY);
         assert!(self.0.len() == 1 && holds.is_some_and(|holds| *holds == *Treasure::VALUE));
@@ -41,7 +43,7 @@ impl Treasure {
     }
 }
 
-/// A server, the runtime that it lives in, and the node's record.
+/// A server under test, with its runtime and its secret record.
 struct Server {
     runtime: Runtime,
     address: SocketAddr,
@@ -89,7 +91,7 @@ pub fn stranger(bytes: &[u8]) {
     server.treasure.check(&server.answer(bytes));
 }
 
-/// Words of commands after which the server would answer no later input as it did before.
+/// Words of commands that would change the server permanently and affect later inputs.
 const LASTING: [&[u8]; 6] = [b"acl", b"drop", b"pause", b"rename", b"shutdown", b"sleep"];
 
 /// Answers a client that may do everything.
@@ -102,7 +104,8 @@ pub fn commands(bytes: &[u8]) {
     }
 }
 
-/// Parses `bytes` as they arrive in pieces of a size, and checks that all at once give the same.
+/// Checks that parsing `bytes` in pieces of size `piece` gives the same result as parsing them at
+/// once.
 pub fn requests(bytes: &[u8], piece: usize) {
     for authenticated in [false, true] {
         let whole = parse(bytes, bytes.len().max(1), authenticated);
@@ -129,7 +132,7 @@ fn parse(
         assert!(advance.used <= input.len());
         match advance.outcome {
             Outcome::Incomplete if end == bytes.len() => return (commands, None),
-            // The next piece arrives.
+            // Simulate the arrival of the next piece.
             Outcome::Incomplete => end = bytes.len().min(end + piece),
             Outcome::Command => {
                 commands.push(parser.args(input).from(0).map(<[u8]>::to_vec).collect());

@@ -1,4 +1,4 @@
-//! Channels that a connection listens to, and the messages that come unasked.
+//! Subscriptions of a connection, and the delivery of published messages.
 
 use std::{
     future::pending,
@@ -11,7 +11,7 @@ use tombolo::{Node, Published, SubscribeError, Subscriber};
 
 use super::reply::{Protocol, Reply};
 
-/// Beginning of the topics of shard channels. No pattern matches them, as in Redis.
+/// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
 const SHARD: &[u8] = b"\0shard:";
 
 /// Kind of a subscription. Each kind has its own commands.
@@ -23,7 +23,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Topic in the cluster of a channel of this kind.
+    /// Returns the cluster-wide topic for a channel of this kind.
     pub(crate) fn topic(self, name: &[u8]) -> Vec<u8> {
         match self {
             Kind::Shard => [SHARD, name].concat(),
@@ -31,13 +31,13 @@ impl Kind {
         }
     }
 
-    /// True if a subscription of this kind is one to a shard channel. SUBSCRIBE can name the topic
-    /// of one, too.
+    /// True if the subscription counts as a shard channel. A plain SUBSCRIBE can also name a shard
+    /// topic.
     fn counts_as_shard(self, topic: &[u8]) -> bool {
         self != Kind::Pattern && topic.starts_with(SHARD)
     }
 
-    /// Name of the channel that a topic stands for, if it is of this kind.
+    /// Returns the channel name for a topic, or `None` if the topic belongs to another kind.
     pub(crate) fn channel(self, topic: &[u8]) -> Option<&[u8]> {
         match (self, topic.strip_prefix(SHARD)) {
             (Kind::Shard, channel) => channel,
@@ -73,7 +73,7 @@ impl Listening {
             Kind::Pattern => subscriber.subscribe_matching(&topic)?,
             Kind::Channel | Kind::Shard => subscriber.subscribe(&topic)?,
         };
-        // Redis tells clients the number of their shard channels apart from the others.
+        // Redis reports the number of shard channels separately from other subscriptions.
         self.shards += usize::from(added && kind.counts_as_shard(&topic));
         self.is_new |= added;
         Ok(added)
@@ -157,7 +157,7 @@ impl Listening {
     pub(crate) async fn cut_off(&self) -> io::Error {
         match &self.subscriber {
             Some(subscriber) => subscriber.cut_off().await,
-            // Never resolves: the caller also waits for something else.
+            // Without a subscriber, never resolve. The caller selects on another future too.
             None => pending().await,
         }
         unread()
@@ -175,7 +175,7 @@ fn render(message: &Published, reply: &mut Reply) {
         reply.text("pmessage");
         reply.bulk(pattern);
         reply.bulk(topic);
-    // Shard channels are topics with a prefix, so that they do not meet channels of the same name.
+    // Shard channels are topics with a prefix, so that they do not collide with plain channels.
     } else if let Some(channel) = Kind::Shard.channel(topic) {
         reply.push(3);
         reply.text("smessage");

@@ -17,18 +17,18 @@ pub(crate) struct Login {
     /// True if the client has authenticated and may do everything, so that no command has to be
     /// checked.
     pub(crate) is_unrestricted: bool,
-    /// State of the users when `user` was looked up.
+    /// Generation of the cluster's users at which `user` was looked up.
     generation: u64,
-    /// The password that the client gave before this node knew the users of its cluster, to check
-    /// it again then. `Some(None)` if it gave none.
+    /// Password that the client gave before this node knew the cluster's users. It is checked again
+    /// once they are known. `Some(None)` if the client gave none.
     early: Option<Option<Box<[u8]>>>,
 }
 
 impl Login {
     /// Login of a client that has not authenticated.
     pub(crate) fn new(shared: &Shared, client: SocketAddr) -> Login {
-        // Asked before the users are read. If they become known in between, `follows_user` looks
-        // again.
+        // Check this before reading the users. If they become known in between, `follows_user`
+        // checks again.
         let early = (!shared.users.are_known()).then_some(None);
         let generation = shared.users.refresh();
         let user = shared.users.default_user();
@@ -52,10 +52,11 @@ impl Session {
         let early = (!users.are_known()).then(|| Some(password.into()));
         let admits =
             |user: &Arc<User>| self.shared.admits(user, Some(password), self.client.address);
-        // Read before the user. A change in between only costs another look.
+        // Read the generation before the user. A change in between only causes another lookup.
         let generation = users.refresh();
         let Some(user) = users.find(&name).filter(admits) else {
-            // The cluster may have the user, and clients do not try again after a wrong password.
+            // Answer LOADING: the cluster may have this user, and clients do not retry after
+            // WRONGPASS.
             if name != DEFAULT_USER && early.is_some() {
                 return Err(Failure::Loading);
             }
@@ -69,14 +70,14 @@ impl Session {
         Ok(())
     }
 
-    /// Takes over changes of the user. Returns false if the connection has to be closed: the user
-    /// was deleted, or may not listen to a channel any more.
+    /// Applies changes of the connection's user. Returns false if the connection must close,
+    /// because the user was deleted or lost a subscribed channel.
     pub(crate) fn follows_user(&mut self) -> bool {
         let users = &self.shared.users;
         let early = self.login.early.clone();
         self.login.early.take_if(|_| users.are_known());
-        // A client that was let in early may do too much, so the users are not left to the next
-        // second.
+        // A client admitted before the users were known may have too many rights, so refresh them
+        // now.
         let generation = if early.is_some() { users.refresh() } else { users.generation() };
         if generation == self.login.generation {
             return true;
@@ -91,6 +92,7 @@ impl Session {
         self.login.generation = generation;
         self.login.is_unrestricted = self.login.is_done && user.is_unrestricted();
         let kinds = [(Kind::Channel, false), (Kind::Pattern, true), (Kind::Shard, false)];
+        // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
         let may_hear = kinds.iter().all(|(kind, is_pattern)| {
             self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
         });
@@ -100,7 +102,7 @@ impl Session {
 
     /// Tests if the client may execute a command.
     pub(crate) fn permits(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Denied> {
-        // Most servers have such a user only, and should not pay for the check.
+        // Most servers have only an unrestricted user, and should not pay for the check.
         if self.login.is_unrestricted {
             return Ok(());
         }
@@ -136,7 +138,8 @@ impl Session {
         self.log_refusal(known.unwrap_or("command"), Context::Script, object, None);
     }
 
-    /// Adds a refusal to ACL LOG. `user` is the name that a client gave, if it is not its own.
+    /// Adds a refusal to ACL LOG. `user` is the name given in a failed login; `None` means the
+    /// current user.
     fn log_refusal(
         &self,
         reason: &'static str,
@@ -164,8 +167,8 @@ impl Session {
 }
 
 impl Shared {
-    /// Returns true if a client may act as `user`. A user without a password serves only this
-    /// machine, so that no change of the users opens the node by accident.
+    /// Returns true if a client may act as `user`. A user without a password is limited to this
+    /// machine, unless the node is open. So a change of users cannot expose the node by accident.
     pub(crate) fn admits(&self, user: &User, password: Option<&[u8]>, client: SocketAddr) -> bool {
         if user.needs_no_password() {
             return self.settings.open || client.ip().to_canonical().is_loopback();
@@ -173,8 +176,8 @@ impl Shared {
         password.is_some_and(|password| user.accepts(password))
     }
 
-    /// Closes the connections of deleted users, except `own`, and lets the others look at their
-    /// rights again.
+    /// Closes the connections of deleted users, except `own`. Wakes all other connections to
+    /// recheck their rights.
     pub(crate) fn enforce_rights(&self, own: Option<u64>) {
         let users = self.users.all();
         for client in self.registry.clients() {
@@ -182,7 +185,7 @@ impl Shared {
             if is_deleted && Some(client.id) != own {
                 client.kill();
             } else {
-                // A connection looks at its user whenever it wakes.
+                // A connection rechecks its user whenever it wakes.
                 client.stale.wake();
             }
         }

@@ -14,7 +14,7 @@ pub(crate) struct Meter {
     runs: Vec<(u16, u64)>,
     /// True once the current command has passed all checks and runs.
     started: bool,
-    /// Words of a command that goes on after it was taken from the input.
+    /// Words of a slow command that is still running, kept for the slow log.
     words: Option<Words>,
 }
 
@@ -30,7 +30,7 @@ impl Session {
         self.meter.since = Instant::now();
     }
 
-    /// Notes that a command was received. Most of the time it starts next.
+    /// Records that a command was received but has not passed its checks yet.
     pub(crate) fn received(&mut self, number: u16) {
         self.command = number;
         self.meter.started = false;
@@ -39,7 +39,8 @@ impl Session {
     /// Notes that a command starts.
     pub(crate) fn starts(&mut self, spec: &Spec) {
         self.meter.started = true;
-        // The commands before share their time. This one must not have a part of it.
+        // Earlier short commands share one measurement. End it, so that it excludes this command's
+        // time.
         if !self.meter.runs.is_empty() && self.is_timed_alone(spec) {
             self.read_clock();
         }
@@ -49,7 +50,7 @@ impl Session {
         !spec.is_short() || self.shared.statistics.slow_log.looks_closely()
     }
 
-    /// Notes that a command has ended. `is_last` is true if no other one has arrived.
+    /// Records the end of a command. `is_last` is true if no further command has arrived.
     pub(crate) fn ended(&mut self, args: Args<'_>, is_last: bool) {
         // A command that was refused before it ran counts as rejected, not as a call.
         if !self.meter.started {
@@ -58,7 +59,8 @@ impl Session {
         self.count(self.command);
         let spec = super::command::by_number(self.command);
         if is_last || spec.is_some_and(|spec| self.is_timed_alone(spec)) {
-            // Several commands were timed together, so it is not known which of them was slow.
+            // Log only a command that was timed alone: in a shared measurement, the slow one is
+            // unknown.
             let is_alone = self.meter.runs == [(self.command, 1)];
             let time = self.read_clock();
             if is_alone && self.is_slow(time) {
@@ -67,14 +69,14 @@ impl Session {
         }
     }
 
-    /// Notes that a command goes on after it was taken from the input. `is_logged` is false for
-    /// one that waits for others.
+    /// Records that a command continues asynchronously. `is_logged` is false if it waits for other
+    /// nodes or clients.
     pub(crate) fn goes_on(&mut self, args: Args<'_>, is_logged: bool) {
         self.read_clock();
         self.meter.words = is_logged.then(|| Words::of(args));
     }
 
-    /// Notes that commands have ended which went on.
+    /// Records the end of commands that continued asynchronously.
     pub(crate) fn ended_late(&mut self, numbers: impl IntoIterator<Item = u16>) {
         numbers.into_iter().for_each(|number| self.count(number));
         let time = self.read_clock();
@@ -83,7 +85,7 @@ impl Session {
         }
     }
 
-    /// Notes that a command has ended which EXEC executed on this node.
+    /// Records the end of a command that EXEC executed on this node.
     pub(crate) fn ended_inside(&mut self) {
         if self.meter.started {
             self.count(self.command);
@@ -138,7 +140,7 @@ impl Session {
             statistics.monitor.add(spec.is_some_and(Spec::is_fast), time);
         }
         if statistics.slow_log.wants(time) {
-            // Formatted only here, because hardly any command is slow.
+            // Format the address only here, because slow commands are rare.
             let address = self.client.address.to_string();
             let name = self.client.details().name.clone();
             statistics.slow_log.add(time, words, address, name);

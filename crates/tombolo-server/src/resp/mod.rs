@@ -60,8 +60,8 @@ mod wanted;
 
 /// Time that connections have to finish their work when the server stops.
 const GRACE: Duration = Duration::from_secs(2);
-/// Time without traffic after which the system asks a client's machine for signs of life. The
-/// connection ends if none comes within the same time again. Both are as in Redis.
+/// Idle time after which TCP keepalive probes begin. The connection ends if they go unanswered for
+/// the same time again. Both times are as in Redis.
 const PROBE_AFTER: Duration = Duration::from_secs(300);
 
 /// Reply to a client on another machine that does not use TLS.
@@ -73,22 +73,24 @@ pub struct Settings {
     /// Password of the user `default`. Without one, every client on this machine has full access,
     /// unless a user was changed.
     pub password: Option<Password>,
-    /// Users that are valid until somebody changes a user in the cluster.
+    /// ACL file. Its users apply until the first change of a user in the cluster.
     pub acl_file: Option<AclFile>,
-    /// Serves other machines without a password, too.
+    /// True if clients on other machines are also served without a password.
     pub open: bool,
     /// Certificate for clients. With one, clients on other machines must use TLS.
     pub tls: Option<Tls>,
-    /// Limit of open connections. Further ones are refused. If there is a password, a connection
-    /// that has not authenticated makes room for a new one.
+    /// Maximum number of open connections. At the limit, an unauthenticated connection is closed to
+    /// make room. If there is none, the new connection is refused.
     pub max_connections: usize,
     /// Longest bulk string that a request may announce. A longer one closes the connection.
     pub max_bulk: usize,
     /// Longest value. A longer one is skipped while it arrives, and its command refused.
     pub max_value: usize,
-    /// Longest reply, apart from that to a single value. A command that exceeds it gets an error.
+    /// Maximum size of a reply, unless it is a single value. A command that exceeds this size gets
+    /// an error.
     pub max_reply: usize,
-    /// Bytes of messages that may wait for a subscriber. One that has more is disconnected.
+    /// Maximum bytes of messages queued for a subscriber. A subscriber that exceeds them is
+    /// disconnected.
     pub max_unread: usize,
     /// Nodes that must have acknowledged a write before its reply is sent.
     pub ack: Ack,
@@ -99,13 +101,13 @@ pub struct Settings {
     /// Time after which a connection is closed whose client does not read its replies, or does not
     /// finish a request.
     pub stall_timeout: Duration,
-    /// Time after which a connection is closed that has not authenticated, if there is a password.
+    /// Time after which an unauthenticated connection is closed, if a password is required.
     pub login_timeout: Duration,
-    /// Times for which replies to writes waited for acknowledgements. Pass the same to
-    /// [`http::Settings`](crate::http::Settings), which shows them.
+    /// Histogram of the times that write replies waited for acknowledgements. Share it with
+    /// [`http::Settings`](crate::http::Settings), which exports it.
     pub ack_latencies: Arc<Latencies>,
-    /// Refusals for `ACL LOG`. Pass the same to [`http::Access`](crate::http::Access), which adds
-    /// those of HTTP.
+    /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
+    /// adds the refused HTTP requests.
     pub refusals: Arc<acl::Log>,
 }
 
@@ -145,9 +147,9 @@ pub async fn run(
     settings: Settings,
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
-    // The procedure is that of every node, whichever leads.
+    // Every node registers the procedure for calls, because any node may become the leader.
     node.set_procedure(command::procedure);
-    // Does not wait for the table's content: until it is there, clients get LOADING.
+    // Do not wait for the table's first sync: clients get LOADING until it completes.
     let table = databases::open(&node, DEFAULT_TABLE, Duration::ZERO).await?;
     let port = listener.local_addr().map_or(0, |address| address.port());
     let shared = Arc::new(Shared::new(node, table, settings, port));
@@ -163,7 +165,8 @@ pub async fn run(
             _ = seconds.tick() => {
                 commands = shared.counters.end_second(commands);
                 shared.refresh_notices();
-                // Users can change on any node, and idle connections do not look by themselves.
+                // Users can be changed on any node, and idle connections do not notice that by
+                // themselves.
                 let latest = shared.users.refresh();
                 if latest != generation {
                     generation = latest;
@@ -171,7 +174,7 @@ pub async fn run(
                 }
             }
             () = shutdown.cancelled() => break,
-            // Takes the results of ended tasks, which the set would keep.
+            // Reap finished tasks, whose results would otherwise accumulate in the set.
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => admit(stream, &shared, &shutdown, &mut connections),
@@ -204,7 +207,7 @@ fn admit(
             return;
         }
     };
-    // Only this task admits connections, so none takes the free place before `add`.
+    // Only this task admits connections, so the free slot cannot be taken before `add`.
     if shared.registry.len() >= shared.settings.max_connections && !shared.registry.make_room() {
         shared.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
         connections.spawn(refuse(stream));
@@ -215,12 +218,14 @@ fn admit(
     let entry = Entry { shared: Arc::clone(shared), id: client.id };
     let shared = Arc::clone(shared);
     let known = Arc::clone(&client);
-    // A child token for each connection: otherwise all would contend for the waiter list of one.
+    // Use a child token per connection. Otherwise all would contend for the waiter list of one
+    // token.
     let stop = shutdown.child_token();
     let task = connections.spawn(async move {
         if let Err(error) = serve(stream, shared, client, &stop).await {
             tracing::debug!(%error, id = entry.id, "a Redis connection failed");
         }
+        // Using `entry` here moves it into the task, so it is also dropped if the task is aborted.
         drop(entry);
     });
     // A kill before this line has no effect, as if the client had connected just after it.
@@ -255,10 +260,10 @@ impl Drop for Entry {
 }
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {
-    // Replies are sent by whole batches, so there are no small packets to collect.
+    // Replies are already sent in whole batches, so Nagle's algorithm would only add delay.
     stream.set_nodelay(true)?;
-    // A machine that lost its power or its network closes no connection. Without probes its
-    // clients would keep their places for ever, and those that wait for an element would take it.
+    // A machine that loses power or its network closes no connection. Without probes, its clients
+    // would hold their slots for ever, and blocked ones would still consume list elements.
     let probes =
         TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_AFTER / 3).with_retries(3);
     SockRef::from(stream).set_tcp_keepalive(&probes)

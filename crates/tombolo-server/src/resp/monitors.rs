@@ -1,4 +1,4 @@
-//! MONITOR: clients that are shown the commands which this node gets, and those that scripts call.
+//! MONITOR: a stream of the commands that this node receives, including those that scripts call.
 
 use std::{
     fmt::{Display, Write},
@@ -22,18 +22,20 @@ use super::{
     statistics::Words,
 };
 
-/// Lines that may wait for one client. One that has more is disconnected.
+/// Maximum number of lines queued for one monitor. A client that falls further behind is
+/// disconnected.
 const MOST: usize = 1024;
-/// Commands of one script that are shown. They come all at once, and must leave room for others.
+/// Maximum number of commands shown per script. They arrive all at once, and must not fill a
+/// monitor's queue.
 const OF_SCRIPT: usize = MOST / 4;
 
 type Line = Arc<str>;
 
-/// The clients that watch.
+/// The clients that have sent MONITOR.
 #[derive(Default)]
 pub(crate) struct Monitors {
     clients: Mutex<Vec<mpsc::Sender<Line>>>,
-    /// Length of `clients`, so that commands are spared the lock while it is 0.
+    /// Length of `clients`. While it is 0, commands skip the lock.
     count: AtomicUsize,
 }
 
@@ -53,6 +55,7 @@ impl Monitors {
 
     fn show(&self, line: &Line) {
         let mut clients = self.lock();
+        // Commands never wait for a monitor: a client whose queue is full is dropped instead.
         clients.retain(|client| client.try_send(Arc::clone(line)).is_ok());
         self.count.store(clients.len(), Relaxed);
     }
@@ -62,7 +65,7 @@ impl Monitors {
     }
 }
 
-/// The lines that wait for one client.
+/// Queue of MONITOR lines for one client.
 pub(crate) struct Monitoring {
     lines: mpsc::Receiver<Line>,
     /// Line that was received and is still to be written.
@@ -94,16 +97,17 @@ impl Session {
     /// Shows a command to the clients that monitor this node.
     pub(crate) fn show_to_monitors(&self, spec: &Spec, args: Args<'_>) {
         let monitors = &self.shared.monitors;
+        // As in Redis, administrative commands are hidden, because they may contain secrets.
         if monitors.count.load(Relaxed) > 0 && !spec.has(ADMIN) {
-            // Cut as in the slow log, and without passwords.
+            // Arguments are truncated as in the slow log, and passwords are redacted.
             let Words(words) = Words::of(args);
             let words = words.iter().map(|word| &word[..]);
             monitors.show(&line(self.number, &self.client.address, words).into());
         }
     }
 
-    /// Shows a command that a script of this client has called. `args` are a word, the number of
-    /// the database, and the words of the command.
+    /// Shows monitors a command that this client's script called. `args` are a tag, the database
+    /// number, and the command's words.
     pub(crate) fn show_called(&self, args: Args<'_>) {
         let database = parse_i64(args.at(1)).map(|number| number as u8);
         self.shared.monitors.show(&line(database, &"lua", args.from(2)).into());

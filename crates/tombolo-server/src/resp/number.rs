@@ -13,7 +13,7 @@ pub(crate) fn parse_i64(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
-    // No `i64` has more digits, and so many always fit into a `u64`.
+    // No `i64` has more than 19 digits, and 19 digits always fit into a `u64`.
     if digits.len() > 19 {
         return None;
     }
@@ -29,17 +29,18 @@ pub(crate) fn parse_i64(text: &[u8]) -> Option<i64> {
     if negative { 0i64.checked_sub_unsigned(value) } else { i64::try_from(value).ok() }
 }
 
-/// Parses a floating-point number. Infinity is one, a number that is too large is not.
+/// Parses a floating-point number. Accepts a spelled-out infinity, but refuses NaN and numbers that
+/// overflow.
 pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     let number: f64 = text.parse().ok()?;
-    // Rust makes infinity of a number that is too large, and not only of its name.
+    // Rust also parses an overflowing number as infinity, so check that the text spells it out.
     let is_word = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
     (!number.is_nan() && (number.is_finite() || is_word)).then_some(number)
 }
 
-/// Writes a number with 17 significant digits, without zeros at the end. Redis writes scores so, by
-/// the format `%.17g` of C.
+/// Formats a number with 17 significant digits and no trailing zeros, like C's `%.17g`. Redis
+/// formats scores this way.
 pub(crate) fn precise(number: f64) -> String {
     if !number.is_finite() {
         return number.to_string().to_lowercase();
@@ -49,7 +50,7 @@ pub(crate) fn precise(number: f64) -> String {
     if is_short && (number != 0.0 || number.is_sign_positive()) {
         return (number as i64).to_string();
     }
-    // One digit before the point, and 16 behind it.
+    // One digit before the point and 16 after it make 17 significant digits.
     let text = format!("{number:.16e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let exponent: i32 = exponent.parse().unwrap_or_default();

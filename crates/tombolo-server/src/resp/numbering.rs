@@ -8,23 +8,24 @@ use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
 use crate::declare::{PATIENCE, declare};
 
 impl Shared {
-    /// Names of the tables that the numbers stand for, from 0 on.
+    /// Returns the table name for each database number, starting at 0.
     pub(crate) fn databases(&self) -> Vec<String> {
         table_names(&self.node)
     }
 
-    /// Name of the table that a number stands for.
+    /// Returns the table name for a database number.
     pub(crate) fn table_name(&self, database: u8) -> String {
         table_name(&self.node, database)
     }
 
-    /// Opens the table that a number stands for, or creates it.
+    /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         self.numbers_known().await?;
         Ok(open(&self.node, &self.table_name(number), PATIENCE).await?)
     }
 
-    /// Gives a number to a table, on all nodes. Refuses a number that stands for a table already.
+    /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another
+    /// table.
     pub(crate) async fn give_number(&self, database: u8, name: &str) -> Result<(), Failure> {
         let taken = |by: &str| {
             Failure::Other(format!(
@@ -33,8 +34,8 @@ impl Shared {
             ))
         };
         let usual = usual_name(database);
-        // Clients may be using the table `db7` as database 7 already. Another table under that
-        // number would show them foreign records.
+        // Clients may already use a table such as `db7` as database 7. Reassigning the number would
+        // show them another table's records.
         if self.node.raw_table(&usual).is_some() {
             return if usual == name { Ok(()) } else { Err(taken(&usual)) };
         }
@@ -45,7 +46,7 @@ impl Shared {
         let op = AtomicOp { key, expect: Expect::Absent, edit: put, tell_previous: false };
         let settings = &self.settings;
         match numbers.execute(op, settings.ack, settings.ack_timeout).await? {
-            // The number may have been given to the same table before: the command can be repeated.
+            // If the same table already has the number, succeed, so that the command is idempotent.
             (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
                 Err(taken(&String::from_utf8_lossy(&other)))
             }
@@ -53,14 +54,15 @@ impl Shared {
         }
     }
 
-    /// Waits until this node knows all numbers that were given. Before it has joined its cluster, a
-    /// number could be taken for the wrong table.
+    /// Waits until this node knows all assigned database numbers. Before it has joined its cluster,
+    /// a number could resolve to the wrong table.
     pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
         let known = async {
             self.default_table.writable().await?;
             match self.node.raw_table(NUMBERS) {
                 Some(numbers) => numbers.writable().await,
-                // The node has joined by now, so without this table no number was ever given.
+                // The node has joined by now, so a missing table means that no number was ever
+                // assigned.
                 None => Ok(()),
             }
         };

@@ -12,9 +12,9 @@ use super::{inline, number::parse_i64};
 /// Length limit of an inline command, and of a line that announces a length.
 const LINE_LIMIT: usize = 64 * 1024;
 const ARGUMENT_LIMIT: i64 = 1024 * 1024;
-/// Limit before authentication. Only AUTH and HELLO are allowed then, which need no more.
+/// Maximum number of arguments before authentication. AUTH and HELLO need no more.
 const UNAUTHENTICATED_ARGUMENT_LIMIT: i64 = 10;
-/// Limit of all bytes of a command before authentication.
+/// Maximum size of a command before authentication, in bytes.
 const UNAUTHENTICATED_LIMIT: usize = 16 * 1024;
 
 /// Size limits of requests.
@@ -25,7 +25,7 @@ pub(crate) struct Limits {
     pub(crate) bulk: usize,
     /// Longest argument. A longer one is skipped while it arrives, and its command refused.
     pub(crate) argument: usize,
-    /// Longest sum of a command's arguments. A longer command is skipped in the same way.
+    /// Maximum total size of a command's arguments. A larger command is skipped and refused.
     pub(crate) command: usize,
 }
 
@@ -186,7 +186,8 @@ pub(crate) struct Parser {
     /// Bytes of the current bulk string that are still to be discarded.
     dropping: usize,
     spans: Vec<Span>,
-    /// The words of an inline command. With quotes resolved, they are no slices of the input.
+    /// The words of an inline command. They are copies, because quotes and escapes have been
+    /// resolved.
     words: Vec<u8>,
     inline: bool,
 }
@@ -282,7 +283,7 @@ impl Parser {
                     self.cursor = end;
                 }
             }
-            // An argument that was kept leaves `dropping` at 0, so nothing happens here.
+            // For an argument that is kept, `dropping` is 0 and this step does nothing.
             let dropped = self.dropping.min(input.len() - self.cursor);
             self.cursor += dropped;
             self.dropping -= dropped;
@@ -313,7 +314,7 @@ impl Parser {
         };
         match line.first() {
             Some(b'$') => {}
-            // An empty line. Redis reports the CR as the unexpected byte.
+            // For an empty line, Redis reports the CR as the unexpected byte.
             other => return Err(ProtocolError::ExpectedBulk(*other.unwrap_or(&b'\r'))),
         }
         let length = parse_i64(&line[1..])
@@ -336,8 +337,8 @@ impl Parser {
         Ok(self.bulk)
     }
 
-    /// The line at the cursor without its end, or `None` if it is incomplete. Moves the cursor
-    /// behind it.
+    /// The line at the cursor without its end, or `None` if it is incomplete. Moves the cursor past
+    /// the line.
     fn line<'a>(
         &mut self,
         input: &'a [u8],
@@ -347,7 +348,7 @@ impl Parser {
         // Bytes searched before are skipped. Otherwise a line that arrives byte by byte would take
         // time quadratic in its length.
         match rest[self.searched..].iter().position(|byte| *byte == b'\r') {
-            // The LF must have arrived, too, before the cursor can move behind it.
+            // The LF must have arrived too, before the cursor can move past it.
             Some(offset) if self.searched + offset + 1 < rest.len() => {
                 let length = self.searched + offset;
                 self.searched = 0;
@@ -395,8 +396,8 @@ impl Parser {
 
     /// Reports that more input is needed. The parts of a discarded command count as consumed.
     fn pause(&mut self) -> Advance {
-        // A command that is kept stays in the buffer as a whole, because its arguments borrow from
-        // there. Consuming a discarded one bounds the memory that it takes.
+        // A kept command must stay in the buffer, because its arguments borrow from it. A discarded
+        // command is consumed, which bounds its memory.
         let used = if self.oversize.is_some() { mem::take(&mut self.cursor) } else { 0 };
         Advance { used, outcome: Outcome::Incomplete }
     }

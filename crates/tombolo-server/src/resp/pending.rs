@@ -7,7 +7,7 @@ use tombolo::{AckTimeout, Receipt};
 
 use super::{reply::Reply, session::Session};
 
-/// Writes for which a new list has room: a short pipeline of them.
+/// Initial capacity of the list: enough for a short pipeline of writes.
 const FIRST_ROOM: usize = 16;
 
 /// Position of a write's reply in the reply buffer.
@@ -53,17 +53,17 @@ impl PendingReplies {
     /// after a timeout.
     pub(crate) async fn refuse_unacknowledged(&self, session: &Session, reply: &mut Reply) {
         let settings = &session.shared.settings;
-        // An error seldom has the length of the reply it replaces, so the replies are copied.
+        // An error rarely has the length of the reply that it replaces, so the buffer is rebuilt.
         let mut rebuilt = Reply::new(reply.protocol);
         let mut copied = 0;
         for write in &self.0 {
-            // The reply was replaced already, for another fragment that the same command wrote to,
-            // or the client does not want it.
+            // Skip a reply that was already replaced for another fragment, or that CLIENT REPLY
+            // suppressed.
             if write.start < copied || write.start == write.end {
                 continue;
             }
             let table = session.written_table(write.slot);
-            // No time is left to wait. This only asks what has been acknowledged.
+            // The timeout has already expired, so only query the current acknowledgements.
             let asked = table.acknowledged(write.receipt, settings.ack, Duration::ZERO).await;
             if let Err(lacking) = asked {
                 rebuilt.raw(&reply.bytes()[copied..write.start]);

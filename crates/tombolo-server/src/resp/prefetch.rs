@@ -70,7 +70,7 @@ fn length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     for (digits, byte) in line.iter().take(20).enumerate() {
         match byte {
             b'0'..=b'9' if digits < 19 => number = number * 10 + u64::from(byte - b'0'),
-            // One byte for `kind`, and two for CR LF.
+            // Skip the digits, one byte for `kind`, and two for CR LF.
             b'\r' if digits > 0 => return Some((usize::try_from(number).ok()?, at + digits + 3)),
             _ => return None,
         }

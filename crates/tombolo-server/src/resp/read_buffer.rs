@@ -9,8 +9,8 @@ const LARGE_READ: usize = 64 * 1024;
 
 thread_local! {
     /// The buffer that was released last on this thread, for the next connection that reads. Almost
-    /// every read is executed at once, and allocating a buffer for each one costs more than
-    /// executing it. The buffer has at most [`LARGE_READ`] bytes.
+    /// all input is executed at once, and allocating a buffer per read would cost more than the
+    /// commands. The buffer has at most [`LARGE_READ`] bytes.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Registry {
 #[derive(Default)]
 struct Connections {
     all: BTreeMap<u64, Arc<ClientInfo>>,
-    /// Those that have not authenticated, although there is a password.
+    /// Ids of the connections that still have to authenticate.
     strangers: BTreeSet<u64>,
 }
 
@@ -64,7 +64,8 @@ impl Registry {
     pub(crate) fn make_room(&self) -> bool {
         let mut connections = lock(&self.connections);
         let oldest = connections.strangers.first().copied();
-        // Removed at once and not with its task, so that the next call finds another one.
+        // Remove the entry now, not when its task ends, so that the next call picks another
+        // connection.
         let closed = oldest.and_then(|id| connections.remove(id));
         closed.is_some_and(|client| {
             client.kill();
@@ -103,10 +104,10 @@ pub(crate) struct ClientInfo {
     /// keeps the cost away from single commands.
     seen: AtomicU64,
     command: AtomicU16,
-    /// True once nothing follows the last reply. The connection stays until the client closes it.
+    /// True once the final reply is being sent. The entry remains until the connection is closed.
     has_ended: AtomicBool,
     details: Mutex<Details>,
-    /// Keys that the client has to be told of.
+    /// Invalidations that are waiting to be sent to the client.
     pub(crate) stale: Stale,
     /// Ends the wait of the client's blocking command, if there is one.
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
@@ -117,7 +118,7 @@ pub(crate) struct ClientInfo {
 /// End of a client's wait by CLIENT UNBLOCK.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Unblock {
-    /// As if the time of the command were over.
+    /// The command ends as if it had timed out.
     AsTimeout,
     WithError,
 }
@@ -134,14 +135,14 @@ pub(crate) struct Details {
     pub(crate) table: String,
     /// Numbers of subscriptions: to channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
-    /// The client's cache, if it has told of one by CLIENT TRACKING.
+    /// Tracking settings, if the client has turned on CLIENT TRACKING.
     pub(crate) cache: Option<Cache>,
 }
 
-/// Destination of messages on a client's cache.
+/// Destination and mode of a client's invalidation messages.
 #[derive(Clone, Copy)]
 pub(crate) struct Cache {
-    /// Another connection that gets the messages of this one.
+    /// Id of another connection that receives this connection's invalidations.
     pub(crate) redirect: Option<u64>,
     pub(crate) is_broadcast: bool,
 }
@@ -197,7 +198,7 @@ impl ClientInfo {
         }
     }
 
-    /// Notes that nothing follows the reply that is sent next.
+    /// Marks the next reply as the connection's last.
     pub(crate) fn ends(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }
@@ -234,7 +235,7 @@ impl ClientInfo {
         let database = databases.iter().position(|name| *name == details.table);
         let database = database.map_or(-1, |number| number as i32);
         let [channels, patterns, shards] = details.subscriptions;
-        // As in Redis, -1 is a client without a cache, and 0 one that is told itself.
+        // As in Redis, -1 means that tracking is off, and 0 means tracking without a redirect.
         let redirect = details.cache.map_or(-1, |cache| cache.redirect.unwrap_or(0) as i64);
         let _ = write!(
             line,

@@ -21,7 +21,7 @@ impl Protocol {
     }
 }
 
-/// Bytes for which a new buffer has room: the replies to a short pipeline of writes.
+/// Initial capacity of a buffer in bytes: enough for the replies to a short pipeline of writes.
 const FIRST_ROOM: usize = 256;
 
 /// The reply buffer of a connection.
@@ -30,7 +30,7 @@ pub(crate) struct Reply {
     pub(crate) protocol: Protocol,
     /// Length of the buffer beyond which the current command may add nothing more.
     most: usize,
-    /// True if the current command tried to.
+    /// True if the current command tried to exceed the length limit.
     overflowed: bool,
     /// True if the current command has written a push, which looks like any array in RESP2.
     pushed: bool,
@@ -51,8 +51,8 @@ impl Reply {
         }
     }
 
-    /// Begins the reply to a command, which may have `limit` bytes. The string that exceeds the
-    /// limit is still written, so that every single value can be sent. Returns where it begins.
+    /// Begins the reply to a command, limited to `limit` bytes, and returns its offset. The string
+    /// that crosses the limit is still written, so that any single value can be sent.
     pub(crate) fn begin(&mut self, limit: usize) -> usize {
         if self.bytes.capacity() == 0 {
             self.bytes.reserve(FIRST_ROOM);
@@ -64,7 +64,7 @@ impl Reply {
         start
     }
 
-    /// True if the reply to the current command is over its limit. It has gaps then.
+    /// True if the current command's reply exceeded its limit, and is therefore incomplete.
     pub(crate) fn has_overflowed(&self) -> bool {
         self.overflowed
     }
@@ -166,8 +166,7 @@ impl Reply {
         self.header(b'*', length);
     }
 
-    /// Begins a message that answers no command. Its elements have to follow. RESP2 has only
-    /// arrays.
+    /// Begins a push message, whose elements must follow. In RESP2 it is encoded as an array.
     pub(crate) fn push(&mut self, length: usize) {
         self.pushed = true;
         match self.protocol {
@@ -184,8 +183,7 @@ impl Reply {
         }
     }
 
-    /// Begins a map. Its keys and values have to follow in turn. RESP2 has no maps and gets an
-    /// array.
+    /// Begins a map. Alternating keys and values must follow. RESP2 has no maps and gets an array.
     pub(crate) fn map(&mut self, pairs: usize) {
         match self.protocol {
             Protocol::Resp2 => self.header(b'*', 2 * pairs),
@@ -232,8 +230,8 @@ impl Reply {
         }
     }
 
-    /// Writes in front of what was written from `start` on. For arrays whose length is known only
-    /// at their end.
+    /// Inserts the output of `write` at offset `start`. Used for arrays whose length is known only
+    /// at the end.
     pub(crate) fn put_before(&mut self, start: usize, write: impl FnOnce(&mut Reply)) {
         let mut head = Reply::new(self.protocol);
         write(&mut head);
@@ -257,8 +255,9 @@ impl Reply {
         }
     }
 
-    /// Returns false, and notes it, if the reply is over its limit.
+    /// Returns false, and records the overflow, if the reply is over its limit.
     fn has_room(&mut self) -> bool {
+        // The flag is sticky, so that nothing more is written after the first omission.
         self.overflowed |= self.bytes.len() > self.most;
         !self.overflowed
     }

@@ -26,8 +26,9 @@ struct WrittenTable {
     latest: Receipt,
     /// True if `latest` still has to be acknowledged before its reply is sent.
     awaited: bool,
-    /// True for writes whose acknowledgements were waited for before the command ended. They are
-    /// kept apart, because a leader may have made them: receipts of two processes do not compare.
+    /// True for writes that were already awaited before the command ended. They have a separate
+    /// entry, because a leader may have made them, and receipts of different processes are not
+    /// comparable.
     settled: bool,
 }
 
@@ -43,7 +44,7 @@ pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
     pub(crate) client: Arc<ClientInfo>,
     pub(crate) table: RawTable,
-    /// Number by which the table was selected. `None` if that was by its name.
+    /// Database number by which the table was selected. `None` if it was selected by name.
     pub(crate) number: Option<u8>,
     /// Kind of the selected table. Cached, because every command checks it and no table can change
     /// it.
@@ -56,19 +57,19 @@ pub(crate) struct Session {
     pub(crate) pauses: Vec<TimedPause>,
     /// Channels that this connection listens to.
     pub(crate) listening: Listening,
-    /// The client's cache, if it has told of one.
+    /// Tracking state, if the client has turned on CLIENT TRACKING.
     pub(crate) tracking: Option<Box<Tracking>>,
     pub(crate) meter: Meter,
-    /// The commands since MULTI, if it was sent.
+    /// The commands queued since MULTI; `None` outside a transaction.
     pub(crate) queue: Option<Box<Queue>>,
     /// Keys that must not change before EXEC.
     pub(crate) watch: Vec<Watch>,
-    /// True while a command runs that came earlier: one that has waited for the end of a pause, or
-    /// that EXEC executes.
+    /// True while a deferred command runs: one that waited for a pause to end, or one that EXEC
+    /// executes.
     pub(crate) in_turn: bool,
     /// Commands of other clients that this client will be shown, if it has sent MONITOR.
     pub(crate) monitoring: Option<Box<Monitoring>>,
-    /// Replies that the client wants.
+    /// Reply mode that the client chose with CLIENT REPLY.
     pub(crate) wanted: Wanted,
     written: Vec<WrittenTable>,
     /// Index in `written` of the fragment of the selected table that was written last.
@@ -83,7 +84,7 @@ pub(crate) struct Session {
     latest: Option<usize>,
     /// True if there was a write since the last replies were sent.
     has_written: bool,
-    /// Keys that reads have found, and those that they have not, since the last batch.
+    /// Number of keys that reads have found in this batch. `misses` counts those not found.
     hits: u64,
     misses: u64,
 }
@@ -132,7 +133,7 @@ impl Session {
     pub(crate) fn count_batch(&mut self, commands: usize) {
         let counters = &self.shared.counters;
         counters.commands.fetch_add(commands as u64, Ordering::Relaxed);
-        // Most writes look up nothing, and a shared counter costs more than this test.
+        // Most writes look up nothing, and this test is cheaper than updating the shared counters.
         if self.hits + self.misses > 0 {
             counters.hits.fetch_add(take(&mut self.hits), Ordering::Relaxed);
             counters.misses.fetch_add(take(&mut self.misses), Ordering::Relaxed);
@@ -152,7 +153,7 @@ impl Session {
     pub(crate) fn select(&mut self, Selected { table, number }: Selected) {
         self.number = number;
         self.client.details().table = table.name().to_owned();
-        // The slot belongs to the table before.
+        // The cached slot belongs to the previously selected table.
         self.slot = None;
         self.kind = table.kind();
         if let Some(tracking) = &mut self.tracking {
@@ -161,8 +162,8 @@ impl Session {
         self.table = table;
     }
 
-    /// Selects the table that has the name of the selected one, which is not open: it may have been
-    /// dropped and made anew.
+    /// Handles a selected table that is not open. If it was dropped and recreated, selects the new
+    /// table of that name.
     pub(crate) fn open_again(&mut self) -> Result<(), Failure> {
         if self.table.is_withdrawn() {
             let name = self.table.name();
@@ -213,8 +214,8 @@ impl Session {
         self.has_written = true;
     }
 
-    /// Takes the latest write of the current command, with the index of its table in `written`. A
-    /// command that wrote to several fragments has one for each; every call returns another one.
+    /// Takes the current command's latest write, with the index of its table in `written`. After
+    /// writes to several fragments, each call returns the write to another fragment.
     pub(crate) fn take_written(&mut self) -> Option<(usize, Receipt)> {
         let (receipt, elsewhere) = match self.others.pop() {
             Some(other) => (other, None),
@@ -223,7 +224,8 @@ impl Session {
         let slot = match elsewhere {
             Some(table) => self.place_for(table, receipt, false),
             None => {
-                // Most writes go to the place of the one before, which saves the search by name.
+                // Most writes go to the same fragment as the previous one, so try the cached slot
+                // first.
                 let is_place =
                     |slot: &usize| self.written[*slot].latest.fragment() == receipt.fragment();
                 let known = self.slot.filter(is_place);
@@ -250,7 +252,8 @@ impl Session {
             self.written.push(WrittenTable { table, latest, awaited: !settled, settled });
             return self.written.len() - 1;
         };
-        // The table may have been dropped and created anew. The old one gets no acknowledgements.
+        // Replace the handle: the table may have been dropped and recreated, and the old one gets
+        // no acknowledgements.
         self.written[slot].table = table;
         slot
     }

@@ -33,7 +33,8 @@ pub(crate) struct Shared {
     pub(crate) node: Node,
     pub(crate) default_table: RawTable,
     pub(crate) settings: Settings,
-    /// Milliseconds without a request after which a client is disconnected. 0 stands for never.
+    /// Milliseconds without a request after which a client is disconnected. 0 turns the timeout
+    /// off.
     idle_timeout: AtomicU64,
     pub(crate) port: u16,
     pub(crate) registry: Registry,
@@ -63,7 +64,7 @@ pub(crate) struct Counters {
     pub(crate) hits: AtomicU64,
     /// Keys that reads have not found.
     pub(crate) misses: AtomicU64,
-    /// Bytes that clients have sent, and that were sent to them.
+    /// Bytes received from clients. `sent_bytes` counts the other direction.
     pub(crate) received_bytes: AtomicU64,
     pub(crate) sent_bytes: AtomicU64,
     /// Commands in the latest full second.
@@ -84,7 +85,8 @@ impl Counters {
         all.iter().for_each(|counter| counter.store(0, Ordering::Relaxed));
     }
 
-    /// Counts the commands since the last call, when they were `before`. Returns their new number.
+    /// Updates the rate of commands, given the total `before` of a second ago. Returns the new
+    /// total.
     pub(crate) fn end_second(&self, before: u64) -> u64 {
         let commands = self.commands.load(Ordering::Relaxed);
         // CONFIG RESETSTAT may have set the counter back since `before`.
@@ -98,13 +100,13 @@ impl Counters {
 pub(crate) struct Blocked(Arc<()>);
 
 impl Blocked {
-    /// Counts a connection until the result is dropped.
+    /// Counts a connection as blocked until the returned guard is dropped.
     pub(crate) fn enter(&self) -> Blocked {
         self.clone()
     }
 
     pub(crate) fn count(&self) -> usize {
-        // `Shared` holds one reference, which is no connection.
+        // `Shared` holds one reference, which does not belong to a connection.
         Arc::strong_count(&self.0) - 1
     }
 }

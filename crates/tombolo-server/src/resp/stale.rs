@@ -1,4 +1,4 @@
-//! Keys whose copies in a client's cache are stale, until the client is told.
+//! Queue of the invalidations that have yet to be sent to a tracking client.
 
 use std::{
     mem::take,
@@ -8,12 +8,13 @@ use std::{
 
 use super::reply::{Protocol, Reply};
 
-/// Bytes of the keys that wait for a client. Beyond them it is told that everything has changed.
+/// Maximum bytes of queued keys. Beyond this limit, the client's whole cache is invalidated
+/// instead.
 const LIMIT: usize = 1 << 20;
-/// Bytes that a key takes besides its own.
+/// Estimated memory per queued key besides the key itself, in bytes.
 const OVERHEAD: usize = 64;
 
-/// Channel on which clients of RESP2 are told.
+/// Channel on which RESP2 clients receive invalidations.
 pub(crate) const CHANNEL: &str = "__redis__:invalidate";
 
 /// The stale keys of one client.
@@ -27,7 +28,7 @@ struct Waiting {
     bytes: usize,
     /// True if all that the client has cached is stale.
     all: bool,
-    /// Number of the connection that should be told in its place, if that has gone.
+    /// Id of the client's redirect target, if that connection has closed.
     lost_redirect: Option<u64>,
     waker: Option<Waker>,
 }
@@ -43,7 +44,7 @@ impl Stale {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds keys that the client is told of in one message.
+    /// Queues one invalidation message for these keys.
     pub(crate) fn add(&self, keys: Vec<Arc<[u8]>>) {
         self.change(|waiting| {
             waiting.bytes += keys.iter().map(|key| key.len() + OVERHEAD).sum::<usize>();
@@ -62,7 +63,7 @@ impl Stale {
         self.change(|waiting| waiting.lost_redirect = Some(id));
     }
 
-    /// Lets the connection look if it may stay open.
+    /// Wakes the connection, so that it rechecks its user's rights.
     pub(crate) fn wake(&self) {
         self.change(|_| {});
     }
@@ -77,11 +78,11 @@ impl Stale {
         }
         let waker = waiting.waker.take();
         drop(waiting);
-        // Woken without the lock, which the connection takes first.
+        // Wake after releasing the lock, because the connection takes that lock first.
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Resolves when there is something to tell.
+    /// Resolves when a message is waiting to be sent.
     pub(crate) fn poll_any(&self, context: &Context<'_>) -> Poll<()> {
         let mut waiting = self.lock();
         if !waiting.is_empty() {
@@ -93,8 +94,8 @@ impl Stale {
         Poll::Pending
     }
 
-    /// Writes the messages to the client. One of RESP2 gets them only while it `listens` to
-    /// channels, because it would take them for replies.
+    /// Writes the queued messages. A RESP2 client gets them only while it `listens` to channels,
+    /// because it would mistake them for replies.
     pub(crate) fn write(&self, listens: bool, reply: &mut Reply) {
         let mut waiting = self.lock();
         if waiting.is_empty() {
@@ -105,7 +106,7 @@ impl Stale {
         let lost_redirect = take(&mut waiting.lost_redirect);
         waiting.bytes = 0;
         drop(waiting);
-        // The limit of the latest reply does not hold for messages.
+        // The size limit of the last reply does not apply to push messages.
         reply.begin(usize::MAX);
         let is_resp3 = reply.protocol == Protocol::Resp3;
         if let Some(id) = lost_redirect.filter(|_| is_resp3) {
@@ -113,7 +114,7 @@ impl Stale {
             reply.text("tracking-redir-broken");
             reply.integer(id as i64);
         }
-        // Redis drops these messages, too.
+        // An unsubscribed RESP2 client cannot receive invalidations, so drop them as Redis does.
         if !is_resp3 && !listens {
             return;
         }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Bytes that have to move within the time limit. Without them a client could hold a large buffer
-/// for ever, by one byte now and then.
+/// Minimum number of bytes to transfer within the time limit. Otherwise a client could hold a large
+/// buffer for ever by trickling single bytes.
 const PROGRESS: usize = 64 * 1024;
 
-/// Deadline of a transfer. It begins anew each time that [`PROGRESS`] bytes have moved.
+/// Deadline of a transfer. It restarts whenever [`PROGRESS`] bytes have been transferred.
 #[derive(Default)]
 pub(crate) struct Stall {
     moved: usize,
@@ -19,7 +19,7 @@ impl Stall {
     pub(crate) fn moved(&mut self, bytes: usize) {
         self.moved += bytes;
         if self.moved >= PROGRESS {
-            // The next bytes get the whole time again.
+            // Enough progress was made, so restart the time limit.
             *self = Stall::default();
         }
     }

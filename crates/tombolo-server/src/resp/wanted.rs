@@ -1,4 +1,4 @@
-//! Replies that a client wants, as it says by CLIENT REPLY.
+//! Reply modes that a client selects with CLIENT REPLY.
 
 use super::reply::Reply;
 
@@ -6,11 +6,11 @@ use super::reply::Reply;
 pub(crate) enum Wanted {
     #[default]
     All,
-    /// None until CLIENT REPLY ON.
+    /// No replies are sent until CLIENT REPLY ON.
     None,
-    /// All but that to the next command.
+    /// The reply to the next command is skipped.
     AllButNext,
-    /// All but that to the current command.
+    /// The reply to the current command is skipped.
     AllButThis,
 }
 

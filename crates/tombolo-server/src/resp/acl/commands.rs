@@ -4,10 +4,10 @@ use crate::resp::command::{Category, Spec, named};
 
 use super::{RuleError, foreign};
 
-/// Rules on commands, the latest last. A command is decided by the latest rule that concerns it.
+/// ACL rules on commands, oldest first. The last matching rule decides about a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Commands {
-    /// Decides about commands that no rule concerns.
+    /// True if commands that match no rule are allowed.
     all: bool,
     rules: Vec<Rule>,
 }
@@ -23,7 +23,7 @@ enum Target {
     Category(Category),
     /// A command with its subcommands, or one subcommand, as in `config|get`.
     Command(String),
-    /// A command with this first argument.
+    /// A command together with a specific first argument.
     Argument(String, String),
 }
 
@@ -39,7 +39,7 @@ impl Target {
         }
     }
 
-    /// True if nothing is left of `old` after a rule with this target.
+    /// True if a rule with this target completely overrides a rule with the target `old`.
     fn replaces(&self, old: &Target) -> bool {
         match (self, old) {
             (Target::Command(name), Target::Command(old) | Target::Argument(old, _)) => {
@@ -50,7 +50,7 @@ impl Target {
     }
 }
 
-/// True if `name` is this command, or the one that it is a subcommand of.
+/// True if `name` is `command` itself or its parent command.
 fn covers(name: &str, command: &str) -> bool {
     command.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
 }
@@ -65,7 +65,7 @@ impl Commands {
         self.all && self.rules.is_empty()
     }
 
-    /// True if a command is allowed. `argument` is its first one.
+    /// True if a command is allowed. `argument` is the command's first argument.
     pub(crate) fn allow(&self, spec: &'static Spec, argument: Option<&[u8]>) -> bool {
         // Later rules overrule earlier ones, as in Redis.
         let latest = self.rules.iter().rfind(|rule| rule.target.concerns(spec, argument));
@@ -85,16 +85,17 @@ impl Commands {
             }
             None => command(allows, text)?,
         };
-        // The rule decides alone now, and the list must not grow with each change.
+        // Drop the rules that the new rule overrides, so that the list does not grow with each
+        // change.
         self.rules.retain(|old| !target.replaces(&old.target));
         self.rules.push(Rule { allows, target });
         Ok(())
     }
 
-    /// The rules as text, from which the same rules can be made.
+    /// Returns the rules as text that parses back to the same rules.
     pub(crate) fn describe(&self) -> String {
         let mut text = if self.all { "+@all" } else { "-@all" }.to_owned();
-        // In the order given, because a later rule overrides an earlier one.
+        // Keep the original order, because a later rule overrides an earlier one.
         for Rule { allows, target } in &self.rules {
             text += if *allows { " +" } else { " -" };
             match target {

@@ -12,14 +12,14 @@ use std::{
 
 use super::{DEFAULT_USER, User, has_spaces};
 
-/// Users that a summary lists.
+/// Maximum number of users in a summary.
 const LISTED: usize = 20;
 
 /// Users, by name.
 pub(crate) type UserMap = BTreeMap<String, Arc<User>>;
 
-/// An ACL file, and the users that it had when it was read. `Debug` does not print these: they have
-/// hashes of passwords.
+/// An ACL file, with the users that it contained when read. `Debug` omits the users, because they
+/// include password hashes.
 #[derive(Clone)]
 pub struct AclFile {
     path: PathBuf,
@@ -34,10 +34,10 @@ pub enum AclFileError {
     Read {
         /// Path of the file.
         path: PathBuf,
-        /// Error of the system.
+        /// The I/O error.
         error: io::Error,
     },
-    /// Lines of the file are wrong.
+    /// The file has invalid lines.
     #[error(
         "{0}WARNING: ACL errors detected, no change to the previously active ACL rules was \
          performed"
@@ -70,7 +70,8 @@ impl AclFile {
         self.users.get(DEFAULT_USER).is_some_and(|user| !user.needs_no_password())
     }
 
-    /// Says what each user may do, without its passwords. Of many users only the first are listed.
+    /// Describes each user's rights, without passwords. Only the first `LISTED` users are
+    /// described.
     pub fn summary(&self) -> impl Iterator<Item = String> {
         let more = self.users.len().saturating_sub(LISTED);
         let rest = (more > 0).then(|| format!("and {more} more users"));
@@ -87,14 +88,16 @@ impl AclFile {
     /// passwords.
     pub(crate) fn write(&self, users: &UserMap) -> io::Result<()> {
         let mut name = self.path.clone().into_os_string();
+        // The temporary file is in the same directory, because a rename cannot cross file systems.
         name.push(format!(".tmp-{}", std::process::id()));
         let new = PathBuf::from(name);
-        // Others may be able to read a file that an earlier attempt has left.
+        // Remove any leftover of an earlier attempt: its permissions may let others read it.
         let _ = fs::remove_file(&new);
         let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new);
         let written = written.and_then(|mut file| {
             file.write_all(&lines(users))?;
-            // Synced before the rename, so that a crash leaves the old file or the whole new one.
+            // Sync before the rename, so that a crash leaves either the old file or the complete
+            // new one.
             file.sync_all()?;
             fs::rename(&new, &self.path)
         });
@@ -105,7 +108,7 @@ impl AclFile {
     }
 }
 
-/// The line of a user.
+/// Formats a user as a line of the ACL file.
 pub(crate) fn line(name: &str, user: &User) -> Vec<u8> {
     [&b"user"[..], name.as_bytes(), &user.describe()[..]].join(&b' ')
 }
@@ -149,7 +152,7 @@ fn parse_line(line: &[u8]) -> Result<(String, User), String> {
         return Err(format!(": username '{name}' contains invalid characters."));
     };
     let mut user = User::default();
-    // The text of the error is without the rule, which may be a password.
+    // The error text omits the rule, which may contain a password.
     user.apply_all(rules).map_err(|error| format!(": {}.", error.without_secret()))?;
     Ok((name, user))
 }

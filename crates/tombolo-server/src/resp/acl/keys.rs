@@ -17,7 +17,7 @@ impl Access {
     pub(crate) const READ: Access = Access { reads: true, writes: false };
     pub(crate) const WRITE: Access = Access { reads: false, writes: true };
     pub(crate) const BOTH: Access = Access { reads: true, writes: true };
-    /// Enough to learn if a key is there, its type and its size.
+    /// Neither read nor write access: enough to learn a key's existence, type and size.
     pub(crate) const NEITHER: Access = Access { reads: false, writes: false };
 
     pub(crate) fn includes(self, needed: Access) -> bool {
@@ -25,7 +25,8 @@ impl Access {
     }
 }
 
-/// Commands that need other rights than their flags say: on their first key, and on the others.
+/// Commands whose key rights differ from their flags: names, rights on the first key, and rights on
+/// the other keys.
 const EXCEPTIONS: &[(&[&str], Access, Access)] = &[
     (
         &[
@@ -48,7 +49,7 @@ const EXCEPTIONS: &[(&[&str], Access, Access)] = &[
         Access::NEITHER,
         Access::NEITHER,
     ),
-    // These commands write, and return what was there.
+    // These commands write a key and also return its content.
     (
         &[
             "bitfield",
@@ -114,13 +115,14 @@ const EXCEPTIONS: &[(&[&str], Access, Access)] = &[
     ),
 ];
 
-/// Rights that a command needs on its first key, and on the others.
+/// Returns the rights that a command needs on its first key, and on its other keys.
 pub(crate) fn needs(spec: &Spec, args: Args<'_>) -> [Access; 2] {
     let has = |word: &[u8]| args.from(3).any(|option| option.eq_ignore_ascii_case(word));
     // The steps of BITFIELD that only read have three words each.
     let only_gets =
         || (2..args.len()).step_by(3).all(|at| args.at(at).eq_ignore_ascii_case(b"get"));
     match spec.name {
+        // SET reveals the old value only with GET or IFEQ. Otherwise write access is enough.
         "set" if !has(b"get") && !has(b"ifeq") => return [Access::WRITE; 2],
         "bitfield" if only_gets() => return [Access::READ; 2],
         _ => {}
@@ -132,7 +134,7 @@ pub(crate) fn needs(spec: &Spec, args: Args<'_>) -> [Access; 2] {
     [Access { reads: spec.has(READ), writes: spec.has(WRITE) }; 2]
 }
 
-/// Rights that a command needs on all keys, because it does not name those that it shows or writes.
+/// Returns the rights that a command needs on all keys, if it accesses keys that it does not name.
 pub(crate) fn needs_on_all(spec: &Spec, args: Args<'_>) -> Option<Access> {
     match spec.name {
         "tombolo|undo" => Some(Access::BOTH),
@@ -142,7 +144,7 @@ pub(crate) fn needs_on_all(spec: &Spec, args: Args<'_>) -> Option<Access> {
 
 fn shows_any(spec: &Spec, args: Args<'_>) -> bool {
     if matches!(spec.name, "sort" | "sort_ro") {
-        // Patterns of keys that are made of the elements.
+        // BY and GET patterns build key names from the elements, so they can read any key.
         let is_option =
             |word: &[u8]| [&b"by"[..], b"get"].contains(&&word.to_ascii_lowercase()[..]);
         return (3..args.len()).any(|at| is_option(args.at(at - 1)) && args.at(at).contains(&b'*'));
@@ -153,9 +155,10 @@ fn shows_any(spec: &Spec, args: Args<'_>) -> bool {
 
 /// Positions of the keys among the words of a command.
 pub(crate) fn positions(spec: &Spec, args: Args<'_>) -> impl Iterator<Item = usize> {
-    // COMMAND lists the channels of these as keys.
+    // COMMAND lists the channels of pub/sub commands as keys, but key rules do not apply to them.
     let fixed = spec.key_positions(args.len()).filter(|_| spec.group != "pubsub");
-    // Commands such as ZUNION say how many keys follow. That may be more than there are words.
+    // Commands such as ZUNION state how many keys follow. The count may exceed the actual
+    // arguments.
     let counted = spec.key_count_at().and_then(|at| {
         let count = usize::try_from(parse_i64(args.get(at)?)?).ok()?;
         Some(at + 1..args.len().min((at + 1).saturating_add(count)))

@@ -9,18 +9,18 @@ use std::{
 
 use crate::resp::failure::quoted;
 
-/// Entries that are kept.
+/// Maximum number of entries in the log.
 const ENTRIES: usize = 128;
-/// Latest entries among which an equal one is looked for, to count it there.
+/// Number of recent entries that are searched for an equal refusal, whose count is then increased.
 const LOOKED_THROUGH: usize = 10;
 /// Time after which an equal refusal is a new entry.
 const TOGETHER: Duration = Duration::from_secs(60);
-/// Bytes of a key, a channel or a user's name that are kept.
+/// Maximum number of bytes that are kept of a key, a channel or a user name.
 const OBJECT_BYTES: usize = 1024;
-/// Time between two lines about wrong passwords in the node's log, which strangers must not fill.
+/// Minimum time between two warnings about wrong passwords, so that attackers cannot flood the log.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// Place where a command was refused, by Redis's names where it has one.
+/// Context in which a command was refused. The names are Redis's, except for HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Context {
     TopLevel,
@@ -47,10 +47,10 @@ pub(crate) struct Entry {
     /// Reason for the refusal: `command`, `key`, `channel`, `database`, or `auth`.
     pub(crate) reason: &'static str,
     pub(crate) context: Context,
-    /// The command, key or channel.
+    /// The refused command, key or channel.
     pub(crate) object: Vec<u8>,
     pub(crate) user: String,
-    /// The client, as in CLIENT LIST.
+    /// Description of the client, in the format of CLIENT LIST.
     pub(crate) client: String,
     pub(crate) latest: Instant,
 }
@@ -66,12 +66,12 @@ pub struct Log {
 struct WrongPasswords {
     /// Refused logins since the latest line in the node's log.
     count: u64,
-    /// Time of the latest line.
+    /// Time of the last warning in the node's log.
     logged: Option<Instant>,
 }
 
 impl Log {
-    /// Warns of a wrong password in the node's log, with one line for many.
+    /// Logs a warning about a wrong password. Attempts in quick succession share one warning.
     pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
         // A count and a time are valid even if another thread has panicked.
         let mut wrong = self.wrong_passwords.lock().unwrap_or_else(PoisonError::into_inner);

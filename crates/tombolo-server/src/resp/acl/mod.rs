@@ -24,17 +24,17 @@ pub(crate) use users::Users;
 
 use crate::resp::{command::Spec, parser::Args};
 
-/// Name of the user that clients are before they authenticate.
+/// Name of the user that clients act as before they authenticate.
 pub(crate) const DEFAULT_USER: &str = "default";
 
-/// A command that has to be allowed.
+/// A command whose permissions are to be checked.
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
     pub(crate) spec: &'static Spec,
     pub(crate) args: Args<'a>,
     /// Name of the selected table.
     pub(crate) table: &'a str,
-    /// Returns the name of the table with a number.
+    /// Returns the table name for a database number.
     pub(crate) database: &'a dyn Fn(u8) -> String,
 }
 
@@ -81,7 +81,7 @@ impl Denied {
     }
 }
 
-/// Texts of refusals where Redis has other words.
+/// Refusal texts for the contexts in which Redis uses different wording.
 impl Denied {
     /// The reason for which EXEC refuses a command that was queued.
     pub(crate) fn text_in_exec(self) -> &'static str {

@@ -7,7 +7,7 @@ use crate::resp::{
 
 use super::Request;
 
-/// Tables that a command concerns.
+/// The tables that a command accesses: none, one or all.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     None,
@@ -25,16 +25,17 @@ impl Scope {
                 let number = args.get(1).and_then(parse_i64).and_then(|it| u8::try_from(it).ok());
                 number.map_or_else(|| named(1), |number| Scope::Table(database(number)))
             }
-            // They also write to another database.
+            // MOVE and COPY … DB also write to another database.
             "move" => Scope::All,
             "copy" if args.from(3).any(|word| word.eq_ignore_ascii_case(b"db")) => Scope::All,
-            // These look into several tables.
+            // These commands access several tables.
             "flushall" | "monitor" | "tombolo|conflicts" | "tombolo|undo" => Scope::All,
             "tombolo|fingerprint" => text(2).map_or(Scope::Table(table.to_owned()), Scope::Table),
             "tombolo|alter" | "tombolo|approve" | "tombolo|choose" | "tombolo|converged"
             | "tombolo|create" | "tombolo|drop" | "tombolo|pause" | "tombolo|resolve"
             | "tombolo|unpause" => named(2),
-            // It alters the selected table. The other settings are those of the node.
+            // `maxmemory-policy` alters the selected table. The other settings do not belong to a
+            // table.
             "config|set"
                 if args
                     .from(2)

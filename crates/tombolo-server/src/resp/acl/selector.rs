@@ -1,4 +1,4 @@
-//! Rights on commands, keys, channels and databases that count together.
+//! ACL selectors: sets of rights on commands, keys, channels and databases that apply together.
 
 use tombolo::raw::glob;
 
@@ -8,7 +8,7 @@ use crate::databases::OWN_TABLES;
 
 use super::{Denied, Request, RuleError, commands::Commands, keys, keys::Access, scope::Scope};
 
-/// Patterns of what is allowed.
+/// Allowed names: either all, or only those that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Allowed<T> {
     All,
@@ -29,10 +29,11 @@ impl<T: PartialEq> Allowed<T> {
         }
     }
 
-    /// Adds a pattern, unless it is there.
+    /// Adds a pattern, unless it is already present.
     fn add(&mut self, pattern: T) {
         match self {
-            // Only databases come here: the first one that is named ends the right to all.
+            // Only database rules reach this arm: naming the first database revokes access to all
+            // others.
             Allowed::All => *self = Allowed::Only(vec![pattern]),
             Allowed::Only(patterns) if patterns.contains(&pattern) => {}
             Allowed::Only(patterns) => patterns.push(pattern),
@@ -46,7 +47,7 @@ struct KeyPattern {
     pattern: Vec<u8>,
 }
 
-/// A set of rights. A request must be allowed by one selector of the user as a whole.
+/// A set of rights. A single selector of the user must allow the whole request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Selector {
     commands: Commands,
@@ -108,7 +109,7 @@ impl Selector {
                 self.channels.add(checked(pattern)?);
                 Ok(())
             }
-            // Redis has no such rule. It limits the selector to some databases.
+            // `db=` is a Tombolo extension that limits the selector to the named databases.
             [b'd' | b'D', b'b' | b'B', b'=', names @ ..] if !names.is_empty() => {
                 let names = names.split(|byte| *byte == b',');
                 names.map(checked).try_for_each(|name| {
@@ -134,7 +135,7 @@ impl Selector {
         Ok(())
     }
 
-    /// True if the selector allows a command with some arguments.
+    /// True if the selector allows the command, without regard to its arguments.
     pub(crate) fn allows_command(&self, spec: &'static Spec) -> bool {
         self.commands.allow(spec, None)
     }
@@ -142,7 +143,8 @@ impl Selector {
     /// Tests if the selector allows a request.
     pub(crate) fn check(&self, request: &Request<'_>) -> Result<(), Denied> {
         let Request { spec, args, .. } = *request;
-        // Otherwise nobody could change from a user without rights to another one.
+        // Commands such as AUTH are always allowed, so that a user without rights can switch to
+        // another user.
         if !spec.has(NO_AUTH) && !self.commands.allow(spec, args.get(1)) {
             return Err(Denied::Command);
         }
@@ -178,7 +180,8 @@ impl Selector {
         self.keys.all() || self.keys.patterns().iter().any(fits)
     }
 
-    /// True if a channel is allowed. A pattern of PSUBSCRIBE is only if a rule has the same one.
+    /// True if a channel is allowed. A PSUBSCRIBE pattern is allowed only by a rule with the
+    /// identical pattern.
     pub(crate) fn allows_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let fits = |allowed: &Vec<u8>| match is_pattern {
             true => allowed == channel,
@@ -195,8 +198,9 @@ impl Selector {
         }
     }
 
-    /// True if a table is allowed. `database` returns the name of the table with a number.
+    /// True if a table is allowed. `database` returns the name of the table for a database number.
     pub(crate) fn allows_table(&self, name: &str, database: &dyn Fn(u8) -> String) -> bool {
+        // Internal tables hold users and scripts, so no pattern may grant access to them.
         if name.starts_with(OWN_TABLES) {
             return self.is_unrestricted();
         }
@@ -211,7 +215,7 @@ impl Selector {
         self.databases.all() || self.databases.patterns().iter().any(fits)
     }
 
-    /// The same rights without the limit on databases.
+    /// Returns a copy of the selector without the restriction on databases.
     pub(crate) fn in_any_database(&self) -> Selector {
         Selector { databases: Allowed::All, ..self.clone() }
     }
@@ -258,11 +262,11 @@ impl Selector {
         }
     }
 
-    /// All rules as text, from which the same selector can be made.
+    /// Returns all rules as text that parses back to the selector.
     pub(crate) fn describe(&self) -> Vec<u8> {
         let channels = match self.channels.all() {
             true => self.describe_channels(),
-            // In Redis, a setting can give new users all channels. This word takes them away.
+            // A Redis setting can grant new users all channels. `resetchannels` revokes that grant.
             false => [&b"resetchannels"[..], &self.describe_channels()[..]].join(&b' '),
         };
         let commands = self.describe_commands().into_bytes();

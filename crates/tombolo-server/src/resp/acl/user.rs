@@ -20,7 +20,7 @@ pub(crate) fn hash(password: &[u8]) -> Hash {
 pub(crate) struct User {
     /// True if clients can authenticate as this user.
     is_on: bool,
-    /// True if any password is right.
+    /// True if any password is accepted (`nopass`).
     is_open: bool,
     /// The flag `sanitize-payload` or its opposite, which are accepted without effect: payloads of
     /// RESTORE are always checked.
@@ -55,7 +55,8 @@ pub(crate) enum RulesError {
 }
 
 impl RulesError {
-    /// The error without the rule, unless that names a command: others may be passwords.
+    /// Returns the error text without the rule, which may contain a password. A rule with an
+    /// unknown command is kept.
     pub(crate) fn without_secret(&self) -> String {
         match self {
             RulesError::Rule { rule, error: error @ RuleError::Unknown } => {
@@ -67,7 +68,7 @@ impl RulesError {
     }
 }
 
-/// A rule for an error, which ends where a password begins. Clients write their errors to logs.
+/// Formats a rule for an error message and redacts any password, because clients log their errors.
 fn shown(rule: &[u8]) -> String {
     let begins_word = |at: usize| at == 0 || matches!(rule[at - 1], b' ' | b'(');
     match (0..rule.len()).find(|at| matches!(rule[*at], b'>' | b'<') && begins_word(*at)) {
@@ -87,7 +88,7 @@ impl User {
         user
     }
 
-    /// Applies rules in their order. After an error the user has some of them.
+    /// Applies rules in order. After an error, the rules before the failing one remain applied.
     pub(crate) fn apply_all(&mut self, rules: &[&[u8]]) -> Result<(), RulesError> {
         for rule in joined(rules)? {
             self.apply(&rule).map_err(|error| RulesError::Rule { rule: shown(&rule), error })?;
@@ -123,7 +124,7 @@ impl User {
             }
             b"clearselectors" => self.others.clear(),
             b"reset" => *self = User { sanitizes: Some(true), ..User::default() },
-            // All other rules begin with a character that says what they are about.
+            // All other rules begin with a character that identifies their kind.
             _ => return self.apply_more(rule),
         }
         Ok(())
@@ -135,7 +136,7 @@ impl User {
             [b'#', digits @ ..] => self.add_password(parse_hash(digits)?),
             [b'<', password @ ..] => return self.remove_password(hash(password)),
             [b'!', digits @ ..] => return self.remove_password(parse_hash(digits)?),
-            // A selector has rights of its own, which count besides those of the user.
+            // A selector in parentheses grants rights in addition to those of the root selector.
             [b'(', rules @ .., b')'] => {
                 let mut selector = Selector::default();
                 let rules = rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty());
@@ -151,7 +152,7 @@ impl User {
         if !self.passwords.contains(&hash) {
             self.passwords.push(hash);
         }
-        // A password ends `nopass`, as in Redis.
+        // Adding a password clears `nopass`, as in Redis.
         self.is_open = false;
     }
 
@@ -161,13 +162,13 @@ impl User {
         Ok(())
     }
 
-    /// Returns the user with a further password. From then on it always needs one.
+    /// Returns the user with an additional password. The user then always needs a password.
     pub(crate) fn with_password(mut self, hash: Hash) -> User {
         self.add_password(hash);
         self
     }
 
-    /// True if clients are this user without AUTH.
+    /// True if clients can act as this user without a password.
     pub(crate) fn needs_no_password(&self) -> bool {
         self.is_on && self.is_open
     }
@@ -194,7 +195,7 @@ impl User {
         self.selectors().any(Selector::is_unrestricted)
     }
 
-    /// True if the user may execute a command with some arguments.
+    /// True if the user may execute the command, without regard to its arguments.
     pub(crate) fn may_run(&self, spec: &'static Spec) -> bool {
         self.selectors().any(|selector| selector.allows_command(spec))
     }
@@ -217,8 +218,8 @@ impl User {
         self.selectors().any(|selector| selector.allows_channel(channel, is_pattern))
     }
 
-    /// The rights in one table, as rules for the node that executes a transaction or script there.
-    /// Empty if the user may do everything.
+    /// Returns the user's rights in one table, as rules for the node that executes a transaction or
+    /// script. The result is empty for an unrestricted user.
     pub(crate) fn rights_in(&self, table: &str, database: &dyn Fn(u8) -> String) -> Vec<u8> {
         if self.is_unrestricted() {
             return Vec::new();
@@ -226,7 +227,8 @@ impl User {
         let valid = self.selectors().filter(|selector| selector.allows_table(table, database));
         let texts =
             valid.map(|it| [&b"("[..], &it.in_any_database().describe()[..], b")"].concat());
-        // The word stands for a user without any right if no selector is valid.
+        // `off` keeps the text from being empty, which would mean "unrestricted", if no selector
+        // applies.
         std::iter::once(b"off".to_vec()).chain(texts).collect::<Vec<_>>().join(&b' ')
     }
 
@@ -253,7 +255,7 @@ impl User {
         &self.others
     }
 
-    /// The rights in one line.
+    /// Summarises the user's rights in one line.
     pub(crate) fn summary(&self) -> String {
         if !self.is_on {
             return "off".to_owned();

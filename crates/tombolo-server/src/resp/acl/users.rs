@@ -1,11 +1,12 @@
 //! The users of the cluster.
 //!
-//! They are records of a table of their own, so that every node has them, and they merge after a
-//! split as all records do. Until somebody changes a user, that table is empty, and each node takes
-//! the users of its ACL file. The first change copies these to the table.
+//! Users are records of a replicated table, so they merge after a split like all records. Until the
+//! first change of a user, that table is empty, and each node uses its ACL file. The first change
+//! copies the file's users to the table.
 //!
-//! The copies have keys of their own, and every change counts before them. Otherwise an island that
-//! copies its file later would bring back the users and passwords that another one has removed.
+//! The copies have separate keys, and every explicit change takes precedence over them. Otherwise
+//! an island that copies its file later would restore users and passwords that another island
+//! removed.
 
 use std::{
     collections::BTreeMap,
@@ -28,14 +29,14 @@ use super::{
     user::{Hash, hash},
 };
 
-/// Limit of the users of a cluster.
+/// Maximum number of users in a cluster.
 const MOST: usize = 4096;
-/// Limit of the rules of one user, in bytes.
+/// Maximum size of one user's rules, in bytes.
 const LONGEST: usize = 64 * 1024;
 
-/// Beginning of the keys of users that were copied from a file. No user has a space in its name.
+/// Key prefix of users that were copied from an ACL file. User names cannot contain a space.
 const COPIED: &str = "file ";
-/// Key of a record that says that the files were copied, and do not count any more.
+/// Key of the marker record which says that the ACL file was copied and no longer applies.
 const IN_USE: &str = "in use";
 
 /// The users, as this node knows them.
@@ -45,7 +46,7 @@ pub(crate) struct Users {
     password: Option<Hash>,
     file: Option<AclFile>,
     known: Mutex<Known>,
-    /// Increases with every change. Even while the cluster has no users of its own.
+    /// Counter that increases with every change of the users. It is 0 while their table is empty.
     generation: AtomicU64,
 }
 
@@ -54,7 +55,7 @@ pub(crate) struct Users {
 struct Known {
     table: Option<RawTable>,
     fingerprint: u64,
-    /// Each record, and the rules in it. An empty one stands for a copied user that was deleted.
+    /// Each record with its parsed user. An empty record marks a copied user as deleted.
     records: BTreeMap<String, (Vec<u8>, Arc<User>)>,
     users: Arc<UserMap>,
 }
@@ -74,7 +75,7 @@ impl Users {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The users as long as nobody has changed any.
+    /// Returns the users of the ACL file, which apply until the first change of a user.
     fn initial(&self) -> UserMap {
         self.file.as_ref().map(|file| file.users.clone()).unwrap_or_default()
     }
@@ -91,7 +92,8 @@ impl Users {
     /// Number that changes whenever a user changes.
     pub(crate) fn generation(&self) -> u64 {
         match self.generation.load(Ordering::Relaxed) {
-            // The table is not there. `refresh` finds it within a second after its creation.
+            // The table of users does not exist yet. The periodic `refresh` finds it within a
+            // second.
             0 => 0,
             _ => self.refresh(),
         }
@@ -105,6 +107,7 @@ impl Users {
         }
         let fingerprint = known.table.as_ref().map_or(0, RawTable::fingerprint);
         let generation = self.generation.load(Ordering::Relaxed);
+        // Comparing fingerprints avoids a walk over the table on every lookup of a user.
         if fingerprint == known.fingerprint {
             return generation;
         }
@@ -126,12 +129,14 @@ impl Users {
         generation + 1
     }
 
-    /// The users without the password of the configuration.
+    /// Returns the stored users, without the password that the configuration gives the default
+    /// user.
     fn stored(&self, known: &Known) -> UserMap {
         if known.records.is_empty() {
             return self.initial();
         }
-        // A node whose file protects the default user must not lose that by a change of others.
+        // Keep the ACL file's default user, so that a change on another node does not remove its
+        // protection.
         let mut users = self.initial();
         users.retain(|name, _| name == DEFAULT_USER);
         let records = known.records.iter().map(|(key, record)| (key.as_str(), record));
@@ -156,7 +161,7 @@ impl Users {
         self.lock().users.get(name).cloned()
     }
 
-    /// The user that clients are before they authenticate.
+    /// Returns the user that clients act as before they authenticate.
     pub(crate) fn default_user(&self) -> Arc<User> {
         self.find(DEFAULT_USER).unwrap_or_else(unrestricted)
     }
@@ -167,8 +172,8 @@ impl Users {
         is_ready(DEFAULT_TABLE) && is_ready(USERS)
     }
 
-    /// Changes users on all nodes. Returns the latest write, if there was one, and the result of
-    /// `change`. After an error of it, nothing has changed.
+    /// Changes users on all nodes. Returns the latest write, if any, and the result of `change`. If
+    /// `change` fails, nothing is changed.
     pub(crate) async fn change<R>(
         &self,
         change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,
@@ -180,8 +185,8 @@ impl Users {
         // An operator must be able to lock out the user who has filled the memory.
         table.accept_writes_when_full();
         self.refresh();
-        // Locked until the changes are written, so that another change on this node does not undo
-        // them.
+        // Hold the lock until the changes are written, so that a concurrent local change cannot
+        // undo them.
         let known = self.lock();
         let mut users = self.stored(&known);
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
@@ -216,13 +221,15 @@ impl Users {
         for name in before.keys().filter(|name| !users.contains_key(*name)) {
             let is_copied =
                 known.records.is_empty() || known.records.contains_key(&format!("{COPIED}{name}"));
+            // Deleting the record would expose the copy from the ACL file, so an empty record masks
+            // it.
             batch = match is_copied {
                 true => batch.put(name.as_bytes(), b"", None),
                 false => batch.delete(name.as_bytes()),
             };
         }
         let receipt = batch.write()?;
-        // `refresh` takes the same lock.
+        // Release the lock first, because `refresh` takes it too.
         drop(known);
         self.refresh();
         Ok((receipt.map(|receipt| (table, receipt)), result))
@@ -233,7 +240,7 @@ impl Users {
         self.file.as_ref()
     }
 
-    /// Writes the users to the ACL file. The password of the configuration stays out of it.
+    /// Writes the users to the ACL file, without the password from the configuration.
     pub(crate) fn save(&self, file: &AclFile) -> std::io::Result<()> {
         self.refresh();
         let mut users = self.stored(&self.lock());

@@ -1,7 +1,8 @@
-//! Caches of clients: the keys that clients have read, and the word that they have changed.
+//! Client-side caching: tracks the keys that clients have read, and sends invalidations.
 //!
-//! A client is told of a key once, and reads it again before it is told of the next change. A
-//! change that it has already seen is not told, because each read notes the version of the value.
+//! A client gets one invalidation for a key, and no more until it reads the key again. Each read
+//! records the value's version, so a change that the client has already seen causes no
+//! invalidation.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -21,15 +22,14 @@ use super::{
     lock,
 };
 
-/// Default and upper limit of the keys of one table that are remembered. Redis has the same
-/// default.
+/// Default and maximum number of tracked keys per table. Redis has the same default.
 pub(crate) const KEYS: usize = 1_000_000;
 
-/// Connections that are told of changed keys. Those in broadcast mode name prefixes, all others are
-/// told of the keys that they have read.
+/// Connections that receive invalidations. In broadcast mode they subscribe to key prefixes;
+/// otherwise they track the keys that they have read.
 pub(crate) struct Caches {
     count: AtomicUsize,
-    /// Keys of one table that are remembered. Beyond them, keys are told as changed to make room.
+    /// Maximum number of tracked keys per table. Excess keys are invalidated to make room.
     most: AtomicUsize,
     broadcasts: Mutex<BTreeMap<u64, Broadcast>>,
 }
@@ -40,8 +40,8 @@ impl Default for Caches {
     }
 }
 
-/// Prefixes of a connection in broadcast mode. It is told of all keys with these prefixes, whether
-/// it has read them or not.
+/// Prefixes of a connection in broadcast mode. The connection gets invalidations for all matching
+/// keys, even those that it has not read.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Broadcast {
     pub(crate) prefixes: Vec<Vec<u8>>,
@@ -59,7 +59,7 @@ impl Caches {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Limit of the keys that are remembered of one table.
+    /// Returns the maximum number of tracked keys per table.
     pub(crate) fn most(&self) -> usize {
         self.most.load(Ordering::Relaxed)
     }
@@ -74,7 +74,7 @@ impl Caches {
         broadcasts.values().flat_map(|it| &it.prefixes).collect::<BTreeSet<_>>().len()
     }
 
-    /// Counts a connection that has a cache. Call [`Caches::leave`] at its end.
+    /// Counts a connection that turns tracking on. Call [`Caches::leave`] when its tracking ends.
     pub(crate) fn enter(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -88,7 +88,7 @@ impl Caches {
         lock(&self.broadcasts).insert(client, wanted);
     }
 
-    /// Tells the clients that want to know of all keys with a prefix.
+    /// Sends invalidations to the clients in broadcast mode.
     fn tell_all(&self, shared: &Shared, changed: &[Changed]) {
         let mut told = Vec::new();
         for (client, Broadcast { prefixes, skips_own }) in lock(&self.broadcasts).iter() {
@@ -105,7 +105,7 @@ impl Caches {
         told.into_iter().for_each(|(client, keys)| tell(shared, client, |it| it.add(keys)));
     }
 
-    /// Tells every client with a cache that all of it is stale.
+    /// Tells every tracking client that its whole cache is stale.
     pub(crate) fn flushed(&self, shared: &Shared) {
         if self.any() {
             for client in shared.registry.clients() {
@@ -133,7 +133,7 @@ struct Changed {
     writer: Option<u64>,
 }
 
-/// A client, and the version of a value that it has read or written.
+/// A client id, and the version of a value that this client has read or written.
 type Seen = (u64, Option<Version>);
 
 /// Clients that have read keys of one table.
@@ -149,13 +149,14 @@ pub(crate) struct Known {
 }
 
 impl Readers {
-    /// Notes that a client is about to read a key, and has to be told when it changes.
+    /// Records that a client is about to read a key, so that the key's next change invalidates it.
     pub(crate) fn note(&self, shared: &Shared, client: u64, table: &RawTable, key: &[u8]) {
-        // Taken before the client reads. A change between the two is told once too often, and not
-        // missed.
+        // Take the version before the client reads. A write in between then causes an extra
+        // invalidation, never a missed one.
         let seen = table.version(key);
         let mut known = lock(&self.0);
         if let Some(readers) = known.readers.get_mut(key) {
+            // Replace the client's earlier read, so that only its latest version is compared.
             readers.retain(|(reader, _)| *reader != client);
             readers.push((client, seen));
             return;
@@ -165,41 +166,41 @@ impl Readers {
         self.make_room(shared);
     }
 
-    /// Forgets that a client has read a key. Returns false if it has not, or was told already.
+    /// Stops tracking a key for a client. Returns false if the key was not tracked for that client.
     pub(crate) fn forget(&self, client: u64, key: &[u8]) -> bool {
         lock(&self.0).forget(client, key)
     }
 
-    /// Tells a client of a change that it has missed, unless it was told already.
+    /// Sends a client the invalidation for a change that it missed, unless one was already sent.
     pub(crate) fn tell_missed(&self, shared: &Shared, client: u64, key: &[u8]) {
         if self.forget(client, key) {
             tell_reader(shared, client, &key.into());
         }
     }
 
-    /// Forgets keys beyond the limit. Their readers are told that they have changed.
+    /// Stops tracking the keys beyond the limit, and sends their readers invalidations.
     pub(super) fn make_room(&self, shared: &Shared) {
         let mut known = lock(&self.0);
         let excess = known.readers.len().saturating_sub(shared.changes.caches.most());
-        // A hash map has no order, so these are random keys, as in Redis.
+        // A hash map has no order, so arbitrary keys are evicted, as in Redis.
         let keys: Vec<_> = known.readers.keys().take(excess).cloned().collect();
         let forgotten = keys.iter().filter_map(|key| known.readers.remove_entry(key));
         let forgotten: Vec<_> = forgotten.collect();
-        // Telling a client takes other locks, and none is held meanwhile.
+        // Release the lock first, because sending an invalidation takes other locks.
         drop(known);
         for (key, readers) in forgotten {
             readers.iter().for_each(|(reader, _)| tell_reader(shared, *reader, &key));
         }
     }
 
-    /// Number of the keys that are remembered, and of the copies that clients have of them.
+    /// Returns the number of tracked keys, and the number of copies that clients have cached.
     pub(super) fn count(&self) -> [usize; 2] {
         let known = lock(&self.0);
         [known.readers.len(), known.readers.values().map(Vec::len).sum()]
     }
 
-    /// Holds back the changes of the table while a client writes that does not want to know of
-    /// them. Call [`Known::wrote`] with each key before the result is dropped.
+    /// Delays the table's invalidations while a NOLOOP client writes. Call [`Known::wrote`] for
+    /// each key before dropping the guard.
     pub(crate) fn hold(&self) -> MutexGuard<'_, Known> {
         lock(&self.0)
     }
@@ -212,9 +213,10 @@ impl Readers {
         let mut known = lock(&self.0);
         for Written { key, is_member, is_delete } in keys {
             let version = table.version(&key);
-            // Collections and keys of a bag have no versions: clients are told of each change.
+            // Collections and the keys of a bag have no versions, so every change invalidates them.
             let is_current = |seen| table.kind() != Kind::Bag && seen == version;
-            // A value that has gone since is told of by its delete, which follows.
+            // If the value was deleted after this write, the delete's own event follows and reports
+            // it.
             let has_gone = table.kind() != Kind::Bag && !is_delete && version.is_none();
             let own = known.own.remove(&key).filter(|(_, it)| has_gone || is_current(*it));
             if let Some(readers) = known.readers.get_mut(&key) {
@@ -231,7 +233,7 @@ impl Readers {
         shared.changes.caches.tell_all(shared, &changed);
     }
 
-    /// Tells all clients that have read anything, because changes were missed.
+    /// Invalidates the whole cache of every tracking client, because changes were missed.
     pub(super) fn forget_all(&self, shared: &Shared) {
         *lock(&self.0) = Known::default();
         shared.changes.caches.flushed(shared);
@@ -239,11 +241,10 @@ impl Readers {
 }
 
 impl Known {
-    /// Notes that a client has changed a key, and does not want to be told.
+    /// Records that a NOLOOP client has changed a key, so that this client gets no invalidation.
     pub(crate) fn wrote(&mut self, client: u64, table: &RawTable, key: &[u8]) {
         if self.own.len() >= KEYS {
-            // The list of own writes is full. Clients will be told of some of them, which costs
-            // another read.
+            // The map of NOLOOP writes is full. Clearing it only causes some extra invalidations.
             self.own.clear();
         }
         self.own.insert(key.into(), (client, table.version(key)));
@@ -260,8 +261,7 @@ impl Known {
     }
 }
 
-/// Tells a client that a key which it has read has changed. In broadcast mode, clients are told in
-/// another way.
+/// Sends a client the invalidation for a key that it has read. Skips clients in broadcast mode.
 fn tell_reader(shared: &Shared, client: u64, key: &Arc<[u8]>) {
     let cache = shared.registry.find(client).and_then(|client| client.details().cache);
     if cache.is_some_and(|cache| !cache.is_broadcast) {
@@ -269,11 +269,10 @@ fn tell_reader(shared: &Shared, client: u64, key: &Arc<[u8]>) {
     }
 }
 
-/// Changes the list of stale keys of a client. If the client has redirected its messages, changes
-/// that of the other client.
+/// Updates a client's list of stale keys, or that of its REDIRECT target.
 fn tell(shared: &Shared, client: u64, change: impl FnOnce(&Stale)) {
     let Some(client) = shared.registry.find(client) else { return };
-    // A client without a cache has turned it off since it read the key.
+    // The client may have turned tracking off since it read the key.
     let Some(cache) = client.details().cache else { return };
     let Some(id) = cache.redirect else { return change(&client.stale) };
     match shared.registry.find(id) {

@@ -1,6 +1,7 @@
-//! The end of collections, for keyspace notifications.
+//! Keyspace notifications for collections that expire or become empty.
 //!
-//! The table only tells of single records. Clients wait for one `del` or `expired` of the key.
+//! The table reports only changes of single records. Clients expect one `del` or `expired` event
+//! for the whole key.
 
 use std::{collections::HashSet, sync::Arc, time::SystemTime};
 
@@ -9,17 +10,17 @@ use tombolo::raw::{Collection, Lifetime, Millis, PartKey, RawTable, Role, unix_m
 
 use super::notices::{self, EXPIRED, Name};
 
-/// The collections of a table that are coming to their end.
+/// The collections of a table that are expiring or losing members.
 #[derive(Default)]
 pub(super) struct Endings {
-    /// Keys that were told as expired, and whose records are still being deleted.
+    /// Keys that were reported as expired, and whose records are still being deleted.
     expired: HashSet<Arc<[u8]>>,
-    /// The key that the latest events have deleted records of.
+    /// Key of the collection from which the latest events deleted records.
     shrunk: Option<Arc<[u8]>>,
 }
 
 impl Endings {
-    /// Returns the names of an event of `key`, or of its member `part`.
+    /// Returns the Redis event names for a change of `key`, or of its member `part`.
     pub(super) fn names(
         &mut self,
         table: &RawTable,
@@ -32,7 +33,8 @@ impl Endings {
             return self.names_of_lifetime(table, key, event);
         }
         if let WatchEvent::Delete { expires, .. } = event {
-            // A number that was set and increased has two expiries. That of its increments is told.
+            // A counter that was set and then incremented has two expiries. Report only that of its
+            // increments.
             let has_increments = || {
                 current(table, key)
                     .is_some_and(|it| it.lifetime().is_some() && it.remains().next().is_some())
@@ -69,7 +71,8 @@ impl Endings {
         let has_remains = || current(table, key).is_some_and(|it| it.remains().next().is_some());
         match Lifetime::parse(value) {
             Some(lifetime) if lifetime.deadline != Lifetime::NEVER => &[(b'g', "expire")],
-            // The lifetime of a collection that was deleted comes to its end, too.
+            // The lifetime of a deleted collection ends too. Report an expiry only if records
+            // remain.
             Some(lifetime) if lifetime.has_ended() && has_remains() => {
                 self.expired.insert(Arc::clone(key));
                 EXPIRED

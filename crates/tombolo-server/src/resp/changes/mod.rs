@@ -1,9 +1,9 @@
-//! Changes of tables, for keyspace notifications and for the caches of clients.
+//! Table changes, as the source of keyspace notifications and cache invalidations.
 //!
-//! Nothing is followed until a client asks for one of the two. Then one task for each table reads
-//! its changes, whichever node makes them, and ends when nobody wants them any more. A connection
-//! that has written does the same work before it replies. So, as in Redis, the messages on a write
-//! are on their way when its client has the reply.
+//! No table is watched until a client asks for one of these. Then one task per table reads the
+//! changes from all nodes, until no client needs them. A connection that has written does the same
+//! work before it replies. So, as in Redis, a write's messages are on their way when its client
+//! gets the reply.
 
 mod caches;
 mod endings;
@@ -33,9 +33,9 @@ use caches::Written;
 use endings::Endings;
 use notices::Name;
 
-/// Changes that are told before other tasks have a turn.
+/// Maximum number of changes that are reported before yielding to other tasks.
 const TURN: usize = 256;
-/// Stands for the number of a table that has none.
+/// Marker for a table that has no database number.
 const UNNUMBERED: u8 = u8::MAX;
 /// Table of the settings that all nodes share, under their names in Redis.
 const SETTINGS: &str = "tombolo:settings";
@@ -55,10 +55,10 @@ pub(crate) struct Changes {
 /// A table whose changes are followed.
 pub(crate) struct Followed {
     pub(crate) table: RawTable,
-    /// Its database number, for notifications.
+    /// Database number of the table, for notifications.
     database: AtomicU8,
     pub(crate) readers: Readers,
-    /// Locked before `readers`.
+    /// State of the watch. Lock it before `readers`.
     reading: Mutex<Reading>,
 }
 
@@ -66,11 +66,11 @@ pub(crate) struct Followed {
 struct Reading {
     watch: Watch,
     endings: Endings,
-    /// Waker of the table's task. Connections poll the watch with it, too.
+    /// Waker of the table's task. Connections also use this waker when they poll the watch.
     task: Waker,
 }
 
-/// The changes that are told together. Mostly they are those of one command.
+/// A batch of changes that are reported together, usually those of one command.
 #[derive(Default)]
 struct Turn {
     /// Keys that are stale in the caches of clients.
@@ -98,9 +98,9 @@ impl Changes {
         counts.fold([0, 0], |[keys, copies], [more, of_them]| [keys + more, copies + of_them])
     }
 
-    /// Forgets a table unless somebody wants to know of changes. Returns false if so.
+    /// Stops following a table if no client needs changes. Returns true if it stopped.
     fn drop_unwanted(&self, name: &str) -> bool {
-        // Under the lock, because a client may just begin to follow the table.
+        // Check under the lock, because a client may be starting to follow the table right now.
         let mut tables = lock(&self.tables);
         let unwanted = !self.is_wanted();
         if unwanted {
@@ -111,7 +111,7 @@ impl Changes {
 }
 
 impl Shared {
-    /// Tells clients that have cached anything that a table is being emptied.
+    /// Invalidates the caches of all tracking clients, because a table is being flushed.
     pub(crate) fn flushes(&self, table: &str) {
         if let Some(followed) = self.changes.find(table) {
             followed.readers.forget_all(self);
@@ -154,8 +154,8 @@ impl Shared {
         Arc::clone(followed)
     }
 
-    /// Takes over the classes of notifications, which any node may have set, and follows the
-    /// numbered tables if there are any.
+    /// Reloads the notification classes, which any node may have set. If notifications are on,
+    /// follows all tables that have a database number.
     pub(crate) fn refresh_notices(self: &Arc<Shared>) {
         let _alone = lock(&self.changes.refreshing);
         let letters = self.node.raw_table(SETTINGS).and_then(|it| it.get(NOTIFY.as_bytes()));
@@ -179,8 +179,8 @@ impl Shared {
 }
 
 impl Session {
-    /// Sets the classes of notifications on every node. Programs do that once, when they start, and
-    /// their subscribers go to another node when one ends.
+    /// Sets the notification classes on every node. Programs set them only at startup, but their
+    /// subscribers may fail over to another node.
     pub(crate) async fn notify_of(&mut self, classes: Classes) -> Result<(), Failure> {
         let table = declare(&self.shared.node, SETTINGS, Declaration::default(), PATIENCE).await?;
         table.accept_writes_when_full();
@@ -190,19 +190,19 @@ impl Session {
         Ok(())
     }
 
-    /// Tells subscribers and caches of what this connection has written since the last call.
+    /// Sends the notifications and invalidations for this connection's writes since the last call.
     pub(crate) fn tell_of_writes(&mut self) {
         if self.take_has_written()
             && self.shared.changes.is_wanted()
             && let Some(followed) = self.shared.changes.find(self.table.name())
         {
-            // The task sees the end of the table by itself.
+            // Ignore the result: the table's task detects a dropped table by itself.
             let _ = followed.tell(&self.shared);
         }
     }
 }
 
-/// Tells of the changes of a table until it is dropped, or nobody wants to know of them.
+/// Reports the changes of a table until the table is dropped or no client needs them.
 async fn run(shared: Weak<Shared>, followed: Weak<Followed>) {
     poll_fn(|context| {
         let (Some(shared), Some(followed)) = (shared.upgrade(), followed.upgrade()) else {
@@ -212,15 +212,15 @@ async fn run(shared: Weak<Shared>, followed: Weak<Followed>) {
             return Poll::Ready(());
         }
         lock(&followed.reading).task.clone_from(context.waker());
-        // The table was dropped, and with it everything that clients have cached of it.
+        // `tell` is ready once the table was dropped, which invalidates everything cached from it.
         followed.tell(&shared).map(|()| followed.readers.forget_all(&shared))
     })
     .await;
 }
 
 impl Followed {
-    /// Tells clients of the next changes, and has the task woken for further ones. Ready if the
-    /// table has ended.
+    /// Reports pending changes to clients, and registers the task's waker for further changes.
+    /// Returns `Ready` if the table was dropped.
     fn tell(&self, shared: &Shared) -> Poll<()> {
         let Reading { watch, endings, task } = &mut *lock(&self.reading);
         let mut context = Context::from_waker(task);
@@ -233,6 +233,7 @@ impl Followed {
             self.on_event(shared, &event, endings, &mut turn);
             read += 1;
         }
+        // More changes may be pending, and the watch has not registered the waker for them.
         if read == TURN {
             task.wake_by_ref();
         } else {
@@ -268,10 +269,11 @@ impl Followed {
         let part = PartKey::parse(key);
         let is_delete = matches!(event, WatchEvent::Delete { .. });
         if is_delete && part.is_some_and(|part| notices::is_spent(part, event)) {
-            // Its increments were told as gone when they were taken away.
+            // Skip a spent counter record: its removal was reported when its increments were
+            // cancelled.
             return;
         }
-        // Clients know a collection by its key, and not the records of its members.
+        // Clients know a collection only by its key, not by the record keys of its members.
         let key = part.map_or(Arc::clone(key), |part| part.key.into());
         let database = self.database.load(Ordering::Relaxed);
         // The channels of notifications have the number of the database in their names.

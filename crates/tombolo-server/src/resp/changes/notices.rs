@@ -8,8 +8,8 @@ use std::{
 use tombolo::raw::{CollectionType, PartKey, Place, RawTable, Role, Sum};
 use tombolo::{Kind, Node, WatchEvent};
 
-/// Letters of the classes of events, in the order in which Redis lists them. The last three say on
-/// which channels events are told, and ask for reads of missing keys.
+/// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
+/// for key-miss events.
 const LETTERS: &[u8; 14] = b"g$lshzxetdnKEm";
 /// Classes that the letter `A` stands for.
 const ALL: u16 = (1 << 10) - 1;
@@ -36,7 +36,7 @@ impl Classes {
         Classes::of(letter).is_some_and(|class| self.0 & class.0 != 0)
     }
 
-    /// True if any event is told on any channel.
+    /// True if keyspace or keyevent channels are enabled.
     pub(crate) fn any(self) -> bool {
         self.has(b'K') || self.has(b'E')
     }
@@ -81,13 +81,13 @@ impl Notices {
     }
 }
 
-/// Name of an event in Redis, after its class.
+/// Class letter and Redis name of an event.
 pub(super) type Name = (u8, &'static str);
 
 pub(super) const DELETED: &[Name] = &[(b'g', "del")];
 pub(super) const EXPIRED: &[Name] = &[(b'x', "expired")];
 
-/// True for the event of a record whose increments were all taken away.
+/// True if the event concerns a counter record whose increments have all been cancelled.
 pub(super) fn is_spent(part: PartKey<'_>, event: &WatchEvent) -> bool {
     let (WatchEvent::Insert { value, .. }
     | WatchEvent::Update { value, .. }
@@ -98,7 +98,7 @@ pub(super) fn is_spent(part: PartKey<'_>, event: &WatchEvent) -> bool {
     part.role.is_sum() && Sum::parse(value).is_none_or(|sum| sum.total().is_none())
 }
 
-/// Names of the change of a collection.
+/// Returns the Redis event names for a change of a collection.
 pub(super) fn names_of_member(
     table: &RawTable,
     part: PartKey<'_>,
@@ -111,7 +111,8 @@ pub(super) fn names_of_member(
         found.is_some_and(|it| it.members().is_some_and(|it| it.get(part.member_name()).is_some()))
     };
     let role = match part.role {
-        // A member may consist of increments alone. If it stays, it was set, which has an event.
+        // A member may consist of increments alone. If the member remains, it was overwritten, and
+        // that write has its own event.
         Role::Increments(of) if is_gone && !is_left() => Role::Member(of),
         role => role,
     };
@@ -130,7 +131,7 @@ pub(super) fn names_of_member(
     }
 }
 
-/// Names of the write of an element. Its place says how it came into the list.
+/// Returns the event names for a written list element. The element's position reveals the command.
 fn names_of_element(place: &[u8], event: &WatchEvent) -> &'static [Name] {
     match (event, Place::was_pushed_right(place)) {
         (WatchEvent::Update { .. }, _) => &[(b'l', "lset")],
@@ -140,7 +141,7 @@ fn names_of_element(place: &[u8], event: &WatchEvent) -> &'static [Name] {
     }
 }
 
-/// Names of the removal of an element, by its place among those that are left.
+/// Returns the event names for a removed list element, from its position relative to the others.
 fn names_of_removal(table: &RawTable, part: PartKey<'_>) -> &'static [Name] {
     let list = table.collection(part.key);
     let left = list.as_ref().and_then(|list| list.members());
@@ -150,17 +151,18 @@ fn names_of_removal(table: &RawTable, part: PartKey<'_>) -> &'static [Name] {
         Some((first, _)) if part.name < first.name() => false,
         Some((_, last)) if part.name > last.name() => true,
         Some(_) => return &[(b'l', "lrem")],
-        // The only element was at both ends. A queue is read at the one that is not written.
+        // The only element was at both ends. Assume a queue, which is popped opposite to where it
+        // is pushed.
         None => Place::was_pushed_right(part.name) == Some(false),
     };
     if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
 }
 
-/// Names of the change of a string, or of an object of a bag.
+/// Returns the Redis event names for a change of a string, or of an object of a bag.
 pub(super) fn names(kind: Kind, event: &WatchEvent) -> &'static [Name] {
     let is_bag = kind == Kind::Bag;
     match event {
-        // No node says why it deletes. A record whose time was over has expired.
+        // A delete carries no reason, so a record that is past its expiry counts as expired.
         WatchEvent::Delete { expires: Some(at), .. } if *at <= SystemTime::now() => EXPIRED,
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if is_bag => &[(b's', "srem")],
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,

@@ -12,7 +12,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     all(lua, &library, "band", |a, b| a & b)?;
     all(lua, &library, "bor", |a, b| a | b)?;
     all(lua, &library, "bxor", |a, b| a ^ b)?;
-    // Only the lowest five bits of the distance count.
+    // Only the lowest five bits of the shift count are used.
     two(lua, &library, "lshift", |bits, by| bits << (by & 31))?;
     two(lua, &library, "rshift", |bits, by| bits >> (by & 31))?;
     two(lua, &library, "arshift", |bits, by| (bits as i32 >> (by & 31)) as u32)?;
@@ -37,7 +37,7 @@ fn one(
     operate: fn(u32) -> u32,
 ) -> mlua::Result<()> {
     let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
-        // As in the library of Redis, all results have a sign.
+        // As in Redis's `bit` library, all results are signed.
         Ok(operate(bits_of(lua, name, &numbers, 0)?) as i32)
     })?;
     library.raw_set(name, function)
@@ -72,8 +72,8 @@ fn all(
     library.raw_set(name, function)
 }
 
-/// The lowest 32 bits of an argument, which is rounded to the nearest integer, and to an even one
-/// in the middle.
+/// Returns the lowest 32 bits of an argument, after rounding to the nearest integer with ties to
+/// even.
 fn bits_of(lua: &Lua, name: &str, numbers: &[Value], place: usize) -> mlua::Result<u32> {
     let number = match numbers.get(place) {
         Some(value) => lua.coerce_number(value.clone())?,
@@ -84,11 +84,11 @@ fn bits_of(lua: &Lua, name: &str, numbers: &[Value], place: usize) -> mlua::Resu
         let place = place + 1;
         misuse(lua, format!("bad argument #{place} to '{name}' (number expected, got {got})"))
     })?;
-    // The remainder fits into an `i64`, and two's complement makes it the lowest bits.
+    // The remainder fits into an `i64`, whose two's complement has the wanted low bits.
     Ok((number.round_ties_even() % 4_294_967_296.0) as i64 as u32)
 }
 
-/// The lowest digits of a number. A negative count asks for upper case.
+/// Formats the lowest hexadecimal digits of a number. A negative count asks for upper case.
 fn hexadecimal(bits: u32, digits: i32) -> String {
     let text = if digits < 0 { format!("{bits:08X}") } else { format!("{bits:08x}") };
     text[8 - digits.unsigned_abs().min(8) as usize..].to_owned()

@@ -8,7 +8,8 @@ pub(crate) fn only_reads(source: &[u8]) -> bool {
 /// The first line of a script, which can have options: `#!lua flags=no-writes`.
 pub(super) struct Header<'a> {
     only_reads: bool,
-    /// The script from the end of that line on, so that the numbers of the lines stay.
+    /// The script without its first line. The line break is kept, so that line numbers stay
+    /// correct.
     pub(super) body: &'a [u8],
 }
 
@@ -24,7 +25,7 @@ impl<'a> Header<'a> {
         if engine != "#!lua" {
             return Err(format!("ERR Unexpected engine in script shebang: {engine}"));
         }
-        // The other flags of Redis are accepted, and have no effect here.
+        // Only `no-writes` has an effect. Redis's other flags are accepted and ignored.
         let mut only_reads = false;
         for word in words {
             let flags = word.strip_prefix("flags=");

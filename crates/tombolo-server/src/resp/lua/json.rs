@@ -7,22 +7,23 @@ use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visit
 
 use super::{limit::check_output, misuse};
 
-/// First of the 128 private characters that stand for bytes which are no UTF-8.
+/// Base of the private-use characters that stand in for bytes which are not valid UTF-8.
 const FIRST_RAW: u32 = 0x10_FF00;
 
 /// Settings that a script can change for itself.
 #[derive(Clone, Copy)]
 struct Settings {
-    /// Limit of tables within tables.
+    /// Maximum nesting depth of tables when encoding.
     encode_depth: usize,
     decode_depth: usize,
-    /// Text for numbers that JSON does not have. Without one they are refused.
+    /// Treatment of infinity and NaN, which JSON cannot represent.
     invalid: Invalid,
     /// True if a sparse table becomes an object, and is not refused.
     sparse_as_object: bool,
-    /// Number of places for each value, up to which a table is an array with nulls in the gaps.
+    /// Maximum ratio of highest index to number of values at which a table is still encoded as an
+    /// array.
     sparse_ratio: usize,
-    /// Greatest place up to which a table is always an array.
+    /// Highest index up to which a table is always encoded as an array, however sparse.
     sparse_safe: usize,
 }
 
@@ -76,7 +77,7 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
         let function = lua.create_function(move |_, values: Variadic<Value>| {
             let mut changed = settings.get();
             change(&mut changed, &values);
-            // Each level takes room on the stack of the thread.
+            // Cap the depths, because each nesting level uses the thread's stack.
             changed.encode_depth = changed.encode_depth.min(DEFAULTS.encode_depth);
             changed.decode_depth = changed.decode_depth.min(DEFAULTS.decode_depth);
             settings.set(changed);
@@ -101,7 +102,7 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
         set_count(&mut settings.sparse_ratio, values, 1);
         set_count(&mut settings.sparse_safe, values, 2);
     })?;
-    // The library has more settings. They are accepted and change nothing.
+    // The remaining settings of `cjson` are accepted and ignored.
     add("decode_invalid_numbers", |_, _| {})?;
     add("encode_keep_buffer", |_, _| {})?;
     add("encode_number_precision", |_, _| {})
@@ -169,7 +170,7 @@ fn encode_object(
         is_first = false;
         match &key {
             Value::String(text) => quote(&text.as_bytes(), out),
-            // JSON has no other keys than texts.
+            // JSON keys must be strings, so numeric keys are quoted.
             Value::Integer(_) | Value::Number(_) => quote(&number(lua, &key)?, out),
             other => {
                 let name = other.type_name();
@@ -196,7 +197,8 @@ fn number(lua: &Lua, value: &Value) -> mlua::Result<Vec<u8>> {
     Ok(text.map(|text| text.as_bytes().to_vec()).unwrap_or_default())
 }
 
-/// The length of the array that a table is. `None` if it is an object, as an empty table is.
+/// Returns a table's length if it is encoded as an array. Returns `None` for an object, including
+/// an empty table.
 fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Option<usize>> {
     let mut count = 0;
     let mut last = 0;
@@ -224,7 +226,7 @@ fn quote(text: &[u8], out: &mut Vec<u8>) {
         match byte {
             b'"' => out.extend_from_slice(b"\\\""),
             b'\\' => out.extend_from_slice(b"\\\\"),
-            // The library of Redis escapes slashes, too, and byte 127.
+            // Redis's `cjson` also escapes slashes and byte 127.
             b'/' => out.extend_from_slice(b"\\/"),
             8 => out.extend_from_slice(b"\\b"),
             b'\t' => out.extend_from_slice(b"\\t"),
@@ -239,8 +241,8 @@ fn quote(text: &[u8], out: &mut Vec<u8>) {
 }
 
 fn decode(lua: &Lua, text: &[u8], depth: usize) -> mlua::Result<Value> {
-    // JSON is UTF-8. Redis accepts any bytes, so that each other byte passes the parser as a
-    // private character.
+    // The parser needs UTF-8, but Redis accepts any bytes. So map each invalid byte to a
+    // private-use character.
     let mut readable = String::with_capacity(text.len());
     for chunk in text.utf8_chunks() {
         readable.push_str(chunk.valid());
@@ -253,7 +255,7 @@ fn decode(lua: &Lua, text: &[u8], depth: usize) -> mlua::Result<Value> {
     value.map_err(|error| misuse(lua, format!("cannot decode JSON: {error}")))
 }
 
-/// The bytes of a string that [`decode`] has made readable.
+/// Restores the original bytes of a string in which [`decode`] replaced invalid UTF-8.
 fn bytes_of(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut buffer = [0; 4];
@@ -270,12 +272,12 @@ fn bytes_of(text: &str) -> Vec<u8> {
 #[derive(Clone, Copy)]
 struct Maker<'l> {
     lua: &'l Lua,
-    /// Number of tables within tables that may follow.
+    /// Number of further nesting levels that are allowed.
     depth: usize,
 }
 
 impl Maker<'_> {
-    /// Makes an empty table, and returns it with the maker of its content.
+    /// Creates an empty table, and returns it with the builder for its content.
     fn table<E: de::Error>(self) -> Result<(Table, Self), E> {
         super::limit::check().map_err(E::custom)?;
         let depth = self.depth.checked_sub(1);

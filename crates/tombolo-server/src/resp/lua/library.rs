@@ -78,7 +78,8 @@ fn functions_of(engine: &Engine, body: &[u8]) -> mlua::Result<Result<Vec<Functio
 #[derive(Debug)]
 pub(super) struct Header<'a> {
     name: String,
-    /// The library from the end of that line on, so that the numbers of the lines stay.
+    /// The library without its first line. The line break is kept, so that line numbers stay
+    /// correct.
     pub(super) body: &'a [u8],
 }
 
@@ -89,7 +90,7 @@ impl<'a> Header<'a> {
         let end = line.iter().position(|byte| *byte == b'\n').ok_or(invalid)?;
         let split = inline::words(&line[..end]).ok_or(invalid)?;
         let mut words = split.iter().map(|word| String::from_utf8_lossy(word));
-        // Without an engine, the first word is an option.
+        // If a space follows `#!`, the engine's name is missing and the first word is an option.
         let has_engine = line.first().is_some_and(u8::is_ascii_graphic);
         let engine = if has_engine { words.next().unwrap_or_default() } else { "".into() };
         let mut name = None;

@@ -8,12 +8,12 @@ use std::{
 
 use mlua::Error;
 
-/// Limit of a text or command that this server makes for a script, in bytes. Its memory is not part
-/// of Lua's, and a small table or string can be in it many times.
+/// Maximum size of a string or command that the server builds for a script, in bytes. Lua's memory
+/// limit does not cover these, and they can repeat one small value many times.
 const LONGEST: usize = 64 << 20;
 
-/// Limit of the stack that a script uses, in bytes: half of what a thread has by default. Nested
-/// tables and functions that call each other through the server take room there.
+/// Maximum stack that a script may use, in bytes: half of a thread's default. Nested tables and
+/// calls that recurse through the server consume it.
 const STACK: usize = 1 << 20;
 
 pub(super) const TIME_IS_OVER: &str = "the script took too long and was ended";
@@ -45,7 +45,7 @@ pub(crate) fn kill() -> bool {
     is_busy
 }
 
-/// A script that runs on this thread, until this is dropped.
+/// Guard that marks a script as running on this thread until it is dropped.
 pub(super) struct Running(());
 
 impl Running {
@@ -76,8 +76,8 @@ pub(super) fn check() -> mlua::Result<()> {
     }
 }
 
-/// Checks that a function may go on whose output has `length` bytes so far. Lua itself only watches
-/// the time between its instructions.
+/// Checks the size limit for an output of `length` bytes, and the script's time limit. Lua itself
+/// checks the time only between instructions.
 pub(super) fn check_output(length: usize) -> mlua::Result<()> {
     if length > LONGEST {
         return Err(Error::runtime(format!("a text is over the limit of {LONGEST} bytes")));

@@ -1,18 +1,18 @@
 //! Matching of Lua's patterns (Lua 5.1 Reference Manual, section 5.4.1).
 //!
 //! The matcher in Lua's own library cannot be interrupted, and recurses without a limit. So one
-//! line of a script could stop all scripts of the cluster, or crash each leader in turn. This one
-//! keeps its choices in a bounded list, and watches the time of the script.
+//! line of a script could stop all scripts of the cluster, or crash each leader in turn. This
+//! matcher backtracks with a bounded list, and checks the script's time limit.
 
 use std::ops::Range;
 
 use super::limit;
 
-/// Limit of the captures in a pattern, as in Lua.
+/// Maximum number of captures in a pattern, as in Lua.
 const CAPTURES: usize = 32;
-/// Limit of the items in a pattern.
+/// Maximum number of items in a pattern.
 const ITEMS: usize = 64 * 1024;
-/// Number of bytes and items that are compared between two looks at the time.
+/// Number of bytes and items that are compared between two checks of the time limit.
 const WORK: usize = 16 * 1024;
 
 /// A set of bytes.
@@ -45,7 +45,7 @@ impl Class {
         if letter.is_ascii_uppercase() { class.complement() } else { class }
     }
 
-    /// Parses a set, from behind its `[` to behind its `]`.
+    /// Parses a set. `rest` starts after the opening bracket, and is advanced past the closing one.
     fn parse_set(rest: &mut &[u8]) -> Result<Class, &'static str> {
         let is_negated = skip(rest, b'^');
         let whole = rest.len();
@@ -53,7 +53,7 @@ impl Class {
         loop {
             let (added, length) = match **rest {
                 [] | [b'%'] => return Err("malformed pattern (missing ']')"),
-                // A bracket in the first place is a member.
+                // A `]` in first position is a literal member of the set.
                 [b']', ..] if rest.len() < whole => break,
                 [b'%', letter, ..] => (Class::escaped(letter), 2),
                 [low, b'-', high, ..] if high != b']' => (Class::of(low..=high), 3),
@@ -114,13 +114,14 @@ pub(super) struct Capture {
 pub(super) struct Matcher {
     items: Vec<Item>,
     pub(super) captures: Vec<Capture>,
-    /// The repeated items that could match another length: each with the bytes that it has taken.
+    /// Backtracking stack: the repeated items that could match another length, each with its
+    /// matched range.
     choices: Vec<(usize, Range<usize>)>,
     work: usize,
 }
 
 impl Matcher {
-    /// Parses a pattern without its anchor `^`. Errors are in the words of Lua.
+    /// Parses a pattern without its anchor `^`. Errors use Lua's wording.
     pub(super) fn parse(mut rest: &[u8]) -> Result<Matcher, &'static str> {
         let mut matcher = Matcher::default();
         while let Some(first) = rest.split_off_first() {
@@ -201,7 +202,8 @@ impl Matcher {
                 limit::check()?;
             }
             let matched = self.match_item(next, text, at).map(|end| (next, end));
-            // Captures need no undoing: all items behind a choice are matched again.
+            // Captures need no undoing, because all items after a backtracking point are matched
+            // again.
             let Some((item, end)) = matched.or_else(|| self.choose_again(text)) else {
                 return Ok(None);
             };
@@ -211,7 +213,7 @@ impl Matcher {
         Ok(Some(at))
     }
 
-    /// Returns the end of the bytes from `at` on that an item takes at its first attempt.
+    /// Matches one item at `at`, with its preferred length. Returns the end of the match.
     fn match_item(&mut self, item: usize, text: &[u8], at: usize) -> Option<usize> {
         let rest = &text[at..];
         match self.items[item] {
@@ -251,7 +253,8 @@ impl Matcher {
         Some(at)
     }
 
-    /// Lets the last repeated item that can do so match another length. Returns it and its new end.
+    /// Backtracks to the last repeated item that can match another length. Returns that item and
+    /// its new end.
     fn choose_again(&mut self, text: &[u8]) -> Option<(usize, usize)> {
         loop {
             let (item, taken) = self.choices.pop()?;

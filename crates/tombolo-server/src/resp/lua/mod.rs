@@ -1,6 +1,6 @@
 //! Scripts in Lua 5.1, with the functions and libraries that Redis gives them.
 //!
-//! The environment of scripts is read-only, so that one can run after the other in the same state.
+//! The environment of scripts is read-only, so that successive scripts can share one Lua state.
 
 mod bits;
 mod header;
@@ -40,9 +40,10 @@ pub(crate) use limit::kill;
 
 /// Limit of the memory of one run, in bytes.
 const MEMORY: usize = 256 << 20;
-/// Memory up to which a state is kept for the next script.
+/// A Lua state is reused for the next script only if it uses less memory than this.
 const KEPT_MEMORY: usize = 4 << 20;
-/// Number of instructions after which the time is checked. One of them may copy megabytes.
+/// Number of Lua instructions between two checks of the time limit. A single instruction may copy
+/// megabytes.
 const STEP: u32 = 100;
 /// Name of the script in error messages, as in Redis.
 const SCRIPT: &str = "@user_script";
@@ -73,7 +74,7 @@ pub(crate) type Execute<'e> = dyn FnMut(Ask, Args<'_>, &mut Reply) -> Result<(),
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
     Run,
-    /// The reply is 1 if the user may run the command, and otherwise 0.
+    /// Asks for a permission: the reply is 1 if the user may run the command, otherwise 0.
     Permission,
 }
 
@@ -120,8 +121,7 @@ pub(crate) fn run(
     }
 }
 
-/// Calls `use_it` with the Lua engine of this thread. The script that it runs must end before
-/// `until`.
+/// Calls `use_it` with this thread's Lua engine. Any script that it runs must end before `until`.
 fn with_engine<R>(
     until: Instant,
     use_it: impl FnOnce(&Engine) -> mlua::Result<R>,
@@ -131,32 +131,32 @@ fn with_engine<R>(
     let engine = ready.map_or_else(Engine::new, Ok).map_err(broken)?;
     let _running = limit::Running::until(until);
     let result = use_it(&engine);
-    // A script that was ended may have left anything.
+    // Discard the engine after an aborted script, which may have left it in any state.
     if engine.lua.used_memory() < KEPT_MEMORY && limit::check().is_ok() {
         READY.set(Some(engine));
     }
     result.map_err(broken)
 }
 
-/// End of a script.
+/// Outcome of a script.
 enum Ended {
     Replied,
-    /// It is no valid Lua. Contains the error reply.
+    /// The source is not valid Lua. Contains the error reply.
     Invalid(String),
-    /// Text of its error, and the line where it occurred.
+    /// The script raised an error. Contains the error's text and line.
     Failed(String, i64),
 }
 
 thread_local! {
-    /// Engine that is ready for the next script of this thread. To make one takes longer than most
-    /// scripts do.
+    /// Cached engine for this thread's next script. Creating an engine takes longer than most
+    /// scripts run.
     static READY: Cell<Option<Engine>> = const { Cell::new(None) };
 }
 
 /// A Lua state with the environment of scripts.
 struct Engine {
     lua: Lua,
-    /// Protocol whose types the running script gets.
+    /// Protocol version in which the running script receives replies.
     protocol: Rc<Cell<Protocol>>,
     /// Functions that the prelude uses.
     host: Table,
@@ -171,6 +171,7 @@ struct Engine {
 
 impl Engine {
     fn new() -> mlua::Result<Engine> {
+        // `io`, `os` and `package` are left out, so that scripts cannot reach the machine.
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         lua.set_memory_limit(MEMORY)?;
@@ -204,7 +205,7 @@ impl Engine {
     ) -> mlua::Result<Ended> {
         let Engine { lua, protocol, .. } = self;
         protocol.set(Protocol::Resp2);
-        // The script before may have changed the settings of `cjson`.
+        // The previous script may have changed the settings of `cjson`.
         (self.restore_json)();
         let body = match compile(lua, body, script.file()) {
             Ok(body) => body,
@@ -212,7 +213,7 @@ impl Engine {
         };
         let keys = strings(lua, &script.keys)?;
         let arguments = strings(lua, &script.arguments)?;
-        // Both `call` and `pcall` need it, and only one of them runs at a time.
+        // `call` and `pcall` share `execute` through a `RefCell`. Only one of them runs at a time.
         let execute = RefCell::new(execute);
         let ask = |ask, lua: &Lua, words: MultiValue| {
             call(lua, protocol.get(), ask, &words, &mut **execute.borrow_mut())
@@ -221,7 +222,7 @@ impl Engine {
         let permits = |lua: &Lua, words| {
             lua.convert::<i64>(unless_error(ask(Ask::Permission, lua, words)?)?).map(|it| it == 1)
         };
-        // The functions end with the scope, because they borrow the transaction of this script.
+        // The functions are scoped, because they borrow this script's transaction.
         lua.scope(|scope| {
             let redis: Table = self.host.raw_get("redis")?;
             redis.raw_set("pcall", scope.create_function(run)?)?;
@@ -263,7 +264,7 @@ fn unless_error(reply: Value) -> mlua::Result<Value> {
 /// Makes the table of functions for the prelude.
 fn host(lua: &Lua, protocol: Rc<Cell<Protocol>>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
-    // `prelude.lua` makes the library `redis` from these.
+    // `prelude.lua` builds the `redis` library from these values and functions.
     host.raw_set("version", REDIS_VERSION)?;
     host.raw_set("version_number", REDIS_VERSION_NUMBER)?;
     host.raw_set("wrong_name", library::WRONG_NAME)?;
@@ -289,6 +290,7 @@ fn host(lua: &Lua, protocol: Rc<Cell<Protocol>>) -> mlua::Result<Table> {
 }
 
 fn compile(lua: &Lua, body: &[u8], file: &str) -> Result<Function, String> {
+    // Accept only source text: Lua does not verify bytecode, which could corrupt memory.
     let chunk = lua.load(body).set_name(file).set_mode(ChunkMode::Text);
     chunk.into_function().map_err(|error| {
         let text = text_of(&error);
@@ -312,7 +314,7 @@ fn call(
 ) -> mlua::Result<Value> {
     let mut reply = Reply::new(protocol);
     if words.is_empty() {
-        // A reply and not an error of Lua, because `pcall` returns it.
+        // Return an error reply instead of raising a Lua error, because `pcall` must return it.
         reply.error("ERR Please specify at least one argument for this redis lib call");
         return value::from_reply(lua, &mut reply.bytes());
     }
@@ -339,12 +341,12 @@ fn failure_text(result: &Value) -> (String, i64) {
         let text: LuaString = table.raw_get(1).ok()?;
         Some((text.to_string_lossy(), table.raw_get(2).unwrap_or_default()))
     });
-    // The text of an error without a description is that of Lua, which had no memory or no stack
-    // left to call the handler.
+    // An undescribed error comes from Lua itself, which had no memory or stack left to call the
+    // handler.
     described.unwrap_or_else(|| (format!("ERR {}", text(result)), 0))
 }
 
-/// The source that runs now, and its line.
+/// Returns the name and current line of the running script or library.
 fn place(lua: &Lua) -> (&'static str, usize) {
     let place_at = |level| {
         lua.inspect_stack(level, |debug| {
@@ -373,7 +375,7 @@ fn is_reply(error: &Error) -> bool {
     }
 }
 
-/// Message of an error without what surrounds it.
+/// Returns the innermost message of an error, without mlua's wrappers.
 fn text_of(error: &Error) -> String {
     match error {
         Error::CallbackError { cause, .. } => text_of(cause),

@@ -5,7 +5,7 @@ use rmp::{Marker, decode, encode};
 
 use super::{limit::check_output, misuse};
 
-/// Limit of tables within tables. Deeper ones are packed as nil.
+/// Maximum nesting depth of tables. Deeper tables are packed as nil.
 const DEPTH: usize = 16;
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -55,7 +55,7 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
             out.extend_from_slice(&text.as_bytes());
         }
         Value::Table(table) if depth < DEPTH => return write_table(table, out, depth),
-        // As in Redis, functions and tables that lie too deep become nil.
+        // As in Redis, functions and too deeply nested tables become nil.
         _ => drop(encode::write_nil(out)),
     }
     Ok(())
@@ -73,8 +73,7 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
         }
         Ok(())
     })?;
-    // The keys are distinct. So if there are as many as the greatest one says, they are 1 to
-    // `count`.
+    // Keys are distinct, so if the greatest key equals their count, they are exactly 1 to `count`.
     if is_array && last == count {
         // Writing to a vector cannot fail.
         drop(encode::write_array_len(out, count as u32));
@@ -87,8 +86,8 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
     })
 }
 
-/// Reads at most `limit` values from `offset` on. Returns the offset behind them, which is -1 at
-/// the end, and the values.
+/// Reads at most `limit` values from `offset` on. Returns the next offset, or -1 at the end,
+/// followed by the values.
 fn read_with_offset(
     lua: &Lua,
     text: &[u8],
@@ -174,7 +173,7 @@ fn read(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value> {
         | Marker::FixExt4
         | Marker::FixExt8
         | Marker::FixExt16 => Err(bad()),
-        // The rest are the integers.
+        // All remaining markers are integers.
         _ => Ok(Value::Number(decode::read_int(rest).map_err(|_| missing())?)),
     }
 }

@@ -15,9 +15,10 @@ enum Kind {
     Signed,
     Unsigned,
     Float,
-    /// A byte without a meaning.
+    /// A padding byte.
     Padding,
-    /// So many bytes. None means all of a string, or as many as the last number says.
+    /// A fixed number of bytes. Size 0 means the whole string when packing, and the preceding
+    /// number when unpacking.
     Bytes,
     /// A string that ends with a zero byte.
     Text,
@@ -38,7 +39,7 @@ impl<'a> Format<'a> {
         Format { lua, caller, rest, is_big_endian: cfg!(target_endian = "big"), alignment: 1 }
     }
 
-    /// Returns the next item, with its size and the bytes that align it at `position`.
+    /// Returns the next item, its size, and the padding that aligns it at `position`.
     fn next(&mut self, position: usize) -> mlua::Result<Option<(Kind, usize, usize)>> {
         while let Some((option, rest)) = self.rest.split_first() {
             self.rest = rest;
@@ -120,7 +121,7 @@ impl<'a> Format<'a> {
         misuse(self.lua, format!("bad argument #{place} to '{}' ({why})", self.caller))
     }
 
-    /// Puts bytes from the lowest to the highest into the order of the format, or back.
+    /// Converts between little-endian order and the format's byte order.
     fn order(&self, bytes: &mut [u8]) {
         if self.is_big_endian {
             bytes.reverse();
@@ -172,7 +173,7 @@ fn pack(lua: &Lua, (format, mut values): (LuaString, MultiValue)) -> mlua::Resul
         let mut bytes = match (kind, size) {
             (Kind::Float, 4) => (number as f32).to_le_bytes().to_vec(),
             (Kind::Float, _) => number.to_le_bytes().to_vec(),
-            // Rust would make 0 of a negative number without a sign.
+            // Cast a negative number through `i64`, because a cast to `u64` would saturate at 0.
             _ if number < 0.0 => (number as i64).to_le_bytes().to_vec(),
             _ => (number as u64).to_le_bytes().to_vec(),
         };
@@ -196,7 +197,7 @@ fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> 
     while let Some((kind, mut size, padding)) = format.next(position)? {
         position += padding;
         if kind == Kind::Bytes && size == 0 {
-            // The number in front of the string is its length, and no result.
+            // With `c0`, the preceding number is the string's length and not a result.
             let length = values.pop_back().and_then(|length| lua.convert(length).ok());
             size = length.ok_or_else(|| misuse(lua, "format 'c0' needs a previous size"))?;
         }
@@ -223,16 +224,16 @@ fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> 
             }
         }
     }
-    // The last result is the place behind the data. Lua counts places from 1.
+    // The last result is the position after the data, counted from 1 as usual in Lua.
     values.push_back(Value::Integer(position as i64 + 1));
     Ok(values)
 }
 
-/// The number that bytes from the lowest to the highest are.
+/// Decodes a number from its little-endian bytes.
 fn number_of(kind: Kind, bytes: &[u8]) -> f64 {
     let is_negative = kind == Kind::Signed && bytes.last().is_some_and(|highest| *highest > 127);
     let mut eight = [if is_negative { 255 } else { 0 }; 8];
-    // Larger integers are cut off, because no number of Lua could hold them.
+    // Integers of more than eight bytes are truncated, because no Lua number could hold them.
     let count = bytes.len().min(8);
     eight[..count].copy_from_slice(&bytes[..count]);
     match (kind, bytes) {

@@ -11,7 +11,7 @@ pub(super) fn install(lua: &Lua, library: &Table) -> mlua::Result<()> {
     library.raw_set("find", lua.create_function(find)?)?;
     library.raw_set("match", lua.create_function(first_match)?)?;
     library.raw_set("gsub", lua.create_function(gsub)?)?;
-    // The prelude makes `gmatch` of this.
+    // The prelude wraps this single step into the real `gmatch` iterator.
     library.raw_set("gmatch", lua.create_function(next_match)?)
 }
 
@@ -41,7 +41,8 @@ impl Search {
         self.matcher.find(&text, starts)
     }
 
-    /// Returns a capture of the match `whole`. Without any, the whole match counts as the first.
+    /// Returns one capture of the match `whole`. If the pattern has no captures, the whole match
+    /// counts as the first.
     fn capture(&self, lua: &Lua, number: usize, whole: &Range<usize>) -> mlua::Result<Value> {
         let span = match self.matcher.captures.get(number) {
             Some(it) if it.is_position => return Ok(Value::Integer(it.span.start as i64 + 1)),
@@ -146,15 +147,15 @@ fn next_match(lua: &Lua, arguments: Arguments<usize, ()>) -> mlua::Result<MultiV
     let (text, pattern, from, ()) = arguments;
     let text = string(lua, text, 1, "gmatch")?;
     let pattern = string(lua, pattern, 2, "gmatch")?.as_bytes();
-    // Here `^` is no anchor: it would end the iteration.
+    // In `gmatch`, a leading `^` is a literal: an anchor would end the iteration.
     let escape: &[u8] = if pattern.starts_with(b"^") { b"%" } else { b"" };
     let mut search = Search::new(lua, text, &[escape, &pattern].concat())?;
     let Some(found) = search.find_from(from)? else { return from.into_lua_multi(lua) };
     (found.end.max(found.start + 1), search.captures(lua, 1, &found)?).into_lua_multi(lua)
 }
 
-/// Size up to which a part of the result of `gsub` is kept outside of Lua's memory. A replacing
-/// function can call `gsub` again, so that many results may grow at once.
+/// Maximum size of a partial `gsub` result outside Lua's accounted memory. A replacement function
+/// can call `gsub` again, so many results may grow at once.
 const PIECE: usize = 64 * 1024;
 
 fn gsub(lua: &Lua, arguments: Arguments<Value, Option<f64>>) -> mlua::Result<(LuaString, usize)> {

@@ -7,9 +7,9 @@ use super::super::{
     reply::{Protocol, Reply},
 };
 
-/// Limit of tables within tables in the reply of a script. A table can contain itself.
+/// Maximum nesting depth of a script's reply. A table can contain itself.
 const DEPTH: usize = 256;
-/// Limit of the reply of a script in bytes. A small table can be in it many times.
+/// Maximum size of a script's reply in bytes. A reply can repeat one small table many times.
 const MOST: usize = 64 << 20;
 
 /// Takes the next reply off `rest`, as a value for a script.
@@ -36,7 +36,7 @@ pub(super) fn from_reply(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
         // A missing value has the length -1. Scripts get `false`, because a table cannot hold
         // `nil`.
         (b'$' | b'*', None) => Ok(Value::Boolean(false)),
-        // From here on these are the types of RESP3.
+        // The remaining cases are RESP3 types.
         (b'#', _) => Ok(Value::Boolean(line == b"t")),
         (b',', _) => {
             let number = std::str::from_utf8(line).ok().and_then(|text| text.parse().ok());
@@ -75,7 +75,7 @@ fn take<'a>(rest: &mut &'a [u8], length: usize) -> &'a [u8] {
     text
 }
 
-/// A table with one field, which says of what type the value is.
+/// Wraps a value in a table with a single field, whose name gives the reply's type.
 fn field(lua: &Lua, name: &str, value: impl mlua::IntoLua) -> mlua::Result<Value> {
     let table = lua.create_table()?;
     table.raw_set(name, value)?;
@@ -101,7 +101,7 @@ pub(super) fn write(
         Value::Integer(number) => reply.integer(*number),
         // Numbers lose their decimals, as in Redis.
         Value::Number(number) if number.is_finite() => reply.integer(*number as i64),
-        // Redis replies with the same number for infinity and NaN, by a cast of C.
+        // Redis replies with `i64::MIN` for infinity and NaN, as the result of a C cast.
         Value::Number(_) => reply.integer(i64::MIN),
         Value::Boolean(true) if protocol == Protocol::Resp2 => reply.integer(1),
         Value::Boolean(false) if protocol == Protocol::Resp2 => reply.null(),
@@ -123,6 +123,7 @@ fn write_table(
         return Ok(());
     }
     if let Value::String(text) = table.raw_get("ok")? {
+        // A line break would end the status reply, and let a script forge further replies.
         reply.simple(&text.to_string_lossy().replace(['\r', '\n'], " "));
         return Ok(());
     }
@@ -142,7 +143,7 @@ fn write_table(
         return set.for_each(|member: Value, _: Value| write(reply, &member, protocol, depth + 1));
     }
     let mut count = 0;
-    // As in Redis, the array ends at the first nil. The length that Lua tells can be another one.
+    // As in Redis, the array ends at the first nil. Lua's length operator may give another result.
     while !table.raw_get::<Value>(count + 1)?.is_nil() {
         count += 1;
     }

@@ -1,7 +1,7 @@
 //! Values in the format of Redis's data files (RDB), as DUMP and RESTORE carry them.
 //!
-//! All forms that Redis has had for strings, lists, sets, sorted sets and hashes since version 2.6
-//! are read. Written are the plainest ones, which every later version reads.
+//! The decoder reads all encodings of strings, lists, sets, sorted sets and hashes since Redis 2.6.
+//! The encoder writes only the plainest ones, which every later version reads.
 
 mod packed;
 mod strings;
@@ -14,19 +14,19 @@ use strings::{Input, read_length, read_string, take, write_length, write_string}
 const CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 /// Version of the format that Redis 7.0 writes.
 const VERSION: u16 = 10;
-/// Version that Redis 7.4 writes, the first one whose fields of hashes can expire.
+/// Format version of Redis 7.4, the first in which hash fields can expire.
 const VERSION_WITH_EXPIRY: u16 = 12;
 /// Length of the version and the checksum at the end.
 const FOOTER: usize = 10;
 /// Latest time at which a field can expire, in milliseconds since the Unix epoch.
 const LATEST: u64 = i64::MAX as u64;
 
-/// The first byte, which says what a value is and which form it has.
+/// Values of a dump's first byte, which gives the value's type and encoding.
 mod form {
     pub(super) const STRING: u8 = 0;
     pub(super) const LIST: u8 = 1;
     pub(super) const SET: u8 = 2;
-    /// The scores are text.
+    /// A sorted set whose scores are stored as text.
     pub(super) const SORTED_SET_OF_TEXT: u8 = 3;
     pub(super) const HASH: u8 = 4;
     pub(super) const SORTED_SET: u8 = 5;
@@ -165,7 +165,8 @@ fn write_fields(out: &mut Bytes, fields: &[Field], first: Option<u64>) {
     write_length(out, fields.len() as u64);
     for field in fields {
         if let Some(first) = first {
-            // 0 stands for a field that does not expire.
+            // Expiries are stored relative to the first, plus one. 0 means that the field does not
+            // expire.
             write_length(out, field.expires.map_or(0, |at| at - first + 1));
         }
         write_string(out, &field.name);
@@ -176,7 +177,8 @@ fn write_fields(out: &mut Bytes, fields: &[Field], first: Option<u64>) {
 /// Returns a dump without its footer, which it checks.
 fn body(dump: &[u8]) -> Result<&[u8], DumpError> {
     let length = dump.len().checked_sub(FOOTER).ok_or(DumpError::Footer)?;
-    // The checksum also covers the version. That is not compared: an unknown form is refused.
+    // The checksum also covers the version. The version is not checked: unknown encodings are
+    // refused later.
     let (checked, checksum) = dump.split_at(length + 2);
     if CHECKSUM.checksum(checked).to_le_bytes() == checksum {
         Ok(&dump[..length])
@@ -196,6 +198,7 @@ pub(crate) fn decode(dump: &[u8]) -> Result<Content, DumpError> {
     if input.is_too_large() {
         return Err(DumpError::TooLarge);
     }
+    // Trailing bytes or an empty collection mean that the dump is damaged.
     let is_whole = |content: &Content| input.rest.is_empty() && !content.is_empty();
     content.filter(is_whole).ok_or(DumpError::Damaged)
 }
@@ -235,7 +238,7 @@ fn read(form: u8, input: &mut Input<'_>) -> Option<Content> {
             Content::Hash(read_many(input, |input| read_field(input, first))?)
         }
         form::HASH_LISTPACK_WITH_EXPIRY => {
-            // The time at which the first field expires, which the fields say, too.
+            // Skip the earliest expiry, which is redundant: each field has its own.
             take::<8>(&mut input.rest)?;
             fields(packed::listpack(&read_string(input)?)?, 3)?
         }
@@ -243,13 +246,13 @@ fn read(form: u8, input: &mut Input<'_>) -> Option<Content> {
     })
 }
 
-/// Reads a number of items, and as many items.
+/// Reads a count, followed by that many items.
 fn read_many<T>(
     input: &mut Input<'_>,
     mut read: impl FnMut(&mut Input<'_>) -> Option<T>,
 ) -> Option<Vec<T>> {
     let count = read_length(&mut input.rest)?;
-    // Each item takes at least a byte, so that a wrong number ends with the dump.
+    // Each item takes at least one byte, so a bogus count fails at the end of the dump.
     (0..count).map(|_| read(input)).collect()
 }
 
@@ -280,20 +283,20 @@ fn read_score(input: &mut Input<'_>) -> Option<f64> {
     }
 }
 
-/// A sorted set of which members and scores are in turn.
+/// Builds a sorted set from alternating members and scores.
 fn scored(items: Vec<Bytes>) -> Option<Content> {
     let (pairs, []) = items.as_chunks::<2>() else { return None };
     let pair = |[name, score]: &[Bytes; 2]| Some((name.clone(), parse_float(score)?));
     Some(Content::SortedSet(pairs.iter().map(pair).collect::<Option<_>>()?))
 }
 
-/// A hash of which the names, the values and maybe the expiries of the fields are in turn.
+/// Builds a hash from groups of `width` items: name, value and optionally expiry.
 fn fields(items: Vec<Bytes>, width: usize) -> Option<Content> {
     if !items.len().is_multiple_of(width) {
         return None;
     }
     let field = |items: &[Bytes]| {
-        // 0 stands for a field that does not expire.
+        // An expiry of 0 means that the field does not expire.
         let expires = items.get(2).map_or(Some(0), |text| parse_i64(text))?;
         let expires = Some(u64::try_from(expires).ok()?).filter(|at| *at > 0);
         Some(Field { name: items[0].clone(), value: items[1].clone(), expires })

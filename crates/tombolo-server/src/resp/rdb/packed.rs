@@ -7,7 +7,7 @@ const END: u8 = 0xff;
 
 /// The elements of a listpack, which Redis uses since version 7.0.
 pub(super) fn listpack(mut rest: &[u8]) -> Option<Vec<Bytes>> {
-    // Size in bytes, and number of elements.
+    // Skip the header: the size in bytes, and the number of elements.
     take::<6>(&mut rest)?;
     let mut elements = Vec::new();
     loop {
@@ -37,7 +37,7 @@ pub(super) fn listpack(mut rest: &[u8]) -> Option<Vec<Bytes>> {
             _ => return None,
         };
         elements.push(element);
-        // The size of the element follows, for readers that come from the end.
+        // Skip the element's trailing size, which serves readers that iterate backwards.
         let size = before - rest.len();
         let digits = [127, 16_382, 2_097_150, 268_435_454];
         let width = 1 + digits.iter().filter(|most| size > **most).count();
@@ -47,11 +47,12 @@ pub(super) fn listpack(mut rest: &[u8]) -> Option<Vec<Bytes>> {
 
 /// The elements of a ziplist, which Redis used before version 7.0.
 pub(super) fn ziplist(mut rest: &[u8]) -> Option<Vec<Bytes>> {
-    // Size in bytes, place of the last element, and number of elements.
+    // Skip the header: the size in bytes, the offset of the last element, and the number of
+    // elements.
     take::<10>(&mut rest)?;
     let mut elements = Vec::new();
     loop {
-        // The size of the element before, for readers that come from the end.
+        // Skip the previous element's size, which serves readers that iterate backwards.
         match *rest.split_off_first()? {
             END => return rest.is_empty().then_some(elements),
             0xfe => drop(take::<4>(&mut rest)?),
@@ -73,7 +74,7 @@ pub(super) fn ziplist(mut rest: &[u8]) -> Option<Vec<Bytes>> {
             0xe0 => text(integer(&mut rest, 8)?),
             0xf0 => text(integer(&mut rest, 3)?),
             0xfe => text(integer(&mut rest, 1)?),
-            // The first byte has the number itself, from 0 to 12, increased by one.
+            // The low bits of the first byte hold a number from 0 to 12, plus one.
             0xf1..=0xfd => text(i64::from(first & 0x0f) - 1),
             _ => return None,
         });

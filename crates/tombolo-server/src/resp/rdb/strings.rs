@@ -2,15 +2,14 @@
 
 use super::{super::number::parse_i64, Bytes};
 
-/// Number of bytes that the compressed strings of a dump may unpack to: as many as a dump without
-/// compression can have, because the nodes pass it on in one message.
+/// Maximum total size of a dump's decompressed strings. It equals the limit for an uncompressed
+/// dump, because nodes forward the value in one message.
 const UNPACKED: usize = 64 << 20;
 
 /// The part of a dump that is still to be read.
 pub(super) struct Input<'a> {
     pub(super) rest: &'a [u8],
-    /// Number of bytes that compressed strings may still unpack to. None after one that was too
-    /// long.
+    /// Remaining budget for decompressed bytes. `None` once a string has exceeded it.
     room: Option<usize>,
 }
 
@@ -25,7 +24,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Writes a string. Redis also compresses long ones, which no reader requires.
+/// Writes a string without compression. Redis compresses long strings, but no reader requires that.
 pub(super) fn write_string(out: &mut Bytes, value: &[u8]) {
     match parse_i64(value).map(|number| (i8::try_from(number), i16::try_from(number), number)) {
         // Numbers are stored in as few bytes as possible. The prefix says how many.
@@ -75,7 +74,7 @@ pub(super) fn read_string(input: &mut Input<'_>) -> Option<Bytes> {
             let packed = usize::try_from(read_length(rest)?).ok()?;
             let length = usize::try_from(read_length(rest)?).ok()?;
             let packed = rest.split_off(..packed)?;
-            // A short dump can have many strings that are each compressed to a hundredth.
+            // Limit the total: a short dump can hold many strings that each expand a hundredfold.
             input.room = input.room?.checked_sub(length);
             input.room?;
             return unpack(packed, length);
@@ -92,7 +91,7 @@ pub(super) fn read_length(rest: &mut &[u8]) -> Option<u64> {
     }
 }
 
-/// Beginning of a string.
+/// Prefix of an encoded string.
 enum Prefix {
     Length(u64),
     /// The string has another form: a number, or compressed.
@@ -126,16 +125,16 @@ fn unpack(mut packed: &[u8], length: usize) -> Option<Bytes> {
             out.extend_from_slice(packed.split_off(..=control)?);
         } else {
             let mut count = control >> 5;
-            // The greatest count that fits is continued by the next byte.
+            // A count of 7 is the maximum, and means that the next byte is added to it.
             if count == 7 {
                 count += usize::from(*packed.split_off_first()?);
             }
             let back = (control & 0x1f) << 8 | usize::from(*packed.split_off_first()?);
             let from = out.len().checked_sub(back + 1)?;
-            // Byte by byte, because a reference may go on into what it adds.
+            // Copy byte by byte, because a back-reference may overlap the bytes that it produces.
             (from..from + count + 2).for_each(|at| out.push(out[at]));
         }
-        // A few bytes can stand for very many, so the announced length is a limit.
+        // A few bytes can expand enormously, so stop as soon as the announced length is exceeded.
         if out.len() > length {
             return None;
         }

@@ -1,12 +1,13 @@
-//! Durations in buckets whose limits grow by factors.
+//! Histogram of durations, with exponentially growing buckets.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Power of two of the first bucket, in nanoseconds: about a microsecond.
 const FIRST: u32 = 10;
-/// Buckets for each power of two, so that a limit is at most a quarter above the durations below.
+/// Number of buckets per power of two, so that a bucket's limit overstates a duration by at most
+/// 25%.
 const PARTS: u32 = 4;
-/// Powers of two with buckets of their own. The last bucket also has what took longer than hours.
+/// Number of powers of two that have buckets. The last bucket also counts all longer durations.
 const POWERS: u32 = 34;
 
 /// Number of calls by their durations.
@@ -21,12 +22,12 @@ impl Default for Histogram {
 fn bucket(nanos: u64) -> usize {
     let nanos = nanos.max(1 << FIRST);
     let power = nanos.ilog2();
-    // The two bits below the highest one choose the part.
+    // The two bits below the highest set bit select the bucket within the power of two.
     let part = (nanos >> (power - PARTS.ilog2())) as u32 % PARTS;
     ((power - FIRST) * PARTS + part).min(POWERS * PARTS - 1) as usize
 }
 
-/// Nanoseconds below which the durations of a bucket lie.
+/// Returns the exclusive upper limit of a bucket, in nanoseconds.
 fn limit(bucket: usize) -> u64 {
     let power = FIRST + bucket as u32 / PARTS;
     let part = bucket as u64 % u64::from(PARTS);
@@ -49,13 +50,15 @@ impl Histogram {
         let mut seen = 0;
         let reached = counts.iter().position(|count| {
             seen += count;
+            // Require at least one call, so that an empty histogram reports 0 and not its first
+            // limit.
             seen >= wanted.max(1)
         });
         reached.map_or(0.0, |bucket| limit(bucket) as f64 / 1e3)
     }
 
-    /// Pairs of a limit in microseconds, a power of two, and the number of calls below it. Leaves
-    /// out the limits that add nothing.
+    /// Returns cumulative counts of calls for limits that are powers of two, in microseconds. Omits
+    /// limits that add no calls.
     pub(crate) fn by_powers(&self) -> Vec<(u64, u64)> {
         let mut seen = 0;
         let powers = self.0.chunks(PARTS as usize).enumerate().filter_map(|(power, parts)| {

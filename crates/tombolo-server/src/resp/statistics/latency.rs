@@ -13,23 +13,24 @@ use tombolo::raw::unix_millis;
 
 use super::lock;
 
-/// Seconds that are kept of each event. Redis keeps as many.
+/// Number of per-second samples that are kept of each event, as in Redis.
 const SAMPLES: usize = 160;
 
-/// Slow commands by second. It is off until a client sets a threshold.
+/// Latency monitor, which records slow commands by second. It is off until a client sets a
+/// threshold.
 #[derive(Default)]
 pub(crate) struct Monitor {
-    /// Milliseconds from which on a command is noted. 0 if none is.
+    /// Minimum duration of a recorded command, in milliseconds. 0 turns the monitor off.
     pub(crate) threshold: AtomicU64,
     events: Mutex<BTreeMap<&'static str, Samples>>,
 }
 
-/// Latest seconds of an event, the oldest first.
+/// Recent samples of one latency event, oldest first.
 #[derive(Clone, Default)]
 pub(crate) struct Samples {
-    /// Each with the Unix time in seconds, and the longest milliseconds.
+    /// Pairs of a Unix time in seconds and that second's longest duration in milliseconds.
     pub(crate) seconds: VecDeque<(u64, u64)>,
-    /// The longest milliseconds since the last reset.
+    /// Longest duration since the last reset, in milliseconds.
     pub(crate) most: u64,
 }
 
@@ -39,7 +40,7 @@ impl Monitor {
         threshold > 0 && time.as_millis() >= u128::from(threshold)
     }
 
-    /// Notes a slow command. `is_fast` is true for those that should always take the same time.
+    /// Records a slow command. `is_fast` is true for commands that should run in constant time.
     pub(crate) fn add(&self, is_fast: bool, time: Duration) {
         let second = unix_millis() / 1000;
         let millis = time.as_millis() as u64;

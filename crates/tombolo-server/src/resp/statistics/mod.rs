@@ -1,7 +1,7 @@
 //! Statistics of commands, for INFO, SLOWLOG and LATENCY.
 //!
-//! A clock costs as much as a short command. So neighbours in a pipeline that are equal and short
-//! are timed together, and share their time equally.
+//! Reading the clock costs as much as a short command. So consecutive short commands in a pipeline
+//! are timed together, and share the time equally.
 
 mod histogram;
 mod latency;
@@ -22,7 +22,7 @@ use std::{
 
 use super::command::{self, COMMANDS, Spec};
 
-/// Error codes that are counted apart. Redis has the same limit.
+/// Maximum number of distinct error codes that are counted, as in Redis.
 const ERROR_CODES: usize = 128;
 
 /// Counters since the start of the server, or since CONFIG RESETSTAT.
@@ -43,7 +43,8 @@ pub(crate) struct Figures {
     pub(crate) rejected: AtomicU64,
     /// Calls that ended in an error.
     pub(crate) failed: AtomicU64,
-    /// Created by the first call, because most commands are never used.
+    /// Histogram of durations. It is allocated on the first call, because most commands are never
+    /// used.
     pub(crate) durations: OnceLock<Box<Histogram>>,
 }
 
@@ -75,7 +76,7 @@ impl Statistics {
         figures.durations.get_or_init(Box::default).add(nanos / calls, calls);
     }
 
-    /// Adds calls that a script has made. Their time is that of the script.
+    /// Counts calls that a script has made. Their time is attributed to the script.
     pub(crate) fn ran_in_script(&self, number: u16, calls: u64) {
         if let Some(figures) = self.of(number) {
             figures.calls.fetch_add(calls, Relaxed);
@@ -101,7 +102,7 @@ impl Statistics {
 
     /// The commands that were called, by their names, with their figures.
     pub(crate) fn used(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
-        // Both have each command before its subcommands.
+        // Both sequences list each command before its subcommands, so they can be zipped.
         let named = command::all_commands().zip(self.commands.iter().flatten());
         let was_used =
             |(_, it): &(&Spec, &Figures)| it.calls.load(Relaxed) + it.rejected.load(Relaxed) > 0;

@@ -13,14 +13,15 @@ use tombolo::raw::unix_millis;
 
 use super::{super::parser::Args, lock};
 
-/// Words of a command that are kept, and bytes of each.
+/// Maximum number of words kept per command. `WORD_BYTES` limits the bytes kept of each.
 const WORDS: usize = 32;
 const WORD_BYTES: usize = 128;
-/// Microseconds below which every command is timed by itself, because somebody looks for them.
+/// If the slow log's threshold is below this many microseconds, every command is timed
+/// individually.
 const CLOSE_LOOK: i64 = 1_000;
 
 pub(crate) struct SlowLog {
-    /// Microseconds that a command may take without an entry. Negative if there are no entries.
+    /// Minimum duration of a logged command, in microseconds. A negative value turns the log off.
     pub(crate) threshold: AtomicI64,
     pub(crate) most: AtomicU64,
     entries: Mutex<Entries>,
@@ -28,7 +29,7 @@ pub(crate) struct SlowLog {
 
 #[derive(Default)]
 struct Entries {
-    /// The newest first.
+    /// The logged commands, newest first.
     latest: VecDeque<Entry>,
     next: u64,
 }
@@ -45,7 +46,7 @@ pub(crate) struct Entry {
     pub(crate) client: String,
 }
 
-/// Words of a command, cut as Redis does.
+/// Words of a command, truncated as in Redis and with passwords redacted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Words(pub(crate) Vec<Vec<u8>>);
 
@@ -67,7 +68,7 @@ impl Words {
 /// password by then.
 const PASSWORDS: [&str; 2] = ["requirepass", "masterauth"];
 
-/// Position from which on the words of a command may be passwords.
+/// Returns the position of the first word that may be a password.
 fn secrets_in(args: Args<'_>) -> usize {
     let is = |at: usize, name: &str| {
         args.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
@@ -77,14 +78,14 @@ fn secrets_in(args: Args<'_>) -> usize {
     } else if is(0, "hello") || is(0, "acl") && is(1, "setuser") {
         2
     } else if is(0, "acl") && is(1, "dryrun") {
-        // The words of another command follow the user.
+        // ACL DRYRUN contains another command, which may itself carry a password.
         if ["auth", "hello", "acl", "config"].iter().any(|name| is(3, name)) {
             4
         } else {
             usize::MAX
         }
     } else if is(0, "config") {
-        // Each name is followed by its value.
+        // In CONFIG SET, the password follows the name of its setting.
         let mut names = 2..args.len();
         let password = names.find(|at| PASSWORDS.iter().any(|name| is(*at, name)));
         password.map_or(usize::MAX, |at| at + 1)
@@ -109,7 +110,7 @@ impl Default for SlowLog {
 }
 
 impl SlowLog {
-    /// True if every command has to be timed by itself.
+    /// True if every command has to be timed individually.
     pub(crate) fn looks_closely(&self) -> bool {
         (0..CLOSE_LOOK).contains(&self.threshold.load(Relaxed))
     }
@@ -126,7 +127,7 @@ impl SlowLog {
         let at = unix_millis() / 1000;
         let micros = time.as_micros() as u64;
         entries.latest.push_front(Entry { number, at, micros, words, address, client });
-        // More than one entry may go, because the limit can be lowered.
+        // More than one entry may be dropped, because the limit may have been lowered.
         entries.latest.truncate(self.most.load(Relaxed) as usize);
     }
 
