@@ -44,7 +44,7 @@ pub struct TlsArgs {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Runs one node until SIGTERM or Ctrl-C.
-    // Boxed, because its flags take much more memory than the other commands.
+    // The arguments are boxed, because they are much larger than those of the other commands.
     Serve(Box<ServeArgs>),
     /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else, 2 no
     /// answer.
@@ -558,7 +558,7 @@ pub struct DeclaredArgs {
     pub evict: Option<String>,
 }
 
-/// Checks a word with the library's parser. It is sent to the node as it was written.
+/// Validates a word with the library's parser, and returns it unchanged for the node.
 fn word<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<String, String> {
     text.parse::<T>().map(|_| text.to_owned()).map_err(|error| error.to_string())
 }

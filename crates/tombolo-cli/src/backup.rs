@@ -16,7 +16,7 @@ use crate::text::{bytes, grouped, print_error, print_line, printable};
 /// Runs `tombolo backup`. The file gets its final name only once it is complete.
 pub fn backup(args: &BackupArgs) -> ExitCode {
     let mut unfinished = args.file.as_os_str().to_owned();
-    // Beside the final file, because a rename cannot move a file to another file system.
+    // Write next to the final file, because a rename cannot cross file systems.
     unfinished.push(".unfinished");
     let unfinished = Path::new(&unfinished);
     let saved = save(args, unfinished);
@@ -46,7 +46,7 @@ impl Failure {
         match self {
             Failure::Api(error) => return error.report(),
             Failure::File(error) => print_error(error),
-            // The lines about the tables have said why.
+            // The lines printed for the tables have already given the reason.
             Failure::Differs => {}
         }
         ExitCode::FAILURE
@@ -61,7 +61,7 @@ fn save(args: &BackupArgs, unfinished: &Path) -> Result<u64, Failure> {
              you may write"
         ))
     };
-    // Only the owner may read it, because it holds the cluster's data.
+    // Only the owner may read the file, because it holds the cluster's data.
     let options = File::options().write(true).create(true).truncate(true).mode(0o600).clone();
     let file = options.open(unfinished).map_err(failed)?;
     let mut out = BufWriter::with_capacity(1 << 20, file);
@@ -69,11 +69,10 @@ fn save(args: &BackupArgs, unfinished: &Path) -> Result<u64, Failure> {
     let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
     let path = format!("backup{}", table.unwrap_or_default());
     let downloaded = api.download(&path, &mut out);
-    // Comes first: the download reports an error of the file as one of the node.
+    // Flush first: the download would report a file error as an error of the node.
     out.flush().map_err(failed)?;
     let count = downloaded.map_err(Failure::Api)?;
-    // Without this, a power failure after the rename could leave an incomplete file under the final
-    // name.
+    // Without this sync, a power failure could leave an incomplete file under the final name.
     out.get_ref().sync_all().map_err(failed)?;
     std::fs::rename(unfinished, &args.file).map_err(failed)?;
     Ok(count)
@@ -103,7 +102,7 @@ fn send(args: &RestoreArgs, dry_run: bool) -> Result<RestoreView, Failure> {
     let failed =
         |error: io::Error| Failure::File(format!("cannot read {}: {error}", args.file.display()));
     let mut file = File::open(&args.file).map_err(failed)?;
-    // HTTP names the length before the body, which is sent in pieces.
+    // The body is streamed, but the HTTP header needs its length in advance.
     let length = file.metadata().map_err(failed)?.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
     let path = format!("restore?dry_run={dry_run}{}", table.unwrap_or_default());

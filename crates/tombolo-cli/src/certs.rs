@@ -17,7 +17,7 @@ use tombolo_tls::End;
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
 use crate::text::{print_error, print_line};
 
-/// Validity of the authority and of the certificates that it issues, in days.
+/// Validity of the authority in days. `ISSUED_DAYS` is that of the certificates it issues.
 const AUTHORITY_DAYS: u64 = 3_650;
 const ISSUED_DAYS: u64 = 365;
 
@@ -67,7 +67,8 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     let authority_key = fs::read_to_string(&file).with_context(missing)?;
     let authority_key =
         KeyPair::from_pem(&authority_key).context("the authority's key cannot be used")?;
-    // All authorities differ in their keys only, so `ca.pem` is needed for its end alone.
+    // Authorities differ only in their keys, so the issuer is rebuilt. `ca.pem` is read only for
+    // its expiry.
     let issuer = Issuer::new(authority()?, authority_key);
     let key = KeyPair::generate()?;
     let hosts: Vec<&str> =
@@ -95,8 +96,8 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     ))
 }
 
-/// Days for which a new certificate is valid. It ends before its authority: clients refuse it
-/// after that, and a node warns only of the files that it has.
+/// Returns the validity of a new certificate in days. It must expire before its authority: clients
+/// would refuse it afterwards, and a node warns only about its own files.
 fn days_within(authority: &Path) -> anyhow::Result<u64> {
     let Some(end) = End::of_authority(authority)? else { return Ok(ISSUED_DAYS) };
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
@@ -129,14 +130,14 @@ fn params(name: &str, hosts: &[&str], days: u64) -> anyhow::Result<CertificatePa
     }
     let mut params = CertificateParams::new(names).context("a host name is not accepted")?;
     params.distinguished_name.push(DnType::CommonName, name);
-    // The clocks of clients may be behind.
+    // Backdate by an hour, because the clocks of clients may be behind.
     params.not_before = (SystemTime::now() - Duration::from_secs(3_600)).into();
     params.not_after = (SystemTime::now() + Duration::from_secs(days * DAY)).into();
     Ok(params)
 }
 
-/// Writes a key and its certificate, or neither. An operator may keep the earlier key elsewhere: a
-/// new one beside the earlier certificate would not fit it.
+/// Writes a key and its certificate, or neither. A new key must not be left next to an older
+/// certificate, which it would not match.
 fn write_pair(key: &Path, pair: &KeyPair, certificate: &Path, text: &str) -> anyhow::Result<()> {
     write_new(key, 0o600, &pair.serialize_pem())?;
     let written = write_new(certificate, 0o644, text);
@@ -146,7 +147,7 @@ fn write_pair(key: &Path, pair: &KeyPair, certificate: &Path, text: &str) -> any
     written
 }
 
-/// Writes a file that must not exist: a key that is overwritten cannot be had back.
+/// Writes a new file, and fails if it exists: an overwritten key could not be recovered.
 fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
     let mut options = File::options();
     options.write(true).create_new(true).mode(mode);

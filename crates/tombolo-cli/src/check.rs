@@ -14,8 +14,8 @@ use crate::args::ServeArgs;
 use crate::config::Config;
 use crate::text::print_line;
 
-/// Lengths below which a secret or a password is likely to be found by trying. Passwords can only
-/// be tried over the network.
+/// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
+/// be guessed over the network.
 const WEAK_SECRET: usize = 16;
 const WEAK_PASSWORD: usize = 12;
 
@@ -51,7 +51,7 @@ pub fn run(args: &ServeArgs) -> ExitCode {
 ///
 /// # Errors
 ///
-/// If the file is wrong, or lets everybody on other machines in.
+/// If the file is invalid, or would admit other machines without a password.
 pub fn users(config: &Config) -> anyhow::Result<Option<AclFile>> {
     let Some(path) = &config.acl_file else { return Ok(None) };
     let file = AclFile::open(path)?;
@@ -105,7 +105,7 @@ pub fn doors(config: &Config) -> [String; 3] {
     ]
 }
 
-/// Lists what gives access to strangers, or may soon do so, each with its remedy.
+/// Lists the settings that give or could give unauthorised access, each with its remedy.
 pub fn weaknesses(config: &Config) -> Vec<String> {
     let mut weak = Vec::new();
     let mut note = |is_so: bool, text: &str| weak.extend(is_so.then(|| text.to_owned()));
@@ -160,11 +160,11 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     weak
 }
 
-/// Says if other users of the machine can read a file.
+/// Returns a warning if other users of the machine can read a file.
 fn readable(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
     let file = file.display();
-    // The bits with which the group and all others may read.
+    // 0o044 are the read permissions of the group and of all other users.
     (mode & 0o044 != 0).then(|| format!("other users can read {file}: run `chmod 600 {file}`"))
 }
 

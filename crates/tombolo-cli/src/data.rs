@@ -21,14 +21,14 @@ pub fn get(args: &GetArgs) -> ExitCode {
         Err(error) => return error.report(),
     };
     let value = STANDARD.decode(&record.value_base64).unwrap_or_default();
-    // The interface shows only the beginning of a long value.
+    // The HTTP interface truncates long values, and a partial value must not be printed.
     if value.len() < record.bytes {
         print_error(format!("the value has {} bytes: get it with redis-cli", record.bytes));
         return ExitCode::FAILURE;
     }
     let mut out = io::stdout().lock();
     let value = for_output(value, out.is_terminal());
-    // A closed pipe is no error.
+    // Ignore write errors, such as a closed pipe.
     let _ = out.write_all(&value).and_then(|()| out.write_all(b"\n"));
     ExitCode::SUCCESS
 }
@@ -57,7 +57,7 @@ pub fn del(args: &DelArgs) -> ExitCode {
     for key in &args.keys {
         let body = json!({ "table": args.table, "key": key });
         if let Err(error) = api.post("records/delete", &body) {
-            // The other keys are deleted all the same.
+            // Continue with the remaining keys after a failure.
             code = error.report();
         }
     }
@@ -83,7 +83,7 @@ pub fn scan(args: &ScanArgs) -> ExitCode {
             }
         }
         let Some(next) = page.next else { return ExitCode::SUCCESS };
-        // The cursor is opaque, and may contain letters that an address must escape.
+        // The cursor is opaque, and may contain characters that a URL must escape.
         path = format!("{start}&cursor={}", escaped(&next));
     }
 }
@@ -97,7 +97,7 @@ pub fn watch(args: &WatchArgs) -> ExitCode {
     loop {
         let cursor = events.cursor.as_ref().map(|cursor| format!("&cursor={}", escaped(cursor)));
         let path = format!("watch?table={table}&match={pattern}{}", cursor.unwrap_or_default());
-        // The node ends a stream after some minutes. The next one goes on where it ended.
+        // The node ends a stream after a few minutes. The next request resumes at the cursor.
         if let Err(error) = api.download(&path, &mut events) {
             return error.report();
         }
@@ -130,7 +130,7 @@ impl Write for Events {
 
 impl Events {
     fn line(&mut self, line: &str) {
-        // Of server-sent events, `id` is the position to go on from, and `data` the event.
+        // In a server-sent event, `id` is the cursor to resume from, and `data` is the change.
         if let Some(cursor) = line.strip_prefix("id: ") {
             self.cursor = Some(cursor.to_owned());
         }

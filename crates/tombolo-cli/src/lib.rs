@@ -39,7 +39,7 @@ static ALLOCATOR: CountedSystem = CountedSystem;
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
-    // These options are valid for every subcommand.
+    // The TLS and user options apply to every subcommand.
     if let Err(error) = client::use_tls(&cli.tls) {
         print_error(error.to_string());
         return ExitCode::from(config::WRONG_CONFIGURATION);

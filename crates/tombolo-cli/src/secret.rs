@@ -10,7 +10,7 @@ pub fn run() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns 32 random bytes as hexadecimal digits, which every shell and file takes as they are.
+/// Returns 32 random bytes as hexadecimal digits, which need no quoting in a shell or a file.
 fn new() -> String {
     let bytes: [u8; 32] = rand::random();
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -18,7 +18,7 @@ pub fn create(args: &CreateArgs) -> ExitCode {
     if let Some(count) = args.fragments {
         body.insert("fragments".to_owned(), json!(count));
     }
-    // On creation, 0 means "none" like a missing value, but the node would refuse it.
+    // On the command line 0 means "none", but the node refuses 0 for a new table. So omit it.
     if args.declared.ttl == Some(0) {
         body.remove("ttl_ms");
     }
@@ -34,7 +34,7 @@ pub fn create(args: &CreateArgs) -> ExitCode {
 /// Runs `tombolo alter`.
 pub fn alter(args: &AlterArgs) -> ExitCode {
     let body = declared(&args.table, &args.declared);
-    // Only the name of the table is given.
+    // The body has only the table's name, so no change was requested.
     if body.len() == 1 {
         print_error(
             "nothing to alter. Name what is to change: --policy, --owner-down, --merge, --ttl, \

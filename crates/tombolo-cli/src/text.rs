@@ -1,4 +1,4 @@
-//! Output for people: lines, colours, numbers, and tables.
+//! Human-readable output: lines, colours, numbers and tables.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
@@ -27,17 +27,17 @@ pub fn wants_colours() -> bool {
 /// Meaning of a text, from which its colour follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
-    /// In order.
+    /// A healthy state, shown in green.
     Good,
-    /// In progress, or waiting.
+    /// Something in progress or waiting, shown in yellow.
     Busy,
-    /// Wrong.
+    /// An error or a faulty state, shown in red.
     Bad,
-    /// Of minor interest.
+    /// Text of minor interest, shown dimmed.
     Faint,
-    /// A heading.
+    /// A heading, shown in bold.
     Strong,
-    /// No colour.
+    /// Ordinary text, without a colour.
     Plain,
 }
 
@@ -62,7 +62,7 @@ impl Tone {
 
 /// A time span in its largest sensible unit: `12 s`, `3 min`, `5 h`, `2 d`.
 pub fn span(millis: u64) -> String {
-    // Each unit begins at two. `1 min` would be too coarse for anything up to 119 s.
+    // Each unit starts at 2, because `1 min` would be too coarse for times up to 119 s.
     match millis / 1000 {
         0 => "0 s".to_owned(),
         seconds @ 1..=119 => format!("{seconds} s"),
@@ -124,7 +124,7 @@ pub fn printable(text: &str) -> String {
 
 /// Like [`printable`], and cut to at most `most` characters.
 pub fn shortened(text: &str, most: usize) -> String {
-    // Cuts between characters, because a slice that ends inside of one would panic.
+    // Cut at a character boundary, because slicing inside a character would panic.
     match text.char_indices().nth(most) {
         Some((end, _)) => printable(&text[..end]) + "…",
         None => printable(text),
@@ -137,7 +137,8 @@ pub fn shell_word(text: &str) -> String {
     if !text.is_empty() && text.chars().all(plain) {
         return text.to_owned();
     }
-    // A shell has no escape inside of single quotes. So the word ends, and begins again behind it.
+    // A shell has no escapes inside single quotes. So close the quotes, escape the quote, and
+    // reopen them.
     format!("'{}'", printable(text).replace('\'', "'\\''"))
 }
 

@@ -17,11 +17,11 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Number of tables that are shown when the height of the terminal is not known.
 const TABLES: usize = 20;
-/// Lines besides those of links and tables: the verdict, two heads, two empty lines, and two for
-/// the cursor.
+/// Number of lines besides links and tables: the verdict, two headings, two empty lines, and two
+/// for the cursor.
 const OTHER_LINES: usize = 7;
 
-/// Runs `tombolo top`. Without a terminal it prints one picture and ends.
+/// Runs `tombolo top`. Without a terminal, prints one frame and exits.
 pub fn run(args: &TopArgs) -> ExitCode {
     let address = dialled(&args.node.http);
     let mut before: Option<Status> = None;
@@ -41,11 +41,11 @@ pub fn run(args: &TopArgs) -> ExitCode {
                 print_line(picture.trim_end());
                 return ExitCode::SUCCESS;
             }
-            // To the upper left corner. Each line is cleared behind its end, and the rest below:
-            // a screen that is cleared first would flicker.
+            // Redraw from the top left, clearing the rest of each line and everything below.
+            // Clearing the whole screen first would flicker.
             print_line(format!("\x1b[H{}\x1b[J", picture.replace('\n', "\x1b[K\n")));
         } else if std::io::stdout().is_terminal() {
-            // Rates need two looks, so the first one only clears the screen.
+            // Rates need two samples, so the first pass only clears the screen.
             print_line("\x1b[2J");
         }
         before = Some(now);
@@ -58,7 +58,7 @@ fn height() -> Option<usize> {
     (size.ws_row > 0).then_some(size.ws_row.into())
 }
 
-/// The picture of a moment, with the rates since `before` and at most `most` tables.
+/// Renders one frame, with the rates since `before` and at most `most` tables.
 fn render(before: &Status, now: &Status, most: usize, colours: bool) -> String {
     let seconds = now.now.saturating_sub(before.now).max(1) as f64 / 1e3;
     let rate = |now: u64, before: u64| (now.saturating_sub(before) as f64 / seconds).round() as u64;

@@ -10,7 +10,7 @@ use crate::client::{Client, Reply, credentials, dialled};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Seconds after which the records of a load are gone.
+/// Time to live of the benchmark's records, in seconds.
 const LASTS: &str = "60";
 
 /// The load that all clients make together.
@@ -27,7 +27,7 @@ pub(super) struct Load {
     done: AtomicU64,
 }
 
-/// Times of the requests of one client.
+/// Request latencies of one client.
 pub(super) struct Times {
     pub(super) reads: Histogram<u64>,
     pub(super) writes: Histogram<u64>,
@@ -76,7 +76,7 @@ impl Load {
         }
         accepted(connection.call(&["SELECT", &self.table])?)?;
         let mut times = Times { reads: histogram(), writes: histogram() };
-        // Each client begins elsewhere, or all would ask for the same keys.
+        // Seed each client differently, or all would request the same keys.
         let mut dice = u64::from(client);
         while !self.is_over.load(Relaxed) {
             // A cheap generator is enough to spread keys (the constants are Knuth's).
@@ -99,7 +99,7 @@ impl Load {
             connection.pipeline(&requests)?.into_iter().try_for_each(accepted)?;
             let micros = began.elapsed().as_micros() as u64;
             let measured = if reads { &mut times.reads } else { &mut times.writes };
-            // Longer than the limit of the histogram means longer than the patience.
+            // Saturating loses nothing: a request times out long before the histogram's limit.
             measured.saturating_record_n(micros, self.pipeline as u64);
             self.done.fetch_add(self.pipeline as u64, Relaxed);
         }

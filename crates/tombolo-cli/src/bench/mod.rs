@@ -44,12 +44,12 @@ pub fn run(args: &BenchArgs) -> ExitCode {
     for client in clients {
         match client.join() {
             Ok(Ok(times)) => {
-                // All histograms have the same limits, so that adding cannot fail.
+                // All histograms have the same bounds, so adding them cannot fail.
                 let _ = reads.add(&times.reads);
                 let _ = writes.add(&times.writes);
             }
             Ok(Err(error)) => {
-                // The node's own errors say what to do.
+                // Errors from the node already say what to do. Only connection errors need advice.
                 let advice = match error.kind() {
                     io::ErrorKind::Other => String::new(),
                     _ => format!(
@@ -60,7 +60,7 @@ pub fn run(args: &BenchArgs) -> ExitCode {
                 print_error(format!("{error}{advice}"));
                 return ExitCode::from(2);
             }
-            // The panic has printed its reason.
+            // The thread's panic message has already been printed.
             Err(_) => return ExitCode::FAILURE,
         }
     }
@@ -68,7 +68,7 @@ pub fn run(args: &BenchArgs) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Times in microseconds, up to a minute, in three digits.
+/// Creates a histogram of microseconds, up to a minute, with three significant digits.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the limits are valid")
 }

@@ -29,7 +29,7 @@ pub enum ApiError {
 }
 
 impl ApiError {
-    /// Prints the error, and returns the exit status that it stands for.
+    /// Prints the error, and returns the matching exit status.
     pub fn report(&self) -> ExitCode {
         print_error(self.to_string());
         match self {
@@ -107,12 +107,12 @@ impl Api {
         let path = format!("/api/v1/{path}");
         match stream::download(&self.address, &path, PATIENCE, out) {
             Ok(Ok(count)) => Ok(count),
-            // A node streams every successful response. All else is an error.
+            // A node streams every successful response, so any other response is an error.
             Ok(Err(answer)) => Err(self
                 .checked(Ok(answer))
                 .err()
                 .unwrap_or_else(|| self.no_node("an answer of unknown length"))),
-            // `checked` returns an error for every error, and adds the advice.
+            // `checked` always fails here. It is called to add advice to the error.
             Err(error) => self.checked(Err(error)).map(|_| 0),
         }
     }
@@ -144,7 +144,7 @@ impl Api {
         if answer.code == 200 {
             return Ok(answer.body);
         }
-        // A node explains every refusal in JSON. Without that, something else answers.
+        // A node explains every refusal in JSON, so any other body comes from a different program.
         match serde_json::from_str::<ErrorView>(&answer.body) {
             Ok(body) => Err(ApiError::Refused(body.error)),
             Err(_) => Err(self.no_node(&format!("HTTP {}", answer.code))),

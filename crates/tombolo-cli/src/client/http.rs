@@ -1,7 +1,7 @@
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-/// Limit of a response. No node sends that much, but another program at the address might.
+/// Maximum size of a response. No node sends that much, but another program at the address might.
 const LARGEST: usize = 16 * 1024 * 1024;
 
 /// Response to a request.
@@ -45,7 +45,7 @@ fn exchange(
         super::head(method, path, address),
         json.len()
     );
-    // The head and the body go out in one write, so that no part waits for an acknowledgement.
+    // Send head and body in one write, so that the body does not wait for a TCP acknowledgement.
     stream.write_all(head.as_bytes())?;
     let mut answer = Vec::new();
     let mut buffer = [0; 16 * 1024];
@@ -57,7 +57,7 @@ fn exchange(
         if answer.len() > LARGEST {
             return Err(io::Error::other("the answer is too long to be a node's"));
         }
-        // The stream's timeout restarts with every byte that arrives. The deadline limits them all.
+        // The stream's timeout restarts with every read, so a deadline must limit the total time.
         if Instant::now() > deadline {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -84,7 +84,7 @@ pub(super) fn parse(answer: &[u8]) -> io::Result<Answer> {
         if name.eq_ignore_ascii_case("content-length") && value.trim().parse() != Ok(body.len()) {
             return Err(wrong("the answer was cut off"));
         }
-        // The body is used as it came.
+        // This client cannot decode transfer encodings, and a node uses none for such responses.
         if name.eq_ignore_ascii_case("transfer-encoding") {
             return Err(wrong("the answer is encoded as no node does it"));
         }

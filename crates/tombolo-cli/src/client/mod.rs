@@ -16,13 +16,13 @@ use std::sync::OnceLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// User that this process asks nodes as.
+/// User name that this process sends with its requests.
 static USER: OnceLock<String> = OnceLock::new();
 
 /// Chooses the user that all requests of this process come from.
 pub fn log_in_as(user: Option<String>) {
     if let Some(user) = user {
-        // The command line is parsed once, so the user cannot be there yet.
+        // Ignore the result: the command line is parsed once, so the user cannot be set already.
         let _ = USER.set(user);
     }
 }
@@ -32,8 +32,8 @@ pub fn log_in_as(user: Option<String>) {
 pub fn credentials() -> Option<(&'static str, String)> {
     let password = std::env::var("TOMBOLO_PASSWORD").ok().filter(|it| !it.is_empty());
     let user = USER.get().map(String::as_str);
-    // A request without a user and without a password counts as one of `default`. So a user without
-    // a password must be named: the node then refuses the request if the user has one.
+    // A request without credentials runs as `default`. So a given user is sent even without a
+    // password, and the node refuses it if one is required.
     let is_given = user.is_some() || password.is_some();
     is_given.then(|| (user.unwrap_or("default"), password.unwrap_or_default()))
 }

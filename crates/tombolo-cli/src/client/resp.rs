@@ -3,21 +3,21 @@ use std::time::Duration;
 
 use super::socket::Socket;
 
-/// Longest bulk string that is accepted. The tour's are a few bytes.
+/// Longest bulk string that is accepted. The demo tour's strings have only a few bytes.
 const LARGEST: usize = 16 * 1024 * 1024;
 
 /// A reply of the Redis protocol, version 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// `+OK`
+    /// A status reply, such as `+OK`.
     Simple(String),
-    /// `-ERR ...`
+    /// An error reply, such as `-ERR ...`.
     Error(String),
-    /// `:1`
+    /// An integer reply, such as `:1`.
     Integer(i64),
-    /// `$3 abc`, or null.
+    /// A bulk string, or `None` for null.
     Bulk(Option<String>),
-    /// `*2 ...`
+    /// An array of replies.
     Array(Vec<Reply>),
 }
 
@@ -72,7 +72,7 @@ impl Client {
 
     fn reply(&mut self) -> io::Result<Reply> {
         let mut line = String::new();
-        // Bounded, because any program may answer at the address.
+        // Limit the line's length, because any program may answer at the address.
         self.stream.by_ref().take(LARGEST as u64).read_line(&mut line)?;
         let line = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
         let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("no reply: {line:?}"));

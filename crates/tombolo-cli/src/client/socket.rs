@@ -9,8 +9,8 @@ use tombolo_tls::{Secured, TlsError, Trust};
 
 use crate::args::TlsArgs;
 
-/// Authorities of the nodes' certificates, if this command uses TLS. Then all its connections do,
-/// also those to nodes that it finds by itself.
+/// Trusted certificate authorities, if this command uses TLS. All its connections then use TLS,
+/// including those to nodes that it discovers.
 static TRUST: OnceLock<Trust> = OnceLock::new();
 
 /// Uses TLS for all connections of this process, if the command line says so.
@@ -59,7 +59,7 @@ impl Write for Socket {
     }
 }
 
-/// Says that the time is over, where Linux says `Resource temporarily unavailable`.
+/// Reports a socket timeout as such, instead of Linux's `Resource temporarily unavailable`.
 fn clear(error: io::Error) -> io::Error {
     let is_timeout = error.kind() == io::ErrorKind::WouldBlock;
     if is_timeout { io::ErrorKind::TimedOut.into() } else { error }
@@ -71,7 +71,8 @@ pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
     for resolved in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&resolved, timeout) {
             Ok(stream) => {
-                // A program that accepts and says nothing must not hold up the command for ever.
+                // A program that accepts the connection but never answers must not block the
+                // command for ever.
                 stream.set_read_timeout(Some(timeout))?;
                 stream.set_write_timeout(Some(timeout))?;
                 // Otherwise Nagle's algorithm may hold back the end of a request for some 40 ms.

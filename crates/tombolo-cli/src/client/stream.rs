@@ -1,4 +1,4 @@
-//! Requests and responses that are too long for memory.
+//! Streaming of requests and responses that are too large to hold in memory.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
@@ -31,9 +31,9 @@ pub(super) fn download(
             return Err(wrong("what answers does not speak HTTP"));
         }
     }
-    // HTTP takes the names of headers in upper and lower case.
+    // HTTP header names are case-insensitive.
     let text = String::from_utf8_lossy(&head).to_ascii_lowercase();
-    // The length of a backup is not known before, so a node sends it in chunks.
+    // The length of a backup is not known in advance, so a node uses chunked encoding.
     let chunked = text.contains("\r\ntransfer-encoding: chunked\r\n");
     if !text.starts_with("http/1.1 200 ") || !chunked {
         stream.take(LONGEST_ANSWER).read_to_end(&mut head)?;
@@ -51,7 +51,7 @@ pub(super) fn download(
             return Ok(Ok(total));
         }
         total += io::copy(&mut stream.by_ref().take(length), out)?;
-        // `copy` also ends early without an error, and then the end is missing.
+        // `copy` reports no error if the stream ends early, but then the chunk's CR LF is missing.
         let mut end = [0; 2];
         stream.read_exact(&mut end).map_err(|_| wrong("the answer was cut off"))?;
         if end != *b"\r\n" {

@@ -56,7 +56,7 @@ impl Config {
     /// Refuses to serve other machines without credentials, unless the operator asks for it.
     fn check_doors(&self) -> Result<(), ConfigError> {
         let is_open = |address: SocketAddr| !self.insecure && !address.ip().is_loopback();
-        // An ACL file is checked when it is read.
+        // An ACL file may protect the port too. That is checked later, when the file is read.
         if is_open(self.resp) && self.password.is_none() && self.acl_file.is_none() {
             return Err(ConfigError::Open {
                 flag: "resp",
@@ -102,7 +102,7 @@ impl Config {
         let sockets = [("resp", self.resp), ("http", self.http), ("listen", self.listen)];
         for (index, (first, one)) in sockets.iter().enumerate() {
             for (second, other) in &sockets[index + 1..] {
-                // Port 0 stands for any free port, so that two of them do not collide.
+                // Port 0 means any free port, so two such addresses do not collide.
                 if one == other && one.port() != 0 {
                     return Err(ConfigError::SameAddress { first, second, address: *one });
                 }
@@ -129,7 +129,7 @@ pub enum ConfigError {
     Wrong {
         /// Place where the value was given.
         origin: Origin,
-        /// The value.
+        /// The rejected value.
         value: String,
         /// Description of the accepted values.
         accepted: &'static str,
@@ -139,13 +139,13 @@ pub enum ConfigError {
     WrongDiscovery {
         /// Place where the description was given.
         origin: String,
-        /// The error in it. It does not show the description, which may have a password.
+        /// The parse error. It omits the description, which may contain a password.
         reason: tombolo_discovery::SpecError,
     },
     /// A certificate without its key, or the reverse.
     #[error("--tls-cert and --tls-key belong together: give both, or neither")]
     HalfTls,
-    /// A part of the files that links by certificates need.
+    /// Only some of the three files for certificate-based links were given.
     #[error("--link-cert, --link-key and --link-ca belong together: give all three, or none")]
     PartOfLinkTls,
     /// A value in the file that is a table, a date or the like.
@@ -154,7 +154,7 @@ pub enum ConfigError {
         /// Place of the value.
         origin: Origin,
     },
-    /// A key that the file has twice, once with a dash and once with an underscore.
+    /// A key that appears twice in the file, once with a dash and once with an underscore.
     #[error("{origin} is given twice, with a dash and with an underscore. Keep one")]
     Twice {
         /// Place of the key.
@@ -197,27 +197,27 @@ pub enum ConfigError {
         /// The wildcard address.
         listen: SocketAddr,
     },
-    /// An address that other machines reach, without a credential that they need.
+    /// An address that other machines can reach, without the credential that should protect it.
     #[error(
         "--{flag}: anyone who reaches {address} could {effect}. Set --{credential}, or add \
          --insecure if the network is closed to everybody else"
     )]
     Open {
-        /// The key of the address.
+        /// Name of the setting with the address.
         flag: &'static str,
-        /// The address.
+        /// The unprotected address.
         address: SocketAddr,
         /// Access that everybody would have.
         effect: &'static str,
-        /// The key of the missing credential.
+        /// Name of the setting for the missing credential.
         credential: &'static str,
     },
     /// The same address for two of the three servers.
     #[error("--{first} and --{second} are both {address}. Give each its own port")]
     SameAddress {
-        /// One of the keys.
+        /// Name of the first setting with this address.
         first: &'static str,
-        /// The other key.
+        /// Name of the second setting with this address.
         second: &'static str,
         /// Address that both were given.
         address: SocketAddr,

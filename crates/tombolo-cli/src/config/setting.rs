@@ -19,9 +19,9 @@ pub(super) struct Value<T> {
 
 /// Parser of a setting's values. `None` is an invalid value.
 pub(super) enum Parse<T> {
-    /// Takes one value.
+    /// Parses a single value.
     One(fn(&str) -> Option<T>),
-    /// Takes a flag without a value, too, which then says `true`.
+    /// Parses a switch, whose flag may be given without a value to mean `true`.
     Switch(fn(&str) -> Option<T>),
     /// Takes a list: a text with commas, a repeated flag, or a list in the file.
     Joined(fn(&str) -> Option<T>),
@@ -66,7 +66,7 @@ impl Setting {
     fn help(&self) -> String {
         let help = self.help.trim().trim_end_matches('.');
         match self.default {
-            // A switch that is off by default says enough.
+            // A switch is off by default, which the help need not state.
             Some(default) if !self.is_switch => format!("{help} [default: {default}]"),
             _ => help.to_owned(),
         }
@@ -105,7 +105,7 @@ pub enum Origin {
     Variable(&'static str),
     /// The configuration file.
     File(&'static str, PathBuf),
-    /// Nowhere: the default value.
+    /// The value was not given, so the default applies.
     Default(&'static str),
 }
 

@@ -1,5 +1,5 @@
-//! All settings of a node. One row makes a setting: its field of [`Config`], its flag, environment
-//! variable and key in the file, their `--help`, and the check of its values.
+//! All settings of a node. One row defines a setting: its field of [`Config`], flag, environment
+//! variable, file key, `--help` and validation.
 //!
 //! A test compares the rows with the table in `docs/operations.md`.
 

@@ -8,8 +8,8 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use super::setting::{Parse, Value, variable as variable_of};
 use super::{ConfigError, Origin, SETTINGS, Setting};
 
-/// Settings with numbered variables for further values, such as `TOMBOLO_SECRET_2`. Their values
-/// may contain any character, so that no separator could divide two in one variable.
+/// Settings that take further values from numbered variables, such as `TOMBOLO_SECRET_2`. Their
+/// values may contain any character, so no separator would be safe.
 const NUMBERED: [&str; 2] = ["secret", "discovery"];
 const NUMBERS: RangeInclusive<usize> = 2..=8;
 
@@ -105,7 +105,7 @@ impl Sources {
         Ok(Self { flags: flags.0.clone(), variables, file, path: path.unwrap_or_default() })
     }
 
-    /// The texts with the highest priority, and their place.
+    /// Returns a setting's texts from the source with the highest priority, and that source.
     pub fn find(&self, name: &'static str) -> Option<(&[String], Origin)> {
         if let Some(texts) = self.flags.get(name) {
             return Some((texts, Origin::Flag(name)));
@@ -140,7 +140,7 @@ impl Sources {
 }
 
 fn parse<T>(texts: &[String], origin: Origin, value: &Value<T>) -> Result<T, ConfigError> {
-    // A list means the same as one text with commas.
+    // A list is equivalent to one comma-separated text.
     let joined = texts.join(",");
     let parsed = match value.parse {
         Parse::One(parse) | Parse::Switch(parse) | Parse::Joined(parse) => parse(&joined),
@@ -152,7 +152,7 @@ fn parse<T>(texts: &[String], origin: Origin, value: &Value<T>) -> Result<T, Con
     })
 }
 
-/// The settings for which something was written.
+/// Collects the settings for which `values` returns at least one text.
 fn written(values: impl Fn(&'static str) -> Vec<String>) -> Written {
     let all = SETTINGS.iter().map(|setting| (setting.name, values(setting.name)));
     all.filter(|(_, values)| !values.is_empty()).collect()
@@ -172,7 +172,7 @@ fn read_file(path: &Path) -> Result<Written, ConfigError> {
 
 pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, ConfigError> {
     let table: toml::Table = text.parse().map_err(|source: toml::de::Error| {
-        // The parser's whole text has an excerpt of the file, which could show a secret.
+        // The parser's full message quotes the file, which could reveal a secret.
         let start = source.span().map_or(0, |span| span.start);
         let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
         let reason = format!("line {line}: {}", source.message());
@@ -180,7 +180,8 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, ConfigError>
     })?;
     let mut values = BTreeMap::new();
     for (name, value) in &table {
-        // A misspelt key is an error: ignored, it would leave the setting at its default.
+        // A misspelt key is an error, because ignoring it would silently leave the default in
+        // place.
         let key = named(name).ok_or_else(|| ConfigError::UnknownKey {
             path: path.to_owned(),
             key: name.clone(),
@@ -189,7 +190,8 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, ConfigError>
         let value = as_texts(value).ok_or_else(|| ConfigError::WrongShape {
             origin: Origin::File(key, path.to_owned()),
         })?;
-        // TOML takes `cluster-name` and `cluster_name` for two keys. They are one setting.
+        // TOML treats `cluster-name` and `cluster_name` as different keys, but they are one
+        // setting.
         if values.insert(key, value).is_some() {
             return Err(ConfigError::Twice { origin: Origin::File(key, path.to_owned()) });
         }
@@ -203,7 +205,7 @@ fn as_texts(value: &toml::Value) -> Option<Vec<String>> {
         toml::Value::String(text) => Some(vec![text.clone()]),
         toml::Value::Integer(number) => Some(vec![number.to_string()]),
         toml::Value::Boolean(truth) => Some(vec![truth.to_string()]),
-        // An empty list is as good as an empty text, which not every key takes.
+        // An empty list is treated as an empty text, which only some settings accept.
         toml::Value::Array(values) if values.is_empty() => Some(vec![String::new()]),
         toml::Value::Array(values) => {
             values.iter().map(|value| value.as_str().map(str::to_owned)).collect()

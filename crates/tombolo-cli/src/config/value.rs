@@ -42,7 +42,7 @@ pub(super) const SOCKET: Value<SocketAddr> = Value {
 };
 
 fn socket(text: &str) -> Option<SocketAddr> {
-    // `SocketAddr` takes no names, but this one has a fixed meaning.
+    // `SocketAddr` does not parse host names, but `localhost` has a fixed meaning.
     if let Some(port) = text.strip_prefix("localhost:") {
         return format!("127.0.0.1:{port}").parse().ok();
     }
@@ -67,7 +67,7 @@ pub(super) const SEEDS: Value<Vec<String>> = Value {
     is_confidential: false,
 };
 
-/// Parses a list of addresses. Ignores surplus commas, which scripts that build such lists leave.
+/// Parses a list of addresses. Ignores extra commas, which scripts often leave in such lists.
 fn seeds(text: &str) -> Option<Vec<String>> {
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts.map(host_port).collect()
@@ -75,7 +75,7 @@ fn seeds(text: &str) -> Option<Vec<String>> {
 
 pub(super) const DISCOVERY: Value<Vec<String>> = Value {
     placeholder: "file:PATH|dns:NAME|postgres://...",
-    // `check_together` refuses wrong descriptions. It can say what is wrong with them.
+    // Accept any text here: `check_together` validates it with a more precise error.
     accepted: "the description of a source",
     parse: Parse::Each(|texts| Some(texts.to_vec())),
     // The address of a database contains a password.
@@ -145,7 +145,7 @@ pub(super) const PATIENCE: Value<Option<Duration>> = Value {
     is_confidential: false,
 };
 
-/// A time, or none for never.
+/// Parses a duration, or `never` as the inner `None`.
 fn patience(text: &str) -> Option<Option<Duration>> {
     if text == "never" { Some(None) } else { duration(text).map(Some) }
 }
@@ -246,8 +246,8 @@ fn rate(text: &str) -> Option<u64> {
     byte_count(text.strip_suffix("/s").unwrap_or(text))
 }
 
-/// Parses a number of bytes. Units distinguish 1000 (`kB`) from 1024 (`KiB`), but not upper from
-/// lower case: nobody means megabits or millibytes here.
+/// Parses a number of bytes. Units distinguish 1000 (`kB`) from 1024 (`KiB`), but are
+/// case-insensitive.
 pub fn byte_count(text: &str) -> Option<u64> {
     let letters = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let (count, unit) = text.split_at(letters);
@@ -284,8 +284,8 @@ pub(super) const FILTER: Value<Targets> = Value {
     is_confidential: false,
 };
 
-/// Parses a log filter. The library takes an unknown word for a target, so that a misspelt level
-/// would silence the log. Therefore a single word must be a level.
+/// Parses a log filter. A bare word must be a level: the library would treat a misspelt level as a
+/// target, and silence the log.
 fn filter(text: &str) -> Option<Targets> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let right = |directive: &str| {

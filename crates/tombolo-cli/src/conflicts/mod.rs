@@ -27,7 +27,7 @@ pub fn list(args: &ConflictsArgs) -> ExitCode {
         Err(error) => return error.report(),
     };
     if args.json {
-        // Printed as it came, with fields that only a newer node knows.
+        // Print the response unchanged, so that fields of a newer node are kept.
         print_line(text.trim_end());
         return ExitCode::SUCCESS;
     }
@@ -73,14 +73,14 @@ pub fn resolve(args: &ResolveArgs) -> ExitCode {
 
 fn resolve_body(args: &ResolveArgs) -> Result<Value, String> {
     if args.base64 {
-        // Checked here to name the option. The node only knows parameters.
+        // Validate here, so that the error names the option and not an HTTP parameter.
         for text in [Some(&args.key), args.choice.value.as_ref()].into_iter().flatten() {
             BASE64_STANDARD.decode(text).map_err(|_| {
                 format!("--base64: `{text}` is no base64. Leave --base64 out for plain text")
             })?;
         }
     }
-    // The interface has a second parameter for each value that may be no text.
+    // The HTTP interface has a `_base64` variant of each parameter that may be binary.
     let name = |plain: &str| if args.base64 { format!("{plain}_base64") } else { plain.to_owned() };
     let mut body = json!({ "table": args.table });
     body[name("key")] = json!(args.key);

@@ -22,7 +22,7 @@ pub fn render(view: &ConflictsView, now: u64, hint: &str, colours: bool) -> Stri
     }
     if !view.conflicts.is_empty() {
         let _ = write!(text, "\n{}", ledger(&view.conflicts, now).render("", colours));
-        // An undecided key keeps all its values, so there is nothing to put back.
+        // An undecided key keeps all its values, so there is nothing to undo.
         let undoable = view.conflicts.iter().any(|one| one.outcome != Outcome::Undecided);
         if undoable {
             let _ =

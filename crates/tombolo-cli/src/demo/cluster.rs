@@ -27,7 +27,7 @@ impl Cluster {
         let folder = make_folder().map_err(|error| format!("no folder for the logs: {error}"))?;
         let mut cluster = Cluster { nodes: Vec::new(), folder };
         for plan in plans {
-            // If one fails to start, `Drop` stops those that run already.
+            // If a node fails to start, `Drop` stops those that are already running.
             cluster.nodes.push(Node::start(plan, &cluster.folder)?);
         }
         Ok(cluster)
@@ -75,7 +75,7 @@ impl Cluster {
     ) -> Result<Duration, String> {
         let began = Instant::now();
         loop {
-            // A dead node would only use up the time limit. Its log tells more than the condition.
+            // Fail at once if a node has died: its log explains more than a timeout would.
             if let Some(death) = self.new_deaths().into_iter().next() {
                 return Err(death);
             }
@@ -116,7 +116,7 @@ impl Cluster {
         let mut deaths = Vec::new();
         for node in &mut self.nodes {
             if let Some(how) = node.look() {
-                // The end of the log tells the cause without a search for the file.
+                // Include the end of the log, so that the user need not look for the file.
                 deaths.push(format!(
                     "{} ended by itself: {how}. Its last log lines:\n{}\nStart it again with\n  {}",
                     node.plan.name,

@@ -25,7 +25,7 @@ impl Interrupt {
         drop(inside);
         let interrupt = Interrupt(Arc::default());
         let mark = interrupt.clone();
-        // A thread of its own, because the demo itself sleeps and waits for responses.
+        // Listen on a separate thread, because the demo's thread blocks in sleeps and requests.
         let listen = move || {
             runtime.block_on(async {
                 next(&mut signals).await;

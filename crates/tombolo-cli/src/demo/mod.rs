@@ -39,7 +39,7 @@ fn play(args: &DemoArgs) -> Result<ExitCode, String> {
         return Err("--tour cuts the cluster in two, so --nodes must be 2 or more".to_owned());
     }
     let plans = Plan::all(args.nodes, args.base_port);
-    // Tested before any process starts. Otherwise a node would fail while others run.
+    // Check all ports first. Otherwise one node could fail while others are already running.
     check_ports(&plans)?;
     let interrupt = Interrupt::listen()?;
     let began = Instant::now();
@@ -51,7 +51,7 @@ fn play(args: &DemoArgs) -> Result<ExitCode, String> {
     ));
     match cluster.wait_until_whole(WHOLE_WITHIN, &interrupt) {
         Ok(()) => {}
-        // A signal ends the wait with an error, too, but nothing went wrong then.
+        // A signal also ends the wait with an error, but is not a failure.
         Err(_) if interrupt.is_set() => return Ok(ExitCode::from(INTERRUPTED)),
         Err(error) => return Err(error),
     }
@@ -69,7 +69,7 @@ fn check_ports(plans: &[Plan]) -> Result<(), String> {
             // The listener is dropped at once, and the port is free again for the node.
             if let Err(error) = TcpListener::bind(address.as_str()) {
                 let name = &plan.name;
-                // The text after the last colon, because an IPv6 address has several.
+                // Take the port after the last colon, because an IPv6 address has several colons.
                 let port = address.rsplit(':').next().unwrap_or_default();
                 return Err(format!(
                     "cannot start the demo: the {what} port {port} of {name} is not free \
@@ -126,7 +126,7 @@ fn watch(cluster: &mut Cluster, interrupt: &Interrupt) -> ExitCode {
         for death in cluster.new_deaths() {
             print_line(format!("\n{death}"));
         }
-        // Nodes that still run are left alone, so that one can try out how they cope.
+        // Surviving nodes keep running, so that the user can watch how they cope.
         if cluster.nodes().iter().all(|node| !node.is_running()) {
             print_error("no node is left");
             return ExitCode::FAILURE;

@@ -67,7 +67,7 @@ impl Plan {
     }
 }
 
-/// A node of the demo: a process that ends together with this one.
+/// A node of the demo: a child process that ends together with the demo.
 pub(super) struct Node {
     pub(super) plan: Plan,
     log: PathBuf,
@@ -118,7 +118,7 @@ impl Node {
         self.ended = self.child.wait().ok();
     }
 
-    /// Asks the process to shut down in order, with SIGTERM.
+    /// Asks the process to shut down cleanly, with SIGTERM.
     pub(super) fn terminate(&self) {
         if self.is_running() {
             // The process may have ended since it was last checked.
@@ -180,10 +180,10 @@ impl Drop for Node {
 }
 
 fn spawn(plan: &Plan, log: &Path) -> io::Result<Child> {
-    // Appends, so that a restart keeps the log of the process before.
+    // Append, so that a restart keeps the log of the previous process.
     let log = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(std::env::current_exe()?);
-    // Variables that configure a node of the user must not reach the demo's nodes.
+    // The user's own `TOMBOLO_` variables must not configure the demo's nodes.
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"TOMBOLO_") {
             command.env_remove(name);
@@ -197,8 +197,8 @@ fn spawn(plan: &Plan, log: &Path) -> io::Result<Child> {
         .stdin(Stdio::piped())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // A process group of its own: Ctrl-C then reaches only this process, which stops the nodes
-        // in order.
+        // With a separate process group, Ctrl-C reaches only the demo, which then stops the nodes
+        // cleanly.
         .process_group(0)
         .spawn()
 }

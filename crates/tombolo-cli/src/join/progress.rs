@@ -33,7 +33,8 @@ pub fn run(args: &ProgressArgs) -> ExitCode {
                 return ExitCode::from(2);
             }
         };
-        // Bars are drawn only where they can be replaced. Elsewhere they would fill the log.
+        // Bars are drawn only on a terminal, where they can be redrawn. In a log they would pile
+        // up.
         let lines = lines(&view, draws);
         if draws {
             draw(&last, &lines);
@@ -56,7 +57,7 @@ pub fn run(args: &ProgressArgs) -> ExitCode {
 fn draw(last: &[String], lines: &[String]) {
     let up = if last.is_empty() { String::new() } else { format!("\x1b[{}A", last.len()) };
     let erased: Vec<String> = lines.iter().map(|line| format!("\x1b[2K{line}")).collect();
-    // Goes up to the first line of the last drawing, and clears all below it.
+    // Move the cursor to the first line of the last drawing, and clear everything below.
     print_line(format!("{up}\r\x1b[J{}", erased.join("\n")));
 }
 

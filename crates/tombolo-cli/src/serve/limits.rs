@@ -1,12 +1,13 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{debug, warn};
 
-/// Most HTTP connections, if there are files for them.
+/// Maximum number of HTTP connections, if enough file descriptors are available.
 const HTTP: usize = 256;
-/// Open files that are kept back for links to other nodes, snapshots and the like.
+/// File descriptors reserved for links to other nodes, snapshots and similar uses.
 const KEPT_BACK: usize = 512;
 
-/// Limits of connections, so that clients cannot take the files that links and health checks need.
+/// Connection limits, so that clients cannot use up the file descriptors that links and health
+/// checks need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Connections {
     pub(super) redis: usize,
@@ -14,7 +15,8 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Divides the open files that the system allows. Redis clients get `wanted` of them at most.
+    /// Divides the available file descriptors between the servers. Redis clients get at most
+    /// `wanted`.
     pub(super) fn allowed(wanted: usize) -> Connections {
         let files = raise_open_files();
         let allowed = Connections::of(files, wanted);
@@ -29,10 +31,12 @@ impl Connections {
     }
 
     fn of(files: usize, wanted: usize) -> Connections {
-        // With few files these parts shrink, so that more than half is left for Redis clients.
+        // With few file descriptors these shares shrink, so that more than half remain for Redis
+        // clients.
         let http = HTTP.min(files / 8);
         let kept_back = KEPT_BACK.min(files / 3);
-        // The two parts are less than half of all files, so the subtraction cannot overflow.
+        // The two shares are less than half of all descriptors, so the subtraction cannot
+        // underflow.
         Connections { redis: wanted.min(files - http - kept_back), http }
     }
 }
@@ -52,7 +56,7 @@ fn raise_open_files() -> usize {
             Err(error) => warn!("cannot raise the limit of open files ({current:?}): {error}"),
         }
     }
-    // The system names no number if there is no limit.
+    // `None` means that the number of open files is unlimited.
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 

@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Limit of log lines that wait to be written. Further ones are lost.
+/// Maximum number of queued log lines. Further lines are dropped.
 const QUEUE: usize = 4096;
 /// Time limit for writing the last lines when the process ends.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(super) fn start(filter: &Targets, json: bool) -> Log {
         .with_ansi(io::stderr().is_terminal() && !plain)
         .with_writer(queue.clone());
     let lines = if json { lines.json().flatten_event(true).boxed() } else { lines.boxed() };
-    // Fails if the process has a log already, as in tests.
+    // Ignore the error if a logger is already installed, as in tests.
     let _ = tracing_subscriber::registry().with(filter.clone()).with(lines).try_init();
     Log(queue)
 }
@@ -71,7 +71,7 @@ struct Queue {
 
 impl Write for Queue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // A lost line is no error here: the writer thread reports how many there were.
+        // A dropped line is not an error: the writer thread reports the number of dropped lines.
         if self.sender.try_send(Entry::Line(line.to_vec())).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
@@ -102,7 +102,8 @@ fn write_all(entries: &Receiver<Entry>, lost: &AtomicU64, out: &mut impl Write) 
                 let _ = done.send(());
             }
         }
-        // Reported behind a line that was written, because the output takes lines again by then.
+        // Report dropped lines after a completed write, because the output accepts data again by
+        // then.
         let count = lost.swap(0, Ordering::Relaxed);
         if count > 0 {
             let _ =

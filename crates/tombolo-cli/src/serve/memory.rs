@@ -28,7 +28,7 @@ pub(super) fn limit(setting: MaxMemory) -> Option<u64> {
         MaxMemory::Share(percent) => granted / 100 * u64::from(percent),
     };
     info!("writes that grow are refused from {} of {system} on (--max-memory)", bytes(limit));
-    // Both are only warnings, because a container may be given more memory later.
+    // Both cases are only warnings, because a container may be given more memory later.
     if limit > granted {
         warn!("--max-memory is more than the {system} that the system grants to this process");
     } else if limit < LITTLE {
@@ -49,8 +49,8 @@ fn granted() -> u64 {
     limits.fold(machine, u64::min)
 }
 
-/// Returns the limit of every control group that this process is in, those around it included.
-/// `groups` is the text of `/proc/self/cgroup`.
+/// Returns the memory limits of this process's control groups and their ancestors. `groups` is the
+/// text of `/proc/self/cgroup`.
 fn of_groups(root: &Path, groups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {
@@ -64,7 +64,7 @@ fn of_groups(root: &Path, groups: &str) -> Vec<u64> {
             _ => continue,
         };
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            // Without a limit, the file is missing or holds a word.
+            // Without a limit, the file is missing or contains `max`.
             let limit = fs::read_to_string(root.join(group).join(file));
             limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
         }

@@ -53,7 +53,8 @@ pub fn run(args: &ServeArgs) -> ExitCode {
                 print_error(format!("{error:#}"));
             }
             match error.downcast_ref() {
-                // These depend on several values together, so that only the library checks them.
+                // These are configuration errors that span several values, so only the library
+                // detects them.
                 Some(StartError::Detector | StartError::TooMany { .. }) => {
                     ExitCode::from(WRONG_CONFIGURATION)
                 }
@@ -86,7 +87,8 @@ fn run_node(
         loop {
             let ended = serve(config, connections, &mut signals, started_after).await;
             match ended.as_ref().err().and_then(|error| error.downcast_ref()) {
-                // The clock of an earlier process was ahead, so the new start must count as later.
+                // An earlier process of this node had a clock that was ahead. Restart with a later
+                // start time.
                 Some(StopReason::Outranked { started }) => started_after = *started,
                 _ => return ended,
             }
@@ -207,7 +209,7 @@ async fn start(config: &Config, started_after: u64) -> anyhow::Result<Node> {
         builder = builder.plain_links();
     }
     if config.accept_no_secret {
-        // The empty secret stands for none.
+        // Accepting the empty secret admits nodes that have no secret.
         builder = builder.accept_secret("");
     }
     for spec in &config.discovery {
@@ -220,7 +222,7 @@ async fn start(config: &Config, started_after: u64) -> anyhow::Result<Node> {
     })
 }
 
-/// Shuts down in order. The servers stop first, so that the peers still receive the last writes.
+/// Shuts down cleanly. The servers stop first, so that the peers still receive the last writes.
 async fn leave(node: &Node, servers: Servers, shutdown: &CancellationToken) {
     shutdown.cancel();
     servers.ended().await;
@@ -309,7 +311,7 @@ impl Servers {
     }
 }
 
-/// Host names of this machine: that which other nodes dial, and that of the system.
+/// Returns this machine's host names: the one that other nodes dial, and the system's.
 fn names_of(node: &Node) -> Vec<String> {
     let address = node.status().address;
     let dialled = address.rsplit_once(':').map_or(&*address, |(host, _)| host);

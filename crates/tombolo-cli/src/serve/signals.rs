@@ -26,7 +26,8 @@ impl Signals {
 
     /// Resolves each time the node is asked to stop.
     pub(super) async fn next(&mut self) {
-        // The future below holds this clone, so that `self.parent` can change when it is done.
+        // The future below borrows this clone, so that `self.parent` can be cleared when it
+        // completes.
         let parent = self.parent.clone();
         let death = async {
             match &parent {

@@ -31,7 +31,7 @@ pub fn run(args: &StatusArgs) -> ExitCode {
         }
     };
     if args.json {
-        // The text of the node, with fields that only a newer one knows.
+        // Print the response unchanged, so that fields of a newer node are kept.
         print_line(text.trim_end());
     } else {
         print_line(render(&view, wants_colours()).trim_end());
@@ -66,7 +66,7 @@ pub fn ask(address: &str, patience: Duration) -> Result<(String, Status), String
     }
 }
 
-/// True if the node misses no other node. A node that knows no other counts as whole.
+/// True if the node can reach all members. A node without other members counts as whole.
 pub fn is_whole(view: &Status) -> bool {
     matches!(view.verdict, Verdict::Whole | Verdict::Alone)
 }

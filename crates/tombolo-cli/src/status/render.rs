@@ -69,7 +69,7 @@ pub fn verdict_line(view: &Status, colours: bool) -> String {
     if line.is_empty() { verdict } else { format!("{verdict}: {line}") }
 }
 
-/// Warnings for the operator: everything that is not in order.
+/// Returns warnings for the operator about everything that needs attention.
 fn remarks(view: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     if !view.missing.is_empty() {
@@ -142,7 +142,7 @@ fn life(view: &Status) -> Vec<String> {
         match &found.reach {
             Reach::Nobody(why) => lines.push(format!("nobody answers at {address}: {why}")),
             Reach::NotTombolo(what) => lines.push(format!("{address} is not Tombolo: {what}")),
-            // The list of members or the refusals show the others already.
+            // All other states already appear in the list of members or in the refusals.
             _ => {}
         }
     }
@@ -257,7 +257,7 @@ fn links(view: &Status) -> Grid {
     let mut links: Vec<&LinkStatus> = view.links.iter().collect();
     links.sort_by(|a, b| a.peer.cmp(&b.peer));
     for link in links {
-        // Some lag is normal while somebody writes. So the colour only says that the link is busy.
+        // Some lag is normal during writes, so the colour marks the link as busy, not as faulty.
         let lag = if link.lag_ops == 0 { Tone::Plain } else { Tone::Busy };
         let round_trip = link.round_trip;
         grid.row([
@@ -312,12 +312,12 @@ fn declarations(view: &Status) -> Grid {
         let declaration = &table.declaration;
         let ttl = match declaration.ttl_millis() {
             None => "-".to_owned(),
-            // `span` rounds to seconds.
+            // `span` rounds to seconds, so shorter times are shown in milliseconds.
             Some(millis @ ..1_000) => format!("{millis} ms"),
             Some(millis) => span(millis),
         };
         let kind = match declaration.fragments {
-            // 0 comes from a node that does not know fragments.
+            // A count of 0 comes from a node whose version has no fragments.
             0 | 1 => declaration.kind.to_string(),
             count => format!("{} fragments={count}", declaration.kind),
         };
@@ -364,7 +364,7 @@ fn in_order(view: &Status) -> Vec<&TableStatus> {
 }
 
 fn state(table: &TableStatus) -> (String, Tone) {
-    // The first state that applies explains those after it.
+    // Check the states in order of cause: the first that applies explains the later ones.
     if table.conflict.is_some() {
         return ("declared differently elsewhere".to_owned(), Tone::Bad);
     }

@@ -11,8 +11,8 @@ use crate::status;
 /// Time limit of the search for the first different key. Each part that differs costs every node a
 /// walk over its table.
 const LOOK_WITHIN: Duration = Duration::from_secs(30);
-/// Records that expire within this time are not compared: each node removes them at a moment of its
-/// own.
+/// Records that expire within this time are not compared, because nodes remove them at different
+/// moments.
 const LASTING: Duration = Duration::from_secs(10);
 /// Time limit for a node's status.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ pub(crate) enum Finding {
     },
     /// The nodes have not seen the same writes, so that a difference would prove nothing.
     NotComparable {
-        /// The reasons, in words.
+        /// The reasons why the nodes cannot be compared, as text.
         why: Vec<String>,
     },
     /// The nodes have seen the same writes, and yet hold different data.
@@ -87,7 +87,7 @@ impl<'a> Round<'a> {
                 Err(error) => why.push(format!("{}: {error}", node.name)),
             }
         }
-        // Equality is a claim about all nodes, so one missing digest leaves it open.
+        // All nodes must be equal, so one missing digest makes the result unknown.
         if why.is_empty() { judge(&digests) } else { Finding::NotComparable { why } }
     }
 
@@ -105,7 +105,8 @@ impl<'a> Round<'a> {
     }
 
     fn first_key(&self) -> Finding {
-        // All digests are there: with a missing one the tables would not be comparable.
+        // Flattening loses nothing: with a missing digest, the result would not have been
+        // `Different`.
         let digests: Vec<&DigestView> = self.digests.iter().flatten().collect();
         let deadline = Instant::now() + LOOK_WITHIN;
         let mut first: Option<(Vec<u8>, FirstKey)> = None;
@@ -133,7 +134,7 @@ impl<'a> Round<'a> {
             first = [first, found].into_iter().flatten().min_by(|one, other| one.0.cmp(&other.0));
         }
         // A second round of digests shows if the tables were written during the search. The
-        // difference may then be a write on its way.
+        // difference may then be a write in transit.
         if Round::take_lasting(self.nodes, self.table, self.lasting).sums() != self.sums() {
             let why = vec!["it was written while the first difference was looked for".to_owned()];
             return Finding::NotComparable { why };
@@ -192,8 +193,8 @@ pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
     let Some((_, first)) = digests.first() else {
         return Finding::NotComparable { why: vec!["no node was asked".to_owned()] };
     };
-    // A fingerprint belongs to its `seen` even if the parts do not. It counts expired records until
-    // they are swept, which the parts leave out.
+    // The fingerprint is consistent with `seen` even during writes, but includes expired records
+    // until they are swept. The parts exclude those records, so a match of either is enough.
     let same = |one: &DigestView| one.fingerprint == first.fingerprint;
     let lasting = |one: &DigestView| one.parts == first.parts;
     if digests.iter().all(|(_, digest)| same(digest))
@@ -201,7 +202,7 @@ pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
     {
         return Finding::Equal { fingerprint: first.fingerprint.clone() };
     }
-    // Parts that were summed up during writes do not show one moment.
+    // Part checksums that were computed during writes are not a consistent snapshot.
     if digests.iter().any(|(_, digest)| !digest.at_rest) {
         return Finding::NotComparable { why: vec!["it is being written".to_owned()] };
     }

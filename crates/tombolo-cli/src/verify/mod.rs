@@ -70,7 +70,7 @@ pub(crate) fn verify(
 ) -> Result<Report, ApiError> {
     let deadline = Instant::now() + within;
     let Found { nodes, left_out, tables, conflicts } = nodes::find(addresses)?;
-    // The tables that have no result yet.
+    // `open` holds the tables that have no result yet.
     let mut open = wanted(tables, table)?;
     let mut findings = BTreeMap::new();
     for (name, conflict) in conflicts {

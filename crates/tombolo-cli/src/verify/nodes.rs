@@ -9,7 +9,7 @@ use crate::status;
 
 /// Time limit for a node whose address was given.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Time limit for an address where a node is only supposed.
+/// Time limit for a node whose address was only guessed.
 const GUESS_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A node that can be asked.
@@ -25,7 +25,7 @@ pub(super) struct Found {
     pub(super) left_out: Vec<(String, String)>,
     /// Names of the tables of all nodes.
     pub(super) tables: BTreeSet<String>,
-    /// By table: both declarations, where nodes declare one name in two ways.
+    /// For each table that nodes declare differently, a description of both declarations.
     pub(super) conflicts: BTreeMap<String, String>,
 }
 
@@ -100,12 +100,13 @@ fn look_for(member: &MemberStatus, asked: &[(String, Status)]) -> Result<(String
     }
     let Some((first, view)) = asked.first() else { return Err("nobody knows it".to_owned()) };
     let name_it = "name its HTTP address too, with --http";
-    // Any node will do: the distance is supposed to be the same on all.
+    // Any known node can serve as the reference, because the port offset is assumed to be the same
+    // on all.
     let Some(address) = guess(first, &view.address, &member.address) else {
         return Err(name_it.to_owned());
     };
     match status::ask(&address, GUESS_PATIENCE) {
-        // Another program or another cluster may be using the supposed port.
+        // Another program or another cluster may be using the guessed port.
         Ok((_, found)) if found.name == member.name && is_of_one_cluster(&found, view) => {
             Ok((address, found))
         }

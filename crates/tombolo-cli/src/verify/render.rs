@@ -37,7 +37,7 @@ fn verdict(report: &Report, colours: bool) -> String {
     let different = count(|finding| matches!(finding, Finding::Different { .. }));
     let open = count(|finding| matches!(finding, Finding::NotComparable { .. }));
     let nodes = printable(&report.nodes.join(", "));
-    // A difference outweighs all that is not known.
+    // A proven difference takes precedence over tables that could not be compared.
     let (tone, line) = if different > 0 {
         (Tone::Bad, format!("DIFFERENT: {different} of {} tables, on {nodes}", report.tables.len()))
     } else if open > 0 {
@@ -55,7 +55,7 @@ fn verdict(report: &Report, colours: bool) -> String {
 /// Describes the first key that differs.
 fn place(first: Option<&FirstKey>) -> String {
     let Some(first) = first else {
-        // The checksums of the parts add up to the fingerprint, so that a missing key means a write
+        // The part checksums add up to the fingerprint, so finding no key means that a write came
         // in between.
         return "no key could be named; try again".to_owned();
     };

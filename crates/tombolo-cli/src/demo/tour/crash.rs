@@ -26,7 +26,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
 
     let keys: Vec<String> = (0..RECORDS).map(|index| format!("missed:{index:03}")).collect();
     let took = tour.act_on_many(0, &keys, &Op::Set("written while a node was dead"))?;
-    // The victim had this key. It must not bring it back.
+    // The killed node had this key, and must not resurrect it after the restart.
     tour.act(0, "motd", Op::Delete)?;
     tell(format!(
         "{} records and a delete on {} meanwhile, in {}: nobody waits for the dead",

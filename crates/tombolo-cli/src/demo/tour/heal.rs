@@ -38,7 +38,8 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     tell_tombstones(tour)
 }
 
-/// Prints the outcome of the keys of the story. The nodes were compared with the story before.
+/// Prints the outcome for the keys of the split. The caller has already checked it against the
+/// nodes.
 fn tell_fates(tour: &Tour<'_>) {
     let [left, right] = tour.sides();
     let headings = [tour.names(left), tour.names(right)];

@@ -39,7 +39,7 @@ fn undecided(views: &[Status]) -> impl Iterator<Item = usize> {
     let table = |view: &Status| -> Option<TableStatus> {
         view.tables.iter().find(|table| table.name == BY_HAND.table).cloned()
     };
-    // A node without the table must not pass for one without conflicts.
+    // A node that lacks the table must not be mistaken for one without conflicts.
     views.iter().map(move |view| table(view).map_or(usize::MAX, |it| it.ledger.undecided))
 }
 

@@ -53,7 +53,7 @@ pub(super) fn play(cluster: &mut Cluster, interrupt: &Interrupt) -> ExitCode {
             let failed = format!("step {number} ({title}) did not hold: {error}");
             print_line(format!("   {}", Tone::Bad.paint(&failed, colours)));
             print_line(format!("   the logs are in {}", tour.cluster.folder().display()));
-            // A signal makes the step fail as well, with another exit status.
+            // A signal also makes the step fail, but gets a different exit status.
             return if interrupt.is_set() {
                 ExitCode::from(super::INTERRUPTED)
             } else {
@@ -122,7 +122,7 @@ impl Tour<'_> {
         let reply = redis.call(&op.command(key));
         let took = began.elapsed();
         op.check(reply).map_err(|error| format!("{} {key} on {}: {error}", op, self.name(node)))?;
-        // Noted only after success, because a refused command changed nothing.
+        // Record the change only after success, because a refused command changed nothing.
         self.story.note(at, node, key, op);
         Ok(took)
     }
@@ -136,7 +136,7 @@ impl Tour<'_> {
             let commands: Vec<Vec<String>> = batch.iter().map(|key| op.command(key)).collect();
             let began = Instant::now();
             let replies = redis.pipeline(&commands);
-            // Without the time for checking the replies.
+            // Stop the clock here, to exclude the time for checking the replies.
             took += began.elapsed();
             let replies = replies.map_err(|error| format!("on {}: {error}", self.name(node)))?;
             for (key, reply) in batch.iter().zip(replies) {
@@ -148,8 +148,8 @@ impl Tour<'_> {
         Ok(took)
     }
 
-    /// Checks that every node holds exactly the records that the story expects. Returns the number
-    /// of values compared.
+    /// Checks that every node holds exactly the records that the tour's history predicts. Returns
+    /// the number of values compared.
     fn check_all_values(&self) -> Result<u64, String> {
         let expected = self.story.expected();
         let live = expected.values().filter(|value| value.is_some()).count();
@@ -157,7 +157,7 @@ impl Tour<'_> {
         for node in 0..self.count() {
             let mut redis = self.redis(node)?;
             let failed = |error| format!("on {}: {error}", self.name(node));
-            // A record too many shows only in the count, because no GET asks for it.
+            // A surplus record shows only in the count, because no GET asks for it.
             let size = redis.call(&["DBSIZE"]).map_err(failed)?;
             if size != Reply::Integer(live as i64) {
                 let name = self.name(node);
@@ -209,7 +209,7 @@ fn default_table(view: &Status) -> Option<&TableStatus> {
 
 /// True if all nodes have the same number of records and the same fingerprint.
 fn are_equal(views: &[Status]) -> bool {
-    // A fingerprint covers all values of a table, so that two numbers stand for it.
+    // The fingerprint covers all values, so it and the record count are enough to compare tables.
     let prints: Option<Vec<_>> = views
         .iter()
         .map(|view| default_table(view).map(|table| (table.records, table.fingerprint)))

@@ -119,7 +119,8 @@ fn heal(tour: &mut Tour<'_>) -> Result<(), String> {
     for case in &CASES {
         tour.wait_for_value(case.table, KEY, Some(case.now))?;
     }
-    // The values can be right before all other tables are synced.
+    // These values can be correct before all other tables are synced, so wait for the whole
+    // cluster.
     let count = tour.count();
     tour.wait_until("whole cluster", |views| views.iter().all(|view| is_whole(view, count)))?;
     tell(format!("healed: every node reads the same after {}", measured(began.elapsed())));
@@ -144,7 +145,7 @@ fn wait_for_presence(tour: &Tour<'_>, value: Option<&str>) -> Result<(), String>
 }
 
 impl Tour<'_> {
-    /// Writes to a table that is not part of the story.
+    /// Writes to a table whose changes the tour's history does not track.
     pub(super) fn put(
         &self,
         node: usize,
@@ -152,7 +153,7 @@ impl Tour<'_> {
         key: &str,
         value: &str,
     ) -> Result<(), String> {
-        // Each call has a connection of its own, so SELECT does not affect another one.
+        // Each call opens its own connection, so SELECT does not affect other calls.
         let commands = [vec!["SELECT", table], vec!["SET", key, value]];
         let ok = Reply::Simple("OK".to_owned());
         let replies = self.redis(node)?.pipeline(&commands).map_err(|error| error.to_string())?;
@@ -194,7 +195,8 @@ impl Tour<'_> {
             if found == wanted {
                 return Ok(());
             }
-            // After Ctrl-C the nodes must still be stopped, so the tour ends in the normal way.
+            // Return an error instead of exiting on Ctrl-C, because the nodes must still be
+            // stopped.
             if self.interrupt.is_set() {
                 return Err("interrupted".to_owned());
             }

@@ -20,7 +20,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     let took = tour
         // Hidden records are still replicated and counted: two records, one of them hidden.
         .wait_until("hidden record", |views| views.iter().all(|view| presence(view) == (2, 1)))?;
-    // The victim is the last node, so these are all others.
+    // The killed node is the last one, so this range covers all survivors.
     for node in 0..victim {
         tour.wait_for_value_on(node, PRESENCE, "last", None)?;
         tour.wait_for_value_on(node, PRESENCE, "first", Some("online"))?;
@@ -36,7 +36,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     })?;
     tour.wait_for_value(PRESENCE, "last", None)?;
     tell(format!("{name} started anew: what its old process owned is gone on every node"));
-    // Only entries of the old process are refused, not the key.
+    // Only the old process's entries are refused, so the new process can write the key again.
     tour.put(victim, PRESENCE, "last", "back")?;
     tour.wait_for_value(PRESENCE, "last", Some("back"))?;
     tell(format!("{name} writes it again: every node reads it"));

@@ -8,8 +8,7 @@ use crate::client::Reply;
 use crate::status::verdict_line;
 use crate::text::{grouped, measured, wants_colours};
 
-/// The keys of the story that are listed after the heal. Each is written or deleted on one side or
-/// on both.
+/// The keys whose outcome is listed after the heal. Each is written or deleted on one side or both.
 pub(super) const TOLD: [&str; 10] = [
     "colour",
     "shape",
@@ -34,7 +33,7 @@ pub(super) fn cut(tour: &mut Tour<'_>) -> Result<(), String> {
     let began = Instant::now();
     let noticed = sever(tour)?;
     let sides = [left, right].map(|side| tour.names(side));
-    // The elapsed time includes that until all nodes noticed.
+    // Subtract the time until all nodes noticed the cut, which is reported separately.
     let cut = began.elapsed().saturating_sub(noticed);
     tell(format!("{} | {}: cut in {}", sides[0], sides[1], measured(cut)));
     tell(format!("every node says so after {}:", measured(noticed)));
@@ -62,7 +61,8 @@ pub(super) fn sever(tour: &mut Tour<'_>) -> Result<Duration, String> {
             let across = if index < half { half..views.len() } else { 0..half };
             let linked =
                 |other: usize| view.links.iter().any(|link| link.peer == views[other].name);
-            // The first missing node makes the verdict `split`. Others may still be linked.
+            // One missing node already makes the verdict `split`, so also check that all cross
+            // links are down.
             view.verdict == Verdict::Split && !across.into_iter().any(linked)
         })
     })
@@ -73,12 +73,12 @@ pub(super) fn edit(tour: &mut Tour<'_>) -> Result<(), String> {
     let [left, right] = tour.sides().map(|side| side.start);
     tour.story.begin_split(right);
     let script = [
-        // The same key on both sides, once with each side as the later one.
+        // Both sides write the same key, and each side is the later writer once.
         (left, "colour", Op::Set("red")),
         (right, "colour", Op::Set("blue")),
         (right, "shape", Op::Set("circle")),
         (left, "shape", Op::Set("square")),
-        // A write against a delete, once with each as the later one: the write stays.
+        // A write races with a delete, in both orders. The write survives either way.
         (left, "session", Op::Set("renewed")),
         (right, "session", Op::Delete),
         (right, "cart", Op::Delete),

@@ -72,7 +72,7 @@ struct Event {
 #[derive(Debug, Default)]
 pub(super) struct Story {
     events: Vec<Event>,
-    /// The events during the split, and the first node of its right side.
+    /// Indexes of the events during the split. `right` is the first node of its right side.
     split: Range<usize>,
     right: usize,
 }
@@ -147,8 +147,8 @@ impl Story {
     }
 }
 
-/// The change that counts after the merge, followed by that of the other side. `None` if there was
-/// none.
+/// Returns the change that wins the merge, and the other side's change if any. `None` if neither
+/// side changed the key.
 fn outcome(sides: [Option<&Event>; 2]) -> Option<(&Event, Option<&Event>)> {
     let (one, other) = match sides {
         [Some(one), Some(other)] => (one, other),

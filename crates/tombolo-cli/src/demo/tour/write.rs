@@ -6,7 +6,7 @@ use crate::text::{grouped, measured};
 
 /// Records written in one pipeline.
 const RECORDS: usize = 1_000;
-/// Keys that exist before the split, because the story changes them during it.
+/// Keys that are written before the split, so that the tour can change them during it.
 const KEPT: [&str; 6] = ["motd", "draft", "session", "cart", "lamp", "door"];
 
 /// Key of the record with this index.
@@ -24,7 +24,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
         measured(took)
     ));
     let mut reads = Vec::new();
-    // Read without a wait: the reply to the write promises that every node has it.
+    // Read without waiting: the reply to the write guarantees that every node has it.
     for node in 0..tour.count() {
         let mut redis = tour.redis(node)?;
         let began = Instant::now();
@@ -50,7 +50,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
         measured(took),
         grouped(rate as u64)
     ));
-    // Written on another node than the records, because any node takes writes.
+    // Write these keys on a different node, to show that any node accepts writes.
     for key in KEPT {
         tour.act(tour.count() - 1, key, Op::Set("old"))?;
     }
