@@ -46,7 +46,8 @@ pub(crate) struct Users {
     password: Option<Hash>,
     file: Option<AclFile>,
     known: Mutex<Known>,
-    /// Counter that increases with every change of the users. It is 0 while their table is empty.
+    /// Counter that increases with every change of the users. It is 0 until their table has a
+    /// record.
     generation: AtomicU64,
 }
 
