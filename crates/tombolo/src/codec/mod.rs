@@ -57,7 +57,7 @@ where
 #[derive(Clone)]
 pub(crate) struct Codec {
     table: Arc<str>,
-    ordered: bool,
+    kind: Kind,
     /// Set once a key has passed the round-trip check.
     is_key_tried: OnceLock<()>,
     /// Set once a value has passed the round-trip check.
@@ -69,12 +69,11 @@ impl Codec {
         // An `AtomicBool` would do, but cannot be cloned with the codec.
         let is_key_tried = OnceLock::new();
         let is_value_tried = OnceLock::new();
-        let ordered = kind == Kind::OrderedSet;
-        Codec { table: table.into(), ordered, is_key_tried, is_value_tried }
+        Codec { table: table.into(), kind, is_key_tried, is_value_tried }
     }
 
     pub(crate) fn is_ordered(&self) -> bool {
-        self.ordered
+        self.kind == Kind::OrderedSet
     }
 
     /// Encodes a key of type `K`, which may be given in its borrowed form `Q`.
@@ -126,7 +125,14 @@ impl Codec {
     {
         let start = out.len();
         let encoded = msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause));
-        let Encoded { bytes, is_doubtful } = encoded?;
+        let Encoded { mut bytes, is_doubtful } = encoded?;
+        // A bag identifies an object by its bytes, which must not depend on the order of fields.
+        if self.kind == Kind::Bag
+            && let Some(sorted) = msgpack::same::sorted(&bytes[start..])
+        {
+            bytes.truncate(start);
+            bytes.extend(sorted);
+        }
         if is_doubtful || cfg!(debug_assertions) || self.is_value_tried.get().is_none() {
             self.try_value::<V>(&bytes[start..])?;
         }
@@ -138,7 +144,7 @@ impl Codec {
         out: Vec<u8>,
         key: &Q,
     ) -> Result<Encoded, EncodeError> {
-        let encode = if self.ordered { key::encode } else { msgpack::encode };
+        let encode = if self.is_ordered() { key::encode } else { msgpack::encode };
         encode(out, key).map_err(|cause| EncodeError::new("key", cause))
     }
 
@@ -210,7 +216,7 @@ impl Codec {
     }
 
     pub(crate) fn decode_key<K: DeserializeOwned>(&self, bytes: &[u8]) -> Result<K, DecodeError> {
-        let decode = if self.ordered { key::decode } else { msgpack::decode };
+        let decode = if self.is_ordered() { key::decode } else { msgpack::decode };
         decode(bytes).map_err(|cause| self.error(cause))
     }
 

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -355,4 +355,32 @@ fn a_value_with_a_skipped_field_is_tried_before_it_is_stored() {
     let is_doubtful =
         |items| super::msgpack::encode(Vec::new(), &Cart { items }).unwrap().is_doubtful;
     assert!(is_doubtful(Vec::new()) && !is_doubtful(vec![1]));
+}
+
+#[test]
+fn equal_hash_sets_and_hash_maps_have_equal_bytes() {
+    let set = || (0..50_u16).collect::<HashSet<_>>();
+    let map = || (0..50_u8).map(|key| (key, set())).collect::<HashMap<_, _>>();
+    assert_eq!(bytes_of(&map()), bytes_of(&map()));
+    comes_back(map());
+    comes_back((0..=255).collect::<HashSet<u8>>());
+    assert!(super::key::encode(Vec::new(), &set()).is_err());
+    assert!(super::key::encode(Vec::new(), &HashMap::from([(1, 2)])).is_err());
+}
+
+#[test]
+fn a_value_of_another_type_is_not_converted() {
+    #[derive(Deserialize, Debug)]
+    #[expect(dead_code, reason = "it is only decoded")]
+    struct Point {
+        x: u8,
+        y: u8,
+    }
+    assert!(decode::<Point>(&bytes_of(&b"hi".to_vec())).is_err());
+    assert!(decode::<Point>(&bytes_of(&(1_u16, 2_u16))).is_err());
+    assert!(decode::<f32>(&bytes_of(&1e300_f64)).is_err());
+    assert!(decode::<f64>(&bytes_of(&((1_u64 << 53) + 1))).is_err());
+    assert!(decode::<u128>(&bytes_of(&"007")).is_err());
+    assert_eq!(decode::<f64>(&bytes_of(&0.1_f32)), Ok(f64::from(0.1_f32)));
+    assert_eq!(decode::<f32>(&bytes_of(&7)), Ok(7.0));
 }

@@ -7,7 +7,7 @@ use crate::clock::now;
 use crate::codec::Codec;
 use crate::codec::composite;
 use crate::codec::packed::Packed;
-use crate::codec::{DecodeError, EncodeError, EncodesAs};
+use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
 use crate::model::debug_as;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::model::record::RawRecord;
@@ -134,6 +134,7 @@ where
     }
 
     /// Deletes one object. If it is not there, nothing is sent, and [`Acked::receipt`] is `None`.
+    /// That case reads all objects of the key, to find one that an older type wrote.
     pub fn delete_object<Q, W>(&self, key: &Q, object: &W) -> Write
     where
         K: EncodesAs<Q>,
@@ -159,8 +160,24 @@ where
             self.table.options(),
             encoded,
             RawTable::object_size,
-            |raw, key, object, _| raw.delete_object(key, object),
+            |raw, key, object, _| {
+                let mut last = raw.delete_object(key, object)?;
+                if last.is_none() {
+                    for stored in Self::in_other_forms(raw, key, object) {
+                        last = raw.delete_object(key, &stored)?.or(last);
+                    }
+                }
+                Ok(last)
+            },
         )
+    }
+
+    /// Returns the objects of a key that read as `object`, although another version of the program
+    /// wrote them with other fields.
+    fn in_other_forms(raw: &RawTable, key: &[u8], object: &[u8]) -> Vec<Vec<u8>> {
+        let mut objects = raw.objects(key);
+        objects.retain(|stored| is_value::<V>(stored, object));
+        objects
     }
 
     /// Waits until an earlier write is acknowledged as `ack` requires. [`Acked`] has the receipt of
@@ -215,7 +232,8 @@ where
         self.table.codec.key::<K, _>(key).is_ok_and(|key| self.table.raw.has_objects(&key))
     }
 
-    /// True if a key has this object.
+    /// True if a key has this object. An object that was written with other fields, before the type
+    /// changed, does not count.
     pub fn contains_object<Q, W>(&self, key: &Q, object: &W) -> bool
     where
         K: EncodesAs<Q>,

@@ -56,8 +56,14 @@ use std::time::Duration;
 ///
 /// Keys are encoded like values, except in ordered tables, where their bytes must sort like the
 /// keys. Ordered keys have no field names: all fields are always present, in a fixed order, and
-/// neither flattened nor tagged. In every table, changing the fields of a key makes it a different
-/// key.
+/// neither flattened nor tagged, and they contain no hash sets or hash maps.
+///
+/// **The type of the keys must not change.** Lookups would miss the old keys. In an ordered table,
+/// a walk could even show them as other keys: with fields swapped, or as another variant. Copy the
+/// records to a new table instead.
+///
+/// Serde itself cannot tell the variants of an untagged enum apart if they look alike, such as a
+/// `u128` beside a `String`. `serde_json::value::RawValue` cannot be stored.
 pub struct Table<K, V> {
     raw: RawTable,
     codec: Codec,

@@ -376,3 +376,33 @@ async fn a_hide_tables_records_are_iterated_as_a_reader_sees_them() {
     b.leave().await;
     until("what b wrote is hidden", || items(here.keys()) == [1]).await;
 }
+
+#[tokio::test]
+async fn an_object_of_a_bag_can_be_deleted_after_its_type_has_changed() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Old {
+        x: u8,
+        y: u8,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Reordered {
+        y: u8,
+        x: u8,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Extended {
+        x: u8,
+        y: u8,
+        z: Option<u8>,
+    }
+    let [node, _] = two().await;
+    let old = node.bag::<u8, Old>("points").await.unwrap();
+    old.insert(&1, &Old { x: 1, y: 2 }).await.unwrap();
+    let reordered = node.bag::<u8, Reordered>("points").await.unwrap();
+    assert!(reordered.contains_object(&1, &Reordered { y: 2, x: 1 }));
+    let extended = node.bag::<u8, Extended>("points").await.unwrap();
+    extended.delete_object(&1, &Extended { x: 1, y: 2, z: Some(3) }).await.unwrap();
+    assert_eq!(old.len(), 1);
+    extended.delete_object(&1, &Extended { x: 1, y: 2, z: None }).await.unwrap();
+    assert!(old.is_empty());
+}

@@ -1,6 +1,7 @@
 //! Writing keys.
 
 use crate::codec::composite;
+use crate::codec::msgpack::unordered::is_unordered;
 use serde::de::value::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
 
@@ -128,6 +129,25 @@ impl Serializer for &mut Writer {
         Ok(self)
     }
 
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(mut self, items: I) -> Result<(), Error> {
+        must_be_ordered::<I>()?;
+        let add = |item| ser::SerializeSeq::serialize_element(&mut self, &item);
+        items.into_iter().try_for_each(add)?;
+        ser::SerializeSeq::end(self)
+    }
+
+    fn collect_map<K, V, I>(mut self, entries: I) -> Result<(), Error>
+    where
+        K: Serialize,
+        V: Serialize,
+        I: IntoIterator<Item = (K, V)>,
+    {
+        must_be_ordered::<I>()?;
+        let add = |(key, value)| ser::SerializeMap::serialize_entry(&mut self, &key, &value);
+        entries.into_iter().try_for_each(add)?;
+        ser::SerializeMap::end(self)
+    }
+
     fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
         Ok(self)
     }
@@ -248,4 +268,12 @@ fields! {
     SerializeTupleVariant serialize_field ();
     SerializeStruct serialize_field (&'static str) skip_field;
     SerializeStructVariant serialize_field (&'static str) skip_field;
+}
+
+/// Refuses a hash set or a hash map: two equal ones could become two keys.
+fn must_be_ordered<I>() -> Result<(), Error> {
+    match is_unordered::<I>() {
+        true => Err(Error::custom("a key of an ordered table needs a BTreeSet or a BTreeMap")),
+        false => Ok(()),
+    }
 }

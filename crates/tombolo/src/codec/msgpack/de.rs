@@ -7,6 +7,7 @@ use rmp::Marker;
 use serde::de::value::{BorrowedStrDeserializer, Error};
 use serde::de::{self, DeserializeSeed, Deserializer, Error as _, Visitor};
 use serde::forward_to_deserialize_any;
+use std::str::FromStr;
 
 pub(super) struct Decoder<'de> {
     reader: Reader<'de>,
@@ -93,6 +94,24 @@ fn utf8(text: &[u8]) -> Result<&str, Error> {
     str::from_utf8(text).map_err(Error::custom)
 }
 
+/// Parses the text of an integer that needs more than 64 bits. Any other text was a string.
+fn wide<N: FromStr>(text: &[u8]) -> Result<N, Error> {
+    let text = utf8(text)?;
+    let is_narrow = text.parse::<i64>().is_ok() || text.parse::<u64>().is_ok();
+    let number = text.parse().ok().filter(|_| !is_narrow);
+    number.ok_or_else(|| Error::custom("a text is no integer of this type"))
+}
+
+/// Refuses a number that would change as a float. `rounded` rounds to the float's type.
+fn exact(item: Item<'_>, rounded: fn(f64) -> f64) -> Result<Item<'_>, Error> {
+    let fits = match item {
+        Item::Integer(number) => rounded(number as f64) as i128 == number,
+        Item::Float(number) => number.is_nan() || rounded(number) == number,
+        _ => true,
+    };
+    if fits { Ok(item) } else { Err(Error::custom("a number does not fit this type of float")) }
+}
+
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
@@ -145,14 +164,37 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.item()? {
-            Item::Text(text) => visitor.visit_i128(utf8(text)?.parse().map_err(Error::custom)?),
+            Item::Text(text) => visitor.visit_i128(wide(text)?),
             item => self.visit(item, visitor),
         }
     }
 
     fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.item()? {
-            Item::Text(text) => visitor.visit_u128(utf8(text)?.parse().map_err(Error::custom)?),
+            Item::Text(text) => visitor.visit_u128(wide(text)?),
+            item => self.visit(item, visitor),
+        }
+    }
+
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let item = self.item()?;
+        self.visit(exact(item, |number| f64::from(number as f32))?, visitor)
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let item = self.item()?;
+        self.visit(exact(item, |number| number)?, visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self.item()? {
+            // Serde would fill the fields by position.
+            Item::Array(_) | Item::Bytes(_) => Err(Error::custom("a list is no struct")),
             item => self.visit(item, visitor),
         }
     }
@@ -169,8 +211,8 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string unit unit_struct seq tuple
-        tuple_struct map struct identifier
+        bool i8 i16 i32 i64 u8 u16 u32 u64 char str string unit unit_struct seq tuple tuple_struct
+        map identifier
     }
 }
 
@@ -258,10 +300,10 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
 
     fn struct_variant<V: Visitor<'de>>(
         self,
-        _: &'static [&'static str],
+        fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.decoder.deserialize_any(visitor)
+        self.decoder.deserialize_struct("", fields, visitor)
     }
 }
 

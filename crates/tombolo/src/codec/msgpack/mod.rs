@@ -10,13 +10,15 @@
 //! - Types that have a text and a binary form use the text. Otherwise serde could not read them
 //!   inside of tagged, untagged and flattened types.
 //!
-//! In addition, lists of `u8` are stored as bytes, which halves their size.
+//! In addition, lists of `u8` are stored as bytes, which halves their size. The items of hash
+//! sets and hash maps are sorted, so that equal ones have equal bytes.
 
 mod byte;
 mod de;
 pub(crate) mod read;
 pub(crate) mod same;
 mod ser;
+pub(super) mod unordered;
 
 use rmp::Marker;
 use serde::Serialize;

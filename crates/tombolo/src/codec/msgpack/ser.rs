@@ -1,10 +1,11 @@
 //! Writing MessagePack.
 
 use super::byte::ByteOnly;
+use super::unordered::is_unordered;
 use super::{MAX_DEPTH, SOME_NIL, too_deep};
 use rmp::Marker;
 use serde::de::value::Error;
-use serde::ser::{self, Error as _, Serialize, Serializer};
+use serde::ser::{self, Error as _, Serialize, SerializeMap as _, Serializer};
 use std::ops::Range;
 
 pub(super) struct Writer {
@@ -75,6 +76,27 @@ impl Writer {
         // differ.
         let header = start..self.out.len();
         Ok(Items { writer: self, shape, header, announced, count: 0, first_key: 0..0 })
+    }
+
+    /// Writes an array or a map with its items in the order of their bytes.
+    fn sorted<T>(
+        &mut self,
+        shape: Shape,
+        items: impl IntoIterator<Item = T>,
+        write: impl Fn(&mut Writer, T) -> Written,
+    ) -> Written {
+        let start = self.out.len();
+        let mut spans = Vec::new();
+        for item in items {
+            let begin = self.out.len() - start;
+            write(self, item)?;
+            spans.push(begin..self.out.len() - start);
+        }
+        let bytes = self.out.split_off(start);
+        spans.sort_unstable_by_key(|span| &bytes[span.clone()]);
+        self.header(shape, spans.len())?;
+        spans.into_iter().for_each(|span| self.out.extend_from_slice(&bytes[span]));
+        Ok(())
     }
 }
 
@@ -256,6 +278,34 @@ impl<'w> Serializer for &'w mut Writer {
 
     fn serialize_seq(self, length: Option<usize>) -> Result<Items<'w>, Error> {
         self.items(Shape::Bytes, length)
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Written {
+        if is_unordered::<I>() {
+            return self.sorted(Shape::Array, items, |writer, item| writer.nested(&item));
+        }
+        let mut items = items.into_iter();
+        let mut list = self.serialize_seq(Some(items.size_hint().0))?;
+        items.try_for_each(|item| list.item(&item))?;
+        list.finish()
+    }
+
+    fn collect_map<K, V, I>(self, entries: I) -> Written
+    where
+        K: Serialize,
+        V: Serialize,
+        I: IntoIterator<Item = (K, V)>,
+    {
+        if is_unordered::<I>() {
+            return self.sorted(Shape::Map, entries, |writer, (key, value)| {
+                writer.nested(&key)?;
+                writer.nested(&value)
+            });
+        }
+        let mut entries = entries.into_iter();
+        let mut map = self.serialize_map(Some(entries.size_hint().0))?;
+        entries.try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        map.finish()
     }
 
     fn serialize_tuple(self, length: usize) -> Result<Items<'w>, Error> {
