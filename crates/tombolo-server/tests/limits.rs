@@ -332,3 +332,77 @@ fn server_refuses(server: &Server) -> bool {
     client.send("ping\r\n");
     client.line() != "+PONG"
 }
+
+#[test]
+fn counters_are_deleted_and_collections_expire_while_the_memory_is_full() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    for command in ["incr n", "incr m", "hincrby h f 1", "zincrby z 1 m", "rpush l a"] {
+        client.call(command);
+    }
+    client.ask("config set maxmemory 1", "+OK|");
+    client.refused("incr other", &["OOM"]);
+    for command in ["del n", "hdel h f", "zrem z m", "expire l 100"] {
+        client.ask(command, ":1|");
+    }
+    client.ask("flushall", "+OK|");
+    client.ask("dbsize", ":0|");
+}
+
+#[test]
+fn the_expiry_of_a_deleted_collection_does_not_stay_until_its_deadline() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    for command in ["hset h a 1", "expire h 86400", "del h", "hset kept a 1", "expire kept 86400"] {
+        client.ask(command, ":1|");
+    }
+    let table = server.node.raw_table("default").unwrap();
+    until("only one collection is left", || table.info().records == 2);
+    assert!(client.call("ttl kept").as_i64() > Some(0));
+}
+
+#[test]
+fn a_cache_of_counters_or_expiring_hashes_stays_filled_and_takes_every_write() {
+    let server = Server::start(Settings::default());
+    for (name, command) in [("counters", "incr KEY"), ("hashes", "hset KEY a 1")] {
+        let mut client = server.connect();
+        let create =
+            format!("tombolo create {name} policy newest max_memory 20000 evict allkeys-lru");
+        client.ask(&create, "+OK|");
+        client.ask(&format!("select {name}"), "+OK|");
+        for number in 0..1_000 {
+            client.ask(&command.replace("KEY", &number.to_string()), ":1|");
+            client.call(&format!("expire {number} 86400"));
+        }
+        assert!(client.call("dbsize").as_u64() > Some(80), "{name}");
+    }
+}
+
+#[test]
+fn a_client_that_waits_for_an_element_learns_that_its_table_is_dropped() {
+    let server = Server::start(Settings::default());
+    let [mut waiting, mut admin] = [server.connect(), server.connect()];
+    waiting.ask("select 4", "+OK|");
+    waiting.send("blpop jobs 0\r\n");
+    until("it waits", || admin.info("clients").contains("blocked_clients:1"));
+    admin.ask("tombolo drop db4", "+OK|");
+    assert!(waiting.line().starts_with('-'));
+}
+
+#[test]
+fn a_member_from_another_island_gets_the_expiry_of_a_collection_that_was_deleted() {
+    let servers = support::pair();
+    let [mut one, mut two] = servers.each_ref().map(Server::connect);
+    for command in ["hset h a 1", "expire h 86400", "hset marker a 1"] {
+        one.ask(command, ":1|");
+    }
+    support::cut(&servers);
+    one.ask("del h", ":1|");
+    two.ask("hset h late 1", ":1|");
+    // Several rounds of upkeep pass until this key has been swept.
+    one.ask("set clock x px 300", "+OK|");
+    until("time has passed", || one.call("dbsize") == 1);
+    support::heal(&servers);
+    until("the member has arrived", || one.call("hlen h") == 1);
+    assert!(one.call("ttl h").as_i64() > Some(0));
+}

@@ -186,7 +186,8 @@ impl Reader {
             let page = record.shown().first().filter(|_| is_page);
             // A page is used and evicted as a whole, so its first record stands for it.
             let in_page = page.and_then(|page| Page::of(page).first());
-            let shown = in_page.as_ref().unwrap_or(&record);
+            // A page that has only a lifetime left holds nothing to evict.
+            let Some(shown) = in_page.as_ref().or((!is_page).then_some(&*record)) else { continue };
             look.show(shown.key(), Some(shown), |entry| {
                 if let Some(entry) = entry {
                     see(shown.key(), entry, record.take_use(fade));

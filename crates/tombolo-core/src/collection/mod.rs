@@ -151,6 +151,11 @@ impl<'a> PartKey<'a> {
         }
     }
 
+    /// Returns true if this record with `value` is the reset of a sum, which stands for a delete.
+    pub fn is_reset(self, value: &[u8]) -> bool {
+        self.role.is_sum() && Sum::parse(value).is_some_and(|sum| sum.total().is_none())
+    }
+
     /// Parses the key of a record. Returns `None` if the record belongs to no collection.
     #[inline]
     pub fn parse(record: &'a [u8]) -> Option<PartKey<'a>> {

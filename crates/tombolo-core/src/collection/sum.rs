@@ -133,9 +133,12 @@ impl Sum {
         writer: Incarnation,
         mut seen: impl Iterator<Item = (&'s [u8], Sum)>,
     ) -> Option<(&'s [u8], Sum)> {
-        let writer = writer.0.to_be_bytes();
-        let is_own = |name: &[u8]| name[..name.len().saturating_sub(8)].ends_with(&writer);
-        seen.find(|(name, sum)| is_own(name) && sum.total().is_some())
+        seen.find(|(name, sum)| Sum::is_of(writer, name) && sum.total().is_some())
+    }
+
+    /// Returns true if the sum with this name belongs to `writer`.
+    pub fn is_of(writer: Incarnation, name: &[u8]) -> bool {
+        name[..name.len().saturating_sub(8)].ends_with(&writer.0.to_be_bytes())
     }
 
     /// The sum after a client set or deleted the counter.

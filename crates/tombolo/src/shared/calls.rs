@@ -309,6 +309,7 @@ impl SharedTable {
             Committed::Wrote(dot) => {
                 outgoing.wrap_as_batch(self.id);
                 self.send(machine, dot.seq);
+                self.note_emptied(&mut machine.emptied, now(), &changes, dot.seq);
                 Some(Served::Done { dot, told, lost: false })
             }
             Committed::Unwritten => {

@@ -8,7 +8,7 @@ use super::plan::STEP;
 use super::{Machine, SharedTable};
 use std::sync::atomic::Ordering::Relaxed;
 use std::vec::IntoIter;
-use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey};
+use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey, Sum};
 use tombolo_store::{Reader, SHARDS};
 use tombolo_wire::MAX_BATCH_WRITES;
 
@@ -24,6 +24,9 @@ const AGAIN: u64 = 10;
 
 /// Maximum number of evictions for one write, which holds the lock meanwhile.
 const MOST: usize = 10_000;
+
+/// Maximum number of times that one write evicts for itself, while the table is over its limit.
+const ROUNDS: usize = 16;
 
 /// Bytes that a record takes beside its key and value.
 const OVERHEAD: usize = 48;
@@ -151,14 +154,25 @@ impl SharedTable {
     /// Makes room for a write of `bytes` bytes, if memory is short. Returns false if the write must
     /// be refused.
     pub(super) fn make_room(&self, machine: &mut Machine, time: Millis, bytes: usize) -> bool {
-        if self.has_room(bytes) {
+        // Records that are about to go must not make the table evict more.
+        let held = |machine: &Machine| self.records.bytes().saturating_sub(machine.emptied.bytes());
+        let limit = self.max_bytes.load(Relaxed);
+        let fits = |machine: &Machine| held(machine).saturating_add(bytes) <= limit;
+        if self.has_room(bytes) || fits(machine) && !self.memory.is_short() {
             return true;
         }
         // Evict twice the write's size, so that memory pressure falls. Deletes are remembered until
         // every node has seen them, so the memory is freed a little later.
-        let evicted = self.evict(machine, time, 2 * (bytes + OVERHEAD));
-        let fits = self.records.bytes().saturating_add(bytes) <= self.max_bytes.load(Relaxed);
-        fits && (!self.memory.is_full() || evicted && self.memory.has_headroom())
+        let mut evicted = false;
+        // Sizes are estimates, and changes of an expiry may have taken the table over its limit.
+        for _ in 0..ROUNDS {
+            let before = held(machine);
+            evicted |= self.evict(machine, time, 2 * (bytes + OVERHEAD));
+            if fits(machine) || held(machine) >= before {
+                break;
+            }
+        }
+        fits(machine) && (!self.memory.is_full() || evicted && self.memory.has_headroom())
     }
 
     /// Evicts about `bytes` bytes of records, if the table has that many eligible ones. The node
@@ -228,10 +242,17 @@ impl SharedTable {
 
     /// Returns the writes that remove the first `most` members of a key.
     fn removals(&self, key: &[u8], time: Millis, most: usize) -> Vec<Removal> {
-        let found = self.records.collections().get(key, || time);
-        let parts = found.iter().flat_map(|found| found.records()).take(most);
-        // As with DEL, only the increments that this node has seen are removed.
-        parts.map(|(part, sum)| (part.to_bytes(), sum.map(|it| it.reset().to_bytes()))).collect()
+        let Some(found) = self.records.collections().get(key, || time) else { return Vec::new() };
+        let is_single_sum = found.is_number()
+            && found.records().nth(1).is_none()
+            && self.records.get(key, || time).is_none();
+        let removal = |(part, sum): (PartKey<'_>, Option<Sum>)| {
+            // A reset takes more room than its sum until every member has it. It is needed only if
+            // a concurrent increment could bring back a part of the number.
+            let needs_reset = !is_single_sum && !Sum::is_of(self.me, part.name);
+            (part.to_bytes(), sum.filter(|_| needs_reset).map(|sum| sum.reset().to_bytes()))
+        };
+        found.records().take(most).map(removal).collect()
     }
 
     /// Applies the removals. Returns false if none of them caused a write.

@@ -3,6 +3,7 @@
 pub(crate) mod acknowledged;
 pub(crate) mod callers;
 mod calls;
+mod emptied;
 mod eviction;
 pub(crate) mod hub;
 pub(crate) mod lists;
@@ -156,6 +157,7 @@ struct Machine {
     /// Time to live of values without an expiry of their own, in milliseconds.
     ttl: Option<u64>,
     evictor: Evictor,
+    emptied: emptied::Emptied,
     stirred: Entrance,
     unkept: Entrance,
 }
@@ -200,6 +202,7 @@ impl SharedTable {
             outgoing: Outgoing::default(),
             ttl: declaration.ttl_millis(),
             evictor: Evictor::default(),
+            emptied: emptied::Emptied::default(),
             stirred: lists.stirred.entrance(id),
             unkept: lists.unkept.entrance(id),
         };
@@ -475,6 +478,7 @@ impl SharedTable {
         self.withdrawn.store(true, Ordering::Release);
         self.writable.store(false, Ordering::Release);
         self.became_writable.notify_waiters();
+        self.pops.wake_all();
         self.with(|table| {
             let contacts: Vec<Incarnation> = table.contacts().map(|(peer, _)| peer).collect();
             contacts.into_iter().for_each(|peer| table.detach(peer));
@@ -528,13 +532,13 @@ impl SharedTable {
     /// Does one step of upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
         let mut machine = self.machine.lock();
-        if self.evict_on(&mut machine, now()).is_some() {
+        if self.evict_on(&mut machine, now()).is_some() || self.clear_emptied(&mut machine, now()) {
             drop(machine);
             self.mesh.schedule_flush();
             return true;
         }
         let has_more = machine.table.upkeep(steady(), now(), may_sweep);
-        if !has_more && machine.table.needs_upkeep() {
+        if !has_more && (machine.table.needs_upkeep() || !machine.emptied.is_empty()) {
             machine.unkept.enter();
         }
         has_more

@@ -143,8 +143,7 @@ impl Plan {
 
 /// Returns true for a delete, and for the reset of a sum.
 fn is_removal(record: &[u8], new: &NewValue) -> bool {
-    let is_sum = || PartKey::parse(record).is_some_and(|part| part.role.is_sum());
-    let is_reset = |value| is_sum() && Sum::parse(value).is_some_and(|sum| sum.total().is_none());
+    let is_reset = |value| PartKey::parse(record).is_some_and(|part| part.is_reset(value));
     new.value.as_deref().is_none_or(is_reset)
 }
 

@@ -45,6 +45,11 @@ impl PopQueues {
         let first = self.queues.lock().get(key).and_then(VecDeque::front).cloned();
         first.iter().for_each(|first| first.notify_one());
     }
+
+    /// Wakes every waiting client, so that each learns that the table is gone.
+    pub(crate) fn wake_all(&self) {
+        self.queues.lock().values().flatten().for_each(|client| client.notify_one());
+    }
 }
 
 impl PopWait {

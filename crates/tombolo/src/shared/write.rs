@@ -10,8 +10,9 @@ use crate::shared::lock::BellGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tombolo_core::{
-    Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, Millis, OpRef, Operation, Reply,
-    Request, RequestRef, Resolvable, Resolved, Room, TOLD_BYTES, Table, TableId, Written,
+    Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, Millis, OpRef, Operation, PartKey,
+    Reply, Request, RequestRef, Resolvable, Resolved, Role, Room, TOLD_BYTES, Table, TableId,
+    Written,
 };
 use tombolo_store::{ConcurrentStore, Kept};
 use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, MAX_RECORD, PACKET_HEAD};
@@ -190,7 +191,7 @@ impl SharedTable {
     }
 
     /// Makes room for new values, or returns an error if the memory is full. A value may always
-    /// replace one that is at least as long.
+    /// replace one that is at least as long, and deletes and changes of an expiry always pass.
     fn check_memory<'w>(
         &self,
         machine: &mut Machine,
@@ -203,7 +204,7 @@ impl SharedTable {
             return Ok(());
         }
         let grows = |(key, value): (&[u8], Option<&[u8]>)| {
-            let size = value?.len();
+            let size = value.filter(|value| !is_bookkeeping(key, value))?.len();
             let held = machine.table.largest_value(key);
             held.is_none_or(|held| held < size).then_some(key.len() + size)
         };
@@ -410,7 +411,9 @@ impl SharedTable {
     ) -> Option<u64> {
         // A single change needs no batch, which would store it twice.
         if let [(key, change)] = changes {
-            return self.write_one(machine, time, key, *change);
+            let seq = self.write_one(machine, time, key, *change)?;
+            self.note_emptied(&mut machine.emptied, time, changes, seq);
+            return Some(seq);
         }
         let Machine { table, links, outgoing, .. } = machine;
         let mut last = None;
@@ -422,6 +425,7 @@ impl SharedTable {
         let seq = last?;
         outgoing.wrap_as_batch(self.id);
         self.send(machine, seq);
+        self.note_emptied(&mut machine.emptied, time, changes, seq);
         Some(seq)
     }
 
@@ -572,4 +576,10 @@ impl Outgoing {
             self.packet = Vec::new();
         }
     }
+}
+
+/// Returns true if a record stands for a delete or for a change of an expiry: the reset of a sum,
+/// or the lifetime of a collection.
+fn is_bookkeeping(record: &[u8], value: &[u8]) -> bool {
+    PartKey::parse(record).is_some_and(|part| part.role == Role::Lifetime || part.is_reset(value))
 }
