@@ -62,6 +62,7 @@ pub use id::{Incarnation, NodeId, TableId};
 pub use lease::{Committed, Served};
 pub use members::{
     DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members,
+    latest_believed_start,
 };
 pub use message::{
     Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Dropped, JoinState, LiveSet, Message,

@@ -131,9 +131,18 @@ pub enum ForgetError {
     Up(String),
 }
 
-/// Latest plausible start time of a process, in microseconds since the Unix epoch: about the year
-/// 292,000.
-pub const LATEST_START: u64 = u64::MAX / 2;
+/// Latest start time that a message can contain, in microseconds since the Unix epoch: the year
+/// 10,000.
+pub const LATEST_START: u64 = 253_402_300_800_000_000;
+
+/// Returns the latest start time of a process that a node believes at the cluster time `now`.
+///
+/// A process that finds a later one under its name starts again just after that one. The limit
+/// moves with the clock, so that there is always room for such a start.
+pub fn latest_believed_start(now: Millis) -> u64 {
+    const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
+    now.plus(MILLENNIUM).0.saturating_mul(1_000)
+}
 
 /// Limit of the members that a node accepts from gossip. Beyond the limit, only a direct link adds
 /// a member.
@@ -260,13 +269,14 @@ impl Members {
     /// Merges a process's report about itself, or another node's report about a process that is not
     /// linked. Returns true if the report had new information.
     pub fn learn(&mut self, member: &Member, now: Millis) -> bool {
-        // A start time in the far future would make the process supersede all later processes of
-        // its name.
-        let news = member.id.started <= LATEST_START
-            && self.is_believed(member, now)
-            && self.learn_of(member, now);
+        let news = self.is_believed(member, now) && self.learn_of(member, now);
         self.version += u64::from(news);
         news
+    }
+
+    /// Returns true if gossip can add no further member.
+    pub fn is_full(&self) -> bool {
+        self.others.len() >= HEARSAY
     }
 
     /// Returns false for a reported successor of a linked process: a link is better evidence than
@@ -274,7 +284,7 @@ impl Members {
     /// repeats it. Also returns false if the member list is full.
     fn is_believed(&mut self, member: &Member, now: Millis) -> bool {
         let Some(known) = self.others.get_mut(&member.id.name) else {
-            return self.others.len() < HEARSAY || member.id.name == self.me.member.id.name;
+            return !self.is_full() || member.id.name == self.me.member.id.name;
         };
         let waits = known.linked && member.id.supersedes(&known.member.id);
         if waits {

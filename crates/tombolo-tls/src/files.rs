@@ -88,6 +88,8 @@ struct Current<C> {
     bytes: Vec<Vec<u8>>,
     configuration: C,
     ends: Vec<End>,
+    /// Certificates of the authority.
+    trusted: Vec<CertificateDer<'static>>,
 }
 
 impl<C> fmt::Debug for Certificate<C> {
@@ -125,8 +127,9 @@ impl<C: Clone> Certificate<C> {
     }
 
     /// Reads the files again and again until `shutdown`. New connections get the new certificate.
-    /// While the files are unusable, the last good certificate stays.
-    pub async fn follow(&self, shutdown: CancellationToken) {
+    /// While the files are unusable, the last good certificate stays. `distrust` is called when a
+    /// certificate has left the file of the authority, so that older connections can be closed.
+    pub async fn follow(&self, shutdown: CancellationToken, distrust: impl Fn()) {
         let mut wrong = String::new();
         let mut warned = None;
         loop {
@@ -138,7 +141,8 @@ impl<C: Clone> Certificate<C> {
                 return;
             }
             // The files are read every few seconds, but an error that stays is logged once.
-            let error = self.read_again().err().map(|error| error.to_string()).unwrap_or_default();
+            let error = self.read_again(&distrust).err();
+            let error = error.map(|error| error.to_string()).unwrap_or_default();
             if !error.is_empty() && error != wrong {
                 tracing::error!("the last good certificate stays in use: {error}");
             }
@@ -158,15 +162,21 @@ impl<C: Clone> Certificate<C> {
         has_warned
     }
 
-    fn read_again(&self) -> Result<(), TlsError> {
+    fn read_again(&self, distrust: impl Fn()) -> Result<(), TlsError> {
         let files = (&*self.file, &*self.key, self.authority.as_deref());
         let bytes = read_all(files.0, files.1, files.2)?;
         if self.current().bytes == bytes {
             return Ok(());
         }
         // An error returns before the assignment, so the last good certificate stays.
-        *self.current() = Current::new(files, bytes, self.configure)?;
+        let new = Current::new(files, bytes, self.configure)?;
+        let trusts_less = self.current().trusted.iter().any(|old| !new.trusted.contains(old));
+        *self.current() = new;
         tracing::info!("new connections get the new certificate in {}", self.file.display());
+        if trusts_less {
+            tracing::info!("an authority is no longer trusted, so all peers are checked again");
+            distrust();
+        }
         Ok(())
     }
 
@@ -196,12 +206,13 @@ impl<C> Current<C> {
         };
         let of_authority = authority.and_then(|file| End::of(file, &content.authority, true));
         let ends = End::of(file, &content.chain, false).into_iter().chain(of_authority).collect();
+        let trusted = content.authority.clone();
         let configuration = configure(content).map_err(|error| TlsError::Unfit {
             certificate: file.to_owned(),
             key: key.to_owned(),
             error,
         })?;
-        Ok(Current { bytes, configuration, ends })
+        Ok(Current { bytes, configuration, ends, trusted })
     }
 }
 

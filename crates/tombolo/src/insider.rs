@@ -95,7 +95,7 @@ fn member(id: NodeId) -> Member {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_sends_what_no_node_sends_is_cut_off_and_named() {
+async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     let [a, _b] = pair().await;
     let table = a.create_table("t", Declaration::default()).await.unwrap();
     let message = |message: Message| {
@@ -112,6 +112,7 @@ async fn who_sends_what_no_node_sends_is_cut_off_and_named() {
         ("unknown", Lane::Control, vec![1, 0, 0, 0, 200]),
         ("crowd", Lane::Control, made_up(100_000, 1)),
         ("late", Lane::Control, made_up(1, u64::MAX)),
+        ("later", Lane::Control, made_up(1, u64::MAX / 2)),
         ("far", Lane::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
         ("gossip", Lane::Control, message(Message::Swim(vec![0xff; 40]))),
         (
@@ -138,7 +139,7 @@ async fn who_sends_what_no_node_sends_is_cut_off_and_named() {
         assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
     }
-    assert_eq!(a.status().members.len(), 2 + 8, "nobody was made up");
+    assert_eq!(a.status().members.len(), 2 + 9, "nobody was made up");
     let receipt = table.put(b"key", b"value", None).unwrap();
     let acked = table.acknowledged(receipt, Ack::All, Duration::from_secs(10)).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
@@ -234,4 +235,33 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
             until("a later write is read", reads).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_forgotten() {
+    let [a, _b] = pair().await;
+    let mut insider = Insider::link(&a, "liar").await.unwrap();
+    let invented = |number| member(NodeId { name: format!("nobody-{number}"), started: 1 });
+    let frames = |out: &mut Vec<u8>| {
+        for first in (0..6_500).step_by(500) {
+            encode_message(out, &Message::Members((first..first + 500).map(invented).collect()));
+        }
+    };
+    insider.send(Lane::Control, frames).await;
+    let is_named = || a.status().refusals.iter().any(|it| it.peer == "liar");
+    until("it is named", is_named).await;
+    until("it is cut off", || a.status().links.iter().all(|link| link.peer == "b")).await;
+    assert!(a.status().refusals.iter().all(|it| it.peer != "b"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
+    let [a, _b] = pair().await;
+    let mut insider = Insider::link(&a, "liar").await.unwrap();
+    let late = NodeId { name: "c".to_owned(), started: tombolo_core::LATEST_START };
+    let marker = NodeId { name: "marker".to_owned(), started: 1 };
+    let rumour = Message::Members(vec![member(late), member(marker)]);
+    insider.send(Lane::Control, |out| encode_message(out, &rumour)).await;
+    until("the rumour is there", || a.status().members.iter().any(|it| it.name == "marker")).await;
+    Insider::link(&a, "c").await.unwrap();
 }

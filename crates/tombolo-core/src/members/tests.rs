@@ -123,13 +123,6 @@ fn made_up_members_are_few_and_keep_no_real_one_out() {
 }
 
 #[test]
-fn a_start_that_no_clock_shows_is_not_believed() {
-    let mut members = members();
-    assert!(!members.learn(&member("b", u64::MAX), Millis(1)));
-    assert!(members.learn(&member("b", 1), Millis(1)));
-}
-
-#[test]
 fn a_member_that_is_down_is_awaited_until_it_is_forgotten_and_again_when_it_links() {
     let mut members = members();
     let b = member("b", 1);

@@ -245,6 +245,11 @@ pub enum Notice {
     /// A peer declared a table differently, without knowing of this node's declaration. The peer's
     /// declaration is valid from now on.
     Overruled(DeclarationMismatch),
+    /// A peer has reported far more members than a cluster can have. Its link must end.
+    Flood {
+        /// The peer that reported the members.
+        peer: NodeId,
+    },
     /// A newer process has this node's name. This process must stop.
     Superseded {
         /// The newer process.

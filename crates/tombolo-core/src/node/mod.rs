@@ -10,6 +10,7 @@ mod dropping;
 mod event;
 mod gone;
 mod gossip;
+mod hearsay;
 mod hold;
 mod join;
 mod leader;
@@ -114,6 +115,7 @@ struct Link {
     /// This node's way into its cluster, as the peer was told last.
     told_join: Option<JoinState>,
     told: gossip::Told,
+    hearsay: hearsay::Hearsay,
     probe: Probe,
 }
 
@@ -265,6 +267,7 @@ impl<T: Tables> Node<T> {
             join: None,
             told_join: None,
             told: gossip::Told::default(),
+            hearsay: hearsay::Hearsay::default(),
             probe: Probe::new(now),
         };
         self.links.insert(incarnation, link);
@@ -379,28 +382,6 @@ impl<T: Tables> Node<T> {
             self.report(&awake);
             self.judge_siblings(&awake);
             self.let_rest(&awake);
-        }
-    }
-
-    /// Takes in what the process `from` tells of itself and of other members.
-    fn learn(&mut self, now: Millis, from: Incarnation, members: &[Member]) {
-        let mut changed = false;
-        for member in members {
-            changed |= match member.id.incarnation() == from {
-                true => self.members.learn(member, now),
-                false => self.members.learn_from_others(member, now),
-            };
-            // Nobody is expected at the address of a former member.
-            match self.members.named(&member.id.name) {
-                Some(known) => self.dials.member(&known.member, now),
-                None => self.dials.forget(&member.id),
-            }
-        }
-        if let Some(by) = self.members.superseded_by() {
-            self.effects.push(Effect::Notice(Notice::Superseded { by: by.clone() }));
-        }
-        if changed {
-            self.members_changed();
         }
     }
 

@@ -270,3 +270,37 @@ fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
     node.handle(Millis(10_250), Event::Tick { wall: Millis(10_250) });
     assert_eq!(node.doubted_peers(), []);
 }
+
+/// Lets the peer `n0` report members. Returns true if the node cuts it off for that.
+fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
+    let member = |id| tombolo_core::Member {
+        id,
+        address: String::new(),
+        left: false,
+        forgotten: 0,
+        linked_to: Vec::new(),
+        links_version: 0,
+    };
+    let message = Message::Members(ids.map(member).collect());
+    let effects = node.handle(Millis(0), Event::Received { from: id("n0").incarnation(), message });
+    effects.iter().any(|it| matches!(it, Effect::Notice(tombolo_core::Notice::Flood { .. })))
+}
+
+#[test]
+fn a_start_that_no_clock_shows_is_not_believed() {
+    let mut node = linked_to(1);
+    let ids = [tombolo_core::LATEST_START, 7].map(|started| NodeId { name: "b".into(), started });
+    report(&mut node, ids.into_iter());
+    assert_eq!(node.members().named("b").map(|known| known.member.id.started), Some(7));
+}
+
+#[test]
+fn a_flood_of_members_is_forgotten_but_repeating_a_full_list_is_no_flood() {
+    let mut node = linked_to(1);
+    let invented = |numbers: Range<u32>| numbers.map(|number| id(&format!("x{number}")));
+    for _ in 0..4 {
+        assert!(!report(&mut node, invented(0..4_000)));
+    }
+    assert!(report(&mut node, invented(4_000..8_000)));
+    assert_eq!(node.members().others().count(), 1);
+}

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, DIGEST_PARTS, Declaration,
     Done, Dot, DotSet, Dropped, Edit, Entry, Epochs, Evict, Expect, Expiry, FLOAT, INTEGER,
-    Incarnation, JoinState, KeyOperation, Kind, LiveSet, Mark, Member, Merge, Message, Millis,
-    NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose, Refused, Remembered,
-    Reply, Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId, VersionVector,
+    Incarnation, JoinState, KeyOperation, Kind, LATEST_START, LiveSet, Mark, Member, Merge,
+    Message, Millis, NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose, Refused,
+    Remembered, Reply, Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId,
+    VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_batch, encode_op};
@@ -306,7 +307,7 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
 }
 
 fn node_id() -> impl Strategy<Value = NodeId> {
-    (r"\PC{0,20}", any::<u64>()).prop_map(|(name, started)| NodeId { name, started: started >> 1 })
+    (r"\PC{0,20}", 0..=LATEST_START).prop_map(|(name, started)| NodeId { name, started })
 }
 
 fn member() -> impl Strategy<Value = Member> {

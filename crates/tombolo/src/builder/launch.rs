@@ -40,6 +40,9 @@ impl NodeBuilder {
             return Err(StartError::Detector);
         }
         let (listener, address) = self.bind(runtime)?;
+        if self.is_open() {
+            return Err(StartError::Open(self.listen));
+        }
         let mut backends = take(&mut self.discovery);
         if !self.join.is_empty() {
             backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
@@ -130,6 +133,15 @@ impl NodeBuilder {
         })
     }
 
+    /// Returns true if strangers could join, and the program has not allowed that.
+    fn is_open(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.certificate.is_some() {
+            return false;
+        }
+        !self.insecure && !self.listen.ip().is_loopback() && !self.secrets[0].is_some()
+    }
+
     /// Opens the listener. Returns it with the address that other nodes dial.
     fn bind(&self, runtime: &tokio::runtime::Handle) -> Result<(TcpListener, String), StartError> {
         let failed = |error| StartError::Listen { address: self.listen, error };
@@ -180,7 +192,10 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, due: Timers) {
     #[cfg(feature = "tls")]
     if let Some(certificate) = engine.local.certificate.clone() {
         let running = engine.running.clone();
-        spawn(engine, async move { certificate.follow(running).await });
+        let mesh = Arc::clone(&engine.mesh);
+        // Only a handshake checks a certificate. So the peers must link again, if they still can.
+        let relink = move || mesh.links().iter().for_each(|link| link.closed.cancel());
+        spawn(engine, async move { certificate.follow(running, relink).await });
     }
     // Not started with `spawn`, which would drop this task on the cancellation that it waits for.
     let closing = Arc::clone(engine);

@@ -34,6 +34,7 @@ pub struct NodeBuilder {
     #[cfg(feature = "tls")]
     certificate: Option<CertificateFiles>,
     plain_links: bool,
+    insecure: bool,
     ack: Ack,
     ack_timeout: Duration,
     max_drift: Duration,
@@ -82,6 +83,7 @@ impl Default for NodeBuilder {
             #[cfg(feature = "tls")]
             certificate: None,
             plain_links: false,
+            insecure: false,
             ack: Ack::All,
             ack_timeout: Duration::from_secs(5),
             max_drift: Duration::from_secs(1),
@@ -134,7 +136,8 @@ impl NodeBuilder {
     }
 
     /// Sets the address to listen on for other nodes. Port 0 takes any free port. Default:
-    /// 127.0.0.1:7381.
+    /// 127.0.0.1:7381. Any address beyond the loopback interface needs a
+    /// [`secret`](NodeBuilder::secret) or a certificate.
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = address;
@@ -237,6 +240,14 @@ impl NodeBuilder {
             key: key.into(),
             authority: authority.into(),
         });
+        self
+    }
+
+    /// Allows the node to listen beyond the loopback interface without a secret or a certificate.
+    /// Anyone who reaches its port can then read and write every record.
+    #[must_use]
+    pub fn insecure(mut self) -> Self {
+        self.insecure = true;
         self
     }
 

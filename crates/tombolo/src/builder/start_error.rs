@@ -19,6 +19,12 @@ pub enum StartError {
         /// The error of the operating system.
         error: io::Error,
     },
+    /// The node would listen beyond the loopback interface without credentials.
+    #[error(
+        "anyone who reaches {0} could join as a node: give all nodes a `secret`, or call \
+         `insecure` on a trusted network"
+    )]
+    Open(SocketAddr),
     /// An address to join is not `HOST:PORT`.
     #[error("cannot join: {0}")]
     Join(AddressError),

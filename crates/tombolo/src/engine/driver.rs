@@ -37,11 +37,9 @@ pub(crate) async fn run_ticker(engine: Arc<Engine>) {
         let paused = last.elapsed();
         last = Instant::now();
         watch_links(&engine, paused);
-        if last_fresh.elapsed() >= FRESH && engine.is_freshness_watched() {
+        if last_fresh.elapsed() >= FRESH {
             last_fresh = last;
-            for link in engine.mesh.links().iter() {
-                link.ask_fresh();
-            }
+            engine.refresh_ages();
         }
         engine.forget_name_refusal(REFUSAL_OVER);
         engine.handle(Event::Tick { wall: wall() });

@@ -12,10 +12,22 @@ use tombolo_core::{Incarnation, MemberState};
 /// Milliseconds for which peers are pinged often after the program asked for the age of the data.
 const WATCHED: u64 = 10_000;
 
+/// Age in milliseconds from which a peer is pinged, if the program has ever asked for the age.
+const OLD: u64 = 1_000;
+
 impl Engine {
-    /// Returns true if the program has recently asked for the age of the data.
-    pub(crate) fn is_freshness_watched(&self) -> bool {
-        steady().0.saturating_sub(self.freshness_read.load(Relaxed)) < WATCHED
+    /// Pings the peers whose answers the program needs for the age of the data.
+    pub(crate) fn refresh_ages(&self) {
+        let read = self.freshness_read.load(Relaxed);
+        let now = steady().0;
+        for link in self.mesh.links().iter().filter(|_| read > 0) {
+            // A large idle cluster probes its links rarely. A program that has asked once may ask
+            // again at any time.
+            let is_old = now.saturating_sub(link.counters.fresh.load(Relaxed)) >= OLD;
+            if now.saturating_sub(read) < WATCHED || is_old && link.unanswered_millis() == 0 {
+                link.ask_fresh();
+            }
+        }
     }
 }
 

@@ -342,6 +342,9 @@ impl Engine {
         address: &str,
         members: Vec<Member>,
     ) {
+        if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
+            return self.bar(&link.peer.name, "it claims to have started in the far future");
+        }
         let turn = self.linking.lock();
         let own = self.linking_with.lock().get(&link.incarnation).copied();
         if own == Some(dial::Stage::Confirmed) && self.me.incarnation() < link.dialled_by {
@@ -452,10 +455,17 @@ impl Engine {
     fn judge_end(&self, link: &Link, error: &LaneError) -> String {
         let why = error.to_string();
         if error.is_fault() {
-            self.barred.add(&link.peer.name);
-            self.refused(&link.peer.name, &format!("cut off for a minute: {why}"));
+            self.bar(&link.peer.name, &why);
+        } else if matches!(error, LaneError::Forged(_)) {
+            self.refused(&link.peer.name, &why);
         }
         why
+    }
+
+    /// Refuses new links of a peer for a while, and names it in the status and the log.
+    fn bar(&self, peer: &str, why: &str) {
+        self.barred.add(peer);
+        self.refused(peer, &format!("cut off for a minute: {why}"));
     }
 
     /// Ends a link, unless another has replaced it already.

@@ -44,6 +44,7 @@ impl Engine {
                     tracing::error!(table, peer, "the peer's table is refused: {error}");
                 }
             }
+            Notice::Flood { peer } => self.end_flood(&peer),
             // There can be only one member of each name, so the older of the two processes ends
             // (rule 1).
             Notice::Superseded { by } => {
@@ -88,6 +89,12 @@ impl Engine {
                 self.events.tell(NodeEvent::Rejoined { table, peer });
             }
         }
+    }
+
+    fn end_flood(&self, peer: &tombolo_core::NodeId) {
+        self.bar(&peer.name, "it reports more members than a cluster can have");
+        // The node is locked here, so the link's own tasks take it down.
+        self.mesh.link(peer.incarnation()).iter().for_each(|link| link.closed.cancel());
     }
 
     fn clock_judged(&self, node: String, ahead: i64, wrong: bool) {

@@ -145,9 +145,15 @@ impl Link {
         steady().0.saturating_sub(self.counters.heard.load(Relaxed))
     }
 
-    /// Returns the number of milliseconds for which the peer has been silent although it was probed.
+    /// Returns the milliseconds for which the peer has been silent although it was probed.
     pub(crate) fn overdue_millis(&self) -> u64 {
         self.outstanding_probe().map_or(0, |probed| steady().0.saturating_sub(probed))
+    }
+
+    fn note_probe(&self) {
+        if self.outstanding_probe().is_none() {
+            self.counters.probed.store(steady().0, Relaxed);
+        }
     }
 
     fn outstanding_probe(&self) -> Option<u64> {
@@ -165,9 +171,6 @@ impl Link {
 
     /// Queues a message on its lane. Returns the length of its frame.
     pub(crate) fn send(&self, message: &Message) -> usize {
-        if matches!(message, Message::AskClock { .. }) && self.outstanding_probe().is_none() {
-            self.counters.probed.store(steady().0, Relaxed);
-        }
         let table = message.table().map(|id| id.0);
         tracing::trace!(peer = self.peer.name, table, "send: {message}");
         let encode = |out: &mut Vec<u8>| tombolo_wire::encode_message(out, message);
@@ -229,6 +232,7 @@ impl Link {
     pub(crate) fn ping_back(&self) -> oneshot::Receiver<()> {
         let (answered, answer) = oneshot::channel();
         let sent = steady_micros();
+        self.note_probe();
         self.pinging.lock().push((sent, answered));
         self.push_ping(sent);
         self.flush_control();
@@ -238,6 +242,7 @@ impl Link {
     /// Pings the peer on the data lane, and returns the time. The answer comes behind the ops that
     /// wait there for this node.
     pub(crate) fn ask_fresh(&self) -> u64 {
+        self.note_probe();
         let sent = steady_micros();
         // Keep the time of an older unanswered ping, if there is one.
         let _ = self.counters.unanswered.compare_exchange(0, sent, Relaxed, Relaxed);
@@ -288,8 +293,8 @@ impl Link {
 
     /// Explains why the link ended, with a remedy if there is one.
     pub(crate) fn explain(&self, why: &str, silence_timeout: Duration) -> String {
-        // If the system gave up the data lane while the peer was still heard, small packets arrived,
-        // and only large ones were lost.
+        // If the system gave up the data lane while the peer was still heard, small packets
+        // arrived, and only large ones were lost.
         let is_heard = Duration::from_millis(self.silent_millis()) < silence_timeout;
         if !self.data.has_timed_out() || !is_heard {
             return why.to_owned();

@@ -11,7 +11,8 @@ use std::time::Duration;
 /// This node pings every peer on the data connection, and the peer queues the answer behind its
 /// ops. So when the answer arrives, everything that the peer wrote before the ping has arrived too.
 /// The age of the ping therefore bounds the age of the data. In a healthy cluster the bound is at
-/// most about 250 ms while the program queries it, and 1.3 s after 10 s without a query. As text it
+/// most about 250 ms while the program queries it, and 1.3 s after 10 s without a query. In an idle
+/// cluster of more than nine nodes, the very first query can find it at many seconds. As text it
 /// reads like `every reachable member heard within 140 ms; n7 silent for 12 s`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Freshness {

@@ -29,7 +29,7 @@ use foca::{Codec, Foca, Header, Member, Message, NoCustomBroadcast, Notification
 use foca::{PostcardCodec, Runtime, State, Timer};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tombolo_core::NodeId;
+use tombolo_core::{LATEST_START, NodeId};
 use tombolo_wire::hello::MAX_NAME;
 
 use identity::Identity;
@@ -84,6 +84,9 @@ pub(crate) enum SwimError {
     /// A name or an address is too long, or has control characters.
     #[error("a membership packet has {0:?}, which cannot be a node's name")]
     Name(String),
+    /// A start time is later than any that a node sends.
+    #[error("a membership packet has the start time {0}, which no process can have")]
+    Start(u64),
     /// There are more members than a cluster can have.
     #[error("a membership packet lists too many members")]
     TooMany,
@@ -101,8 +104,9 @@ impl From<foca::Error> for SwimError {
 impl SwimError {
     /// Returns true if no node sends such a packet.
     pub(crate) fn is_fault(&self) -> bool {
+        use SwimError::{Foca, Name, Start};
         use foca::Error::{DataTooBig, Decode};
-        matches!(self, SwimError::Name(_) | SwimError::Foca(DataTooBig | Decode(_)))
+        matches!(self, Name(_) | Start(_) | Foca(DataTooBig | Decode(_)))
     }
 }
 
@@ -280,6 +284,9 @@ impl Swim {
         let is_odd = |text: &&String| text.len() > MAX_NAME || text.chars().any(char::is_control);
         if let Some(odd) = [&identity.name, &identity.address].into_iter().find(is_odd) {
             return Err(SwimError::Name(odd.chars().take(100).collect()));
+        }
+        if identity.started > LATEST_START {
+            return Err(SwimError::Start(identity.started));
         }
         // `foca` takes any other process of this name for an outdated one, and would declare the
         // newer one down.

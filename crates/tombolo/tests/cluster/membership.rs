@@ -103,6 +103,10 @@ async fn a_port_in_use_and_a_wrong_address_are_told() {
     assert!(matches!(wrong, Err(StartError::Join(_))));
     let any = builder("b").listen("0.0.0.0:0".parse().unwrap()).start().await;
     assert!(matches!(any, Err(StartError::Unspecified(_))));
+    let open = || builder("b").listen("0.0.0.0:0".parse().unwrap()).advertise("127.0.0.1:1");
+    assert!(matches!(open().start().await, Err(StartError::Open(_))));
+    open().secret("known to all nodes").start().await.unwrap();
+    open().insecure().start().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

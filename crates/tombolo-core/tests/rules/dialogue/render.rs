@@ -239,6 +239,7 @@ impl Names {
                 "gives way: {} declares {} as {}, not {}",
                 mismatch.peer, mismatch.table, mismatch.theirs, mismatch.ours
             ),
+            Notice::Flood { peer } => format!("cuts off {}", peer.name),
             Notice::Superseded { by } => format!("must stop: {} is newer", label(by)),
             Notice::Clock { node, ahead, wrong: true } => {
                 format!("warns: the clock of {} is {ahead} ms ahead", label(node))
