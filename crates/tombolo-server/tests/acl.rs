@@ -433,7 +433,7 @@ fn refusals_over_http_are_in_the_log() {
     }
 }
 
-const TWO_USERS: &str = "user bob on >old ~* +@all\nuser eve on >pw ~* +@all\n";
+const TWO_USERS: &str = "user bob on >old ~* &* +@all\nuser eve on >pw ~* +@all\n";
 
 #[test]
 fn the_first_change_on_another_island_brings_back_no_user_of_the_file() {
@@ -465,10 +465,20 @@ fn a_login_before_the_join_is_checked_again_after_it() {
     let two = Server::named("n2", &[&one], file.settings(), true);
     let mut bob = connect_as(&two, "bob", "old");
     let mut eve = connect_as(&two, "eve", "pw");
-    web::refused(web::get(two.http, "/api/v1/records?table=default"), 409, &["not loaded"]);
+    let mut listener = connect_as(&two, "bob", "old");
+    listener.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
+    for command in ["tombolo drop db1", "monitor", "acl list", "config set hz 9", "publish a b"] {
+        bob.refused(command, &["LOADING"]);
+    }
+    bob.ask("ping", "+PONG|");
+    web::refused(web::get(two.http, "/api/v1/records?table=default"), 503, &["not joined"]);
+    let dropped = web::post(two.http, "/api/v1/tables/drop", json!({ "table": "db1" }));
+    web::refused(dropped, 503, &["not joined"]);
+    assert_eq!(web::get(two.http, "/api/v1/status").0, 200);
     one.node.admin().heal();
     until("the node has joined", || eve.call("get a").is_null());
     bob.refused("get a", &["NOAUTH"]);
+    listener.expect_end();
 }
 
 #[test]

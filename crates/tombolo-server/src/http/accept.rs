@@ -65,7 +65,7 @@ pub(super) async fn serve(
     loop {
         let accepted = tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            accepted = next(&listener, &room, &spare) => accepted,
+            accepted = next(&listener, &room, &spare, &idle) => accepted,
         };
         let (stream, peer, terms, permit) = match accepted {
             Ok(accepted) => accepted,
@@ -74,10 +74,6 @@ pub(super) async fn serve(
                 continue;
             }
         };
-        if terms == BRIEF {
-            // All regular slots are taken: close the longest-idle connection to free one.
-            idle.end_longest();
-        }
         let end = CancellationToken::new();
         let connection = Connection::new(&idle, &end);
         let router = router
@@ -105,21 +101,29 @@ pub(super) async fn serve(
     }
 }
 
-/// Accepts a connection once a slot is free. Until then, new connections wait in the kernel's
-/// backlog.
+/// Accepts a connection and finds a slot for it. Further connections wait in the kernel's backlog
+/// meanwhile, so that clients cannot use up the file descriptors.
 async fn next(
     listener: &TcpListener,
     room: &Arc<Semaphore>,
     spare: &Arc<Semaphore>,
+    idle: &Idle,
 ) -> io::Result<(TcpStream, SocketAddr, Terms, OwnedSemaphorePermit)> {
-    // No connection is accepted without a slot, so that clients cannot use up the file descriptors.
+    let (stream, peer) = listener.accept().await?;
+    if room.available_permits() == 0 {
+        // Connections that were just accepted may have a request to read, and must not look idle.
+        tokio::task::yield_now().await;
+        if idle.end_longest() {
+            // The slot is free once the task of that connection has run.
+            tokio::task::yield_now().await;
+        }
+    }
     // With `biased`, a spare slot is taken only while all regular slots are occupied.
     let (terms, permit) = tokio::select! {
         biased;
         permit = Arc::clone(room).acquire_owned() => (USUAL, permit),
         permit = Arc::clone(spare).acquire_owned() => (BRIEF, permit),
     };
-    let (stream, peer) = listener.accept().await?;
     Ok((stream, peer, terms, permit.map_err(io::Error::other)?))
 }
 

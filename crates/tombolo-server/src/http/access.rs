@@ -72,7 +72,10 @@ impl Gate {
         let claim = self.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
         let Claim::Credentials { name, password } = claim else {
-            let user = Some(self.users.default_user()).filter(|user| user.is_on());
+            // On other machines, the password of `default` is needed even if the node is open.
+            let is_local = peer.to_canonical().is_loopback();
+            let admits = |user: &Arc<User>| user.needs_no_password() || is_local && user.is_on();
+            let user = Some(self.users.default_user()).filter(admits);
             return user.map(default).ok_or(Denied::NoPassword);
         };
         // A bearer token is either the password of `default`, or has the form `user:password`.
@@ -108,6 +111,8 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let is_public = PUBLIC.contains(&request.uri().path());
+    // Asked before the users are read, which may become known in between.
+    let is_joining = !is_public && !gate.users.are_known();
     let identified = (!is_public).then(|| gate.identify(&request, peer.ip()));
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
     // and block health probes.
@@ -121,7 +126,7 @@ pub(super) async fn check(
             let path = request.uri().path();
             let users = Arc::clone(&gate.users);
             let caller = Caller::new(name, user, users, gate.node.clone(), origin, path);
-            if let Err(refusal) = caller.check_path(path) {
+            if let Err(refusal) = caller.check_path(path, is_joining) {
                 return refusal.into_response();
             }
             request.extensions_mut().insert(caller);

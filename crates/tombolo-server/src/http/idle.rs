@@ -29,11 +29,10 @@ struct Queue {
 }
 
 impl Idle {
-    /// Ends the connection that has been idle for the longest time.
-    pub(super) fn end_longest(&self) {
-        if let Some((_, end)) = self.lock().waiting.pop_first() {
-            end.cancel();
-        }
+    /// Ends the connection that has been idle for the longest time. Returns false if none is idle.
+    pub(super) fn end_longest(&self) -> bool {
+        let longest = self.lock().waiting.pop_first();
+        longest.inspect(|(_, end)| end.cancel()).is_some()
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue> {

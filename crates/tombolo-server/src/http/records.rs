@@ -95,7 +95,7 @@ pub(super) async fn one(
     let found = found.or_else(|| {
         let collection = table.collection(&id)?;
         let view = RecordView::of_collection(&collection, LONGEST)?;
-        Some(caller.check(Some(table.name()), Some(&id)).map(|()| view))
+        Some(caller.check_members(table.name(), &collection).map(|()| view))
     });
     let gone = || {
         let error = format!("table {:?} has no such record now", query.table);
@@ -134,7 +134,8 @@ impl<'t> Page<'t> {
     fn see_collection(&mut self, found: &Collection) {
         self.searched += 1;
         let key = found.key();
-        let is_wanted = self.matcher.matches(key) && self.caller.may_read(self.table.name(), key);
+        let may_read = || self.caller.check_members(self.table.name(), found).is_ok();
+        let is_wanted = self.matcher.matches(key) && may_read();
         // Skip counters: the scan of plain records has already listed them.
         if !found.is_number() && is_wanted {
             let view = RecordView::of_collection(found, BEGINNING);

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use axum::http::StatusCode;
 use tombolo::Node;
+use tombolo::raw::{Collection, CollectionType, Members};
 
 use super::response::ApiError;
 use crate::databases;
@@ -104,13 +105,19 @@ impl Caller {
         let same = |user: Arc<User>| {
             // Reloading the users may allocate an unchanged user anew, so compare the rules as
             // well.
-            Arc::ptr_eq(&user, &self.user) || user.describe() == self.user.describe()
+            Arc::ptr_eq(&user, &self.user) || user == self.user
         };
         self.users.find(&self.name).is_some_and(same)
     }
 
     /// Checks that the user may use this path at all. Handlers check the table and the key.
-    pub(super) fn check_path(&self, path: &str) -> Result<(), ApiError> {
+    pub(super) fn check_path(&self, path: &str, is_joining: bool) -> Result<(), ApiError> {
+        // The cluster may have revoked the credentials that this node still knows from its files.
+        let works = !path.starts_with(API) || self.command.is_some_and(Spec::works_while_joining);
+        if is_joining && !works {
+            let error = "this node has not joined its cluster yet; /ready says what it waits for";
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
+        }
         let is_open = !path.starts_with(API) || self.user.is_unrestricted();
         if is_open || self.command.is_some_and(|spec| self.user.may_run(spec)) {
             return Ok(());
@@ -141,6 +148,27 @@ impl Caller {
     /// True if the user may read a key.
     pub(super) fn may_read(&self, table: &str, key: &[u8]) -> bool {
         self.user.is_unrestricted() || self.may_call("get", table, key)
+    }
+
+    /// True if the user may read all members of a collection.
+    pub(super) fn may_read_members(&self, table: &str, key: &[u8], of: CollectionType) -> bool {
+        let command = match of {
+            CollectionType::Counter => "get",
+            CollectionType::Hash => "hgetall",
+            CollectionType::Set => "smembers",
+            CollectionType::SortedSet => "zrange",
+            CollectionType::List => "lrange",
+        };
+        self.user.is_unrestricted() || self.may_call(command, table, key)
+    }
+
+    /// Checks that the user may read all members of a collection.
+    pub(super) fn check_members(&self, table: &str, found: &Collection) -> Result<(), ApiError> {
+        let may_read = |it: &Members| self.may_read_members(table, found.key(), it.of());
+        match found.members().is_none_or(may_read) {
+            true => Ok(()),
+            false => Err(self.refusal("the command that reads all members of this type")),
+        }
     }
 
     fn may_call(&self, command: &str, table: &str, key: &[u8]) -> bool {

@@ -52,7 +52,11 @@ pub(super) async fn watch(
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
     // The table filters only by prefix, which keeps most other keys out of the queue. `follow`
     // matches the full pattern.
-    let filter = Filter::Prefix(literal_prefix(pattern.as_bytes()).to_vec());
+    let filter = match table.takes_collections() {
+        // The records of members do not begin with the key of their collection.
+        true => Filter::All,
+        false => Filter::Prefix(literal_prefix(pattern.as_bytes()).to_vec()),
+    };
     let watch = match &cursor {
         Some(cursor) => table.watch_from(filter, cursor),
         None => table.watch(filter),
@@ -94,7 +98,11 @@ async fn follow(
                 let key = key_of(&event);
                 // A member is visible to users who may read its collection.
                 let part = key.and_then(PartKey::parse);
-                let is_hidden = |key| !matcher.matches(key) || !caller.may_read(table.name(), key);
+                let may_read = |key| match part.and_then(|part| part.role.of()) {
+                    Some(of) => caller.may_read_members(table.name(), key, of),
+                    None => caller.may_read(table.name(), key),
+                };
+                let is_hidden = |key| !matcher.matches(key) || !may_read(key);
                 if part.map(|part| part.key).or(key).is_some_and(is_hidden) {
                     continue;
                 }

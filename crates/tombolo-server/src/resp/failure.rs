@@ -139,3 +139,9 @@ pub(crate) fn quoted(bytes: &[u8], limit: usize) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()).min(limit);
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
+
+/// Returns a client's word as the name of a table. Unlike [`quoted`], it cuts nothing off: the
+/// rights were checked for the whole word.
+pub(crate) fn table_name(word: &[u8]) -> String {
+    String::from_utf8_lossy(word).into_owned()
+}

@@ -33,7 +33,7 @@ impl Login {
         let generation = shared.users.refresh();
         let user = shared.users.default_user();
         let is_done = shared.admits(&user, None, client);
-        let is_unrestricted = is_done && user.is_unrestricted();
+        let is_unrestricted = is_done && early.is_none() && user.is_unrestricted();
         let name = DEFAULT_USER.to_owned();
         Login { name, user, is_done, is_unrestricted, generation, early }
     }
@@ -63,7 +63,7 @@ impl Session {
             self.log_refusal("auth", self.context(), command, Some(name));
             return Err(Failure::WrongPassword);
         };
-        let is_unrestricted = user.is_unrestricted();
+        let is_unrestricted = early.is_none() && user.is_unrestricted();
         self.client.details().user.clone_from(&name);
         self.login = Login { name, user, is_done: true, is_unrestricted, generation, early };
         self.shared.registry.authenticated(self.client.id);
@@ -79,24 +79,34 @@ impl Session {
         // A client admitted before the users were known may have too many rights, so refresh them
         // now.
         let generation = if early.is_some() { users.refresh() } else { users.generation() };
-        if generation == self.login.generation {
+        if generation == self.login.generation && early.is_none() {
             return true;
         }
-        let Some(user) = users.find(&self.login.name) else { return false };
+        // A user that was deleted and created again is another one, whatever its name.
+        let is_same = |user: &Arc<User>| user.id == self.login.user.id || early.is_some();
+        let Some(user) = users.find(&self.login.name).filter(is_same) else { return false };
         if early.is_some() || !self.login.is_done {
             // The user may need another password in this cluster, or need none any more.
             let password = early.flatten();
             self.login.is_done =
                 self.shared.admits(&user, password.as_deref(), self.client.address);
         }
-        self.login.generation = generation;
-        self.login.is_unrestricted = self.login.is_done && user.is_unrestricted();
+        self.login.is_unrestricted =
+            self.login.is_done && self.login.early.is_none() && user.is_unrestricted();
+        // These would go on sending data to a client whose early login turned out to be wrong.
+        if !self.login.is_done && (self.listening.is_subscribed() || self.tracking.is_some()) {
+            return false;
+        }
         let kinds = [(Kind::Channel, false), (Kind::Pattern, true), (Kind::Shard, false)];
         // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
         let may_hear = kinds.iter().all(|(kind, is_pattern)| {
             self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
         });
         self.login.user = user;
+        // Until the connection has ended, every further call must give the same answer.
+        if may_hear {
+            self.login.generation = generation;
+        }
         may_hear
     }
 
@@ -120,11 +130,35 @@ impl Session {
         if !self.login.is_done {
             return Err(Failure::NotAuthenticated);
         }
+        // The cluster may have revoked the credentials that this node still knows from its files.
+        if self.login.early.is_some() && !spec.works_while_joining() {
+            return Err(Failure::Loading);
+        }
         self.permits(spec, args).map_err(|denied| {
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
             Failure::NoPermission(denied.text(spec))
         })
+    }
+
+    /// Checks again that the client may execute a command that has waited.
+    pub(crate) fn authorize_again(
+        &mut self,
+        spec: &'static Spec,
+        args: Args<'_>,
+    ) -> Result<(), Failure> {
+        if self.follows_user() {
+            self.authorize(spec, args)
+        } else {
+            Err(Failure::NotAuthenticated)
+        }
+    }
+
+    /// Checks that the client has any right in a numbered database.
+    pub(crate) fn authorize_database(&self, number: u8) -> Result<(), Failure> {
+        let database = |number| self.shared.table_name(number);
+        let may_use = self.login.user.may_use(&database(number), &database);
+        if may_use { Ok(()) } else { Err(Failure::other(Denied::Database.text_in_script())) }
     }
 
     fn context(&self) -> Context {

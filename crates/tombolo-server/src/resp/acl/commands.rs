@@ -89,6 +89,9 @@ impl Commands {
         // change.
         self.rules.retain(|old| !target.replaces(&old.target));
         self.rules.push(Rule { allows, target });
+        // Rules that only repeat `+@all` would make the user count as restricted.
+        let repeated = self.rules.iter().take_while(|rule| self.all && rule.allows).count();
+        self.rules.drain(..repeated);
         Ok(())
     }
 

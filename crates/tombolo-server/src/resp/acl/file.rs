@@ -24,6 +24,8 @@ pub(crate) type UserMap = BTreeMap<String, Arc<User>>;
 pub struct AclFile {
     path: PathBuf,
     pub(crate) users: UserMap,
+    /// Length of the shortest password that the file has in plain text.
+    shortest_password: Option<usize>,
 }
 
 /// Error of an ACL file. No user was changed.
@@ -61,7 +63,15 @@ impl AclFile {
         let text =
             fs::read(path).map_err(|error| AclFileError::Read { path: path.to_owned(), error })?;
         let users = parse(&text, &path.display().to_string()).map_err(AclFileError::Lines)?;
-        Ok(AclFile { path: path.to_owned(), users })
+        let words = text.split(u8::is_ascii_whitespace);
+        let shortest_password = words.filter_map(|it| Some(it.strip_prefix(b">")?.len())).min();
+        Ok(AclFile { path: path.to_owned(), users, shortest_password })
+    }
+
+    /// Returns the length of the shortest password that the file has in plain text.
+    #[must_use]
+    pub fn shortest_password(&self) -> Option<usize> {
+        self.shortest_password
     }
 
     /// True if clients must authenticate, because the user `default` has a password or is off.

@@ -3,13 +3,16 @@
 use std::{
     collections::VecDeque,
     net::SocketAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
 use crate::resp::failure::quoted;
 
-/// Maximum number of entries in the log.
+/// Default of the maximum number of entries in the log.
 const ENTRIES: usize = 128;
 /// Number of recent entries that are searched for an equal refusal, whose count is then increased.
 const LOOKED_THROUGH: usize = 10;
@@ -56,10 +59,18 @@ pub(crate) struct Entry {
 }
 
 /// The refusals of a node, which `ACL LOG` shows.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Log {
+    /// Maximum number of entries: the setting `acllog-max-len`.
+    pub(crate) most: AtomicUsize,
     entries: Mutex<VecDeque<Entry>>,
     wrong_passwords: Mutex<WrongPasswords>,
+}
+
+impl Default for Log {
+    fn default() -> Log {
+        Log { most: ENTRIES.into(), entries: Mutex::default(), wrong_passwords: Mutex::default() }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +116,7 @@ impl Log {
             new.count += old.count;
         }
         entries.push_front(new);
-        entries.truncate(ENTRIES);
+        entries.truncate(self.most.load(Relaxed));
     }
 
     /// The latest entries, at most `most`, the newest first.

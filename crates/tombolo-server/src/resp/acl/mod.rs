@@ -137,6 +137,8 @@ pub(crate) enum RuleError {
     Hash,
     #[error("Allowing first-arg of a subcommand is not supported")]
     ArgumentOfSubcommand,
+    #[error("A pattern cannot end with a parenthesis. Write [)] instead")]
+    Parenthesis,
 }
 
 /// True if a name or pattern has a space or a zero byte, which cannot be written to the ACL file.

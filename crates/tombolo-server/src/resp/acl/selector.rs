@@ -96,6 +96,8 @@ impl Selector {
 
     fn add(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
+            // A first argument is checked like a pattern.
+            [b'+', .., b')'] => Err(RuleError::Parenthesis),
             [b'+', command @ ..] => self.commands.add(true, command),
             [b'-', command @ ..] => self.commands.add(false, command),
             [b'~' | b'%', ..] if self.keys.all() => Err(RuleError::AfterAllKeys),
@@ -291,8 +293,10 @@ fn parse_access(text: &[u8]) -> Option<(Access, &[u8])> {
 
 /// Refuses patterns that would break the lines of the ACL file.
 fn checked(pattern: &[u8]) -> Result<Vec<u8>, RuleError> {
-    match super::has_spaces(pattern) {
-        true => Err(RuleError::Syntax),
-        false => Ok(pattern.to_vec()),
+    match pattern {
+        _ if super::has_spaces(pattern) => Err(RuleError::Syntax),
+        // Rules are stored and sent as text, where this would end a selector too early.
+        [.., b')'] => Err(RuleError::Parenthesis),
+        _ => Ok(pattern.to_vec()),
     }
 }

@@ -15,9 +15,15 @@ pub(crate) fn hash(password: &[u8]) -> Hash {
     Sha256::digest(password).into()
 }
 
-/// A user. Two users with the same rules are equal, whatever their names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Prefix of the word that holds the id in the record of a user.
+pub(super) const ID: &str = "id=";
+
+/// A user: credentials and rights. The default is a new user, who can do nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct User {
+    /// Number that tells this user from a deleted one of the same name. 0 for the default user and
+    /// for the users of an ACL file.
+    pub(crate) id: u64,
     /// True if clients can authenticate as this user.
     is_on: bool,
     /// True if any password is accepted (`nopass`).
@@ -29,20 +35,6 @@ pub(crate) struct User {
     /// The selector that rules outside of brackets change.
     root: Selector,
     others: Vec<Selector>,
-}
-
-impl Default for User {
-    /// A new user, who can do nothing.
-    fn default() -> User {
-        User {
-            is_on: false,
-            is_open: false,
-            sanitizes: None,
-            passwords: Vec::new(),
-            root: Selector::default(),
-            others: Vec::new(),
-        }
-    }
 }
 
 /// Error of the rules for a user. The text is Redis's.
@@ -104,7 +96,15 @@ impl User {
         for rule in joined(&rules).unwrap_or_default() {
             let _ = user.apply(&rule);
         }
+        let id = rules.first().and_then(|first| first.strip_prefix(ID.as_bytes()));
+        user.id = id.and_then(|id| str::from_utf8(id).ok()?.parse().ok()).unwrap_or(0);
         user
+    }
+
+    /// Returns this user with the credentials of one user and the rights of another.
+    pub(super) fn with(&self, credentials: &User, rights: &User) -> User {
+        let User { root, others, .. } = rights.clone();
+        User { id: self.id, root, others, ..credentials.clone() }
     }
 
     fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
@@ -269,11 +269,24 @@ impl User {
 
     /// All rules as text, in the format of the ACL file.
     pub(crate) fn describe(&self) -> Vec<u8> {
-        let flags = self.flags().map(|flag| flag.as_bytes().to_vec());
-        let passwords = self.passwords().map(|hash| format!("#{hash}").into_bytes());
+        [self.describe_credentials(), self.describe_rights()].join(&b' ')
+    }
+
+    /// Returns the flags and the hashes of the passwords as rules.
+    pub(super) fn describe_credentials(&self) -> Vec<u8> {
+        let passwords = self.passwords().map(|hash| format!("#{hash}"));
+        self.flags().map(str::to_owned).chain(passwords).collect::<Vec<_>>().join(" ").into_bytes()
+    }
+
+    /// Returns the selectors as rules.
+    pub(super) fn describe_rights(&self) -> Vec<u8> {
         let others = self.others.iter().map(|it| [&b"("[..], &it.describe()[..], b")"].concat());
-        let parts = flags.chain(passwords).chain([self.root.describe()]).chain(others);
-        parts.collect::<Vec<_>>().join(&b' ')
+        std::iter::once(self.root.describe()).chain(others).collect::<Vec<_>>().join(&b' ')
+    }
+
+    /// Returns true if any selector is valid in a table.
+    pub(crate) fn may_use(&self, table: &str, database: &dyn Fn(u8) -> String) -> bool {
+        self.selectors().any(|selector| selector.allows_table(table, database))
     }
 }
 

@@ -7,16 +7,21 @@
 //! The copies have separate keys, and every explicit change takes precedence over them. Otherwise
 //! an island that copies its file later would restore users and passwords that another island
 //! removed.
+//!
+//! The record of a user is written only when the user is created or deleted. Its id counts the
+//! creations under that name. Changes go to two further records under that id, one for the
+//! credentials and one for the rights. So a concurrent change never brings back a deleted user, and
+//! a change of the rights never brings back a password.
 
 use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
-use tombolo::raw::RawTable;
+use tombolo::raw::{RawTable, unix_millis};
 use tombolo::{Declaration, Node, Receipt};
 
 use crate::databases::{DEFAULT_TABLE, USERS};
@@ -26,7 +31,7 @@ use crate::resp::failure::Failure;
 use super::{
     AclFile, DEFAULT_USER, User,
     file::UserMap,
-    user::{Hash, hash},
+    user::{Hash, ID, hash},
 };
 
 /// Maximum number of users in a cluster.
@@ -39,6 +44,14 @@ const COPIED: &str = "file ";
 /// Key of the marker record which says that the ACL file was copied and no longer applies.
 const IN_USE: &str = "in use";
 
+/// Last word in the record of a deleted user, which keeps the id.
+const DELETED: &str = " deleted";
+/// Milliseconds for which the record of a deleted user is kept: 90 days.
+const DELETED_FOR: u64 = 90 * 24 * 3_600_000;
+
+/// A write to the users' table: the key, the value or `None` for a delete, and the expiry.
+type Write = (String, Option<Vec<u8>>, Option<u64>);
+
 /// The users, as this node knows them.
 pub(crate) struct Users {
     node: Node,
@@ -49,6 +62,8 @@ pub(crate) struct Users {
     /// Counter that increases with every change of the users. It is 0 until their table has a
     /// record.
     generation: AtomicU64,
+    /// True once the users of the cluster were known.
+    has_joined: AtomicBool,
 }
 
 /// Content of the table when it was read last.
@@ -65,7 +80,8 @@ impl Users {
     pub(crate) fn new(node: Node, password: Option<&str>, file: Option<AclFile>) -> Users {
         let password = password.map(|password| hash(password.as_bytes()));
         let generation = AtomicU64::new(0);
-        let users = Users { node, password, file, known: Mutex::default(), generation };
+        let has_joined = AtomicBool::new(false);
+        let users = Users { node, password, file, known: Mutex::default(), generation, has_joined };
         users.lock().users = Arc::new(users.with_default(users.initial()));
         users.refresh();
         users
@@ -143,10 +159,18 @@ impl Users {
         let records = known.records.iter().map(|(key, record)| (key.as_str(), record));
         let copied = records.clone().filter_map(|(key, it)| Some((key.strip_prefix(COPIED)?, it)));
         for (name, (text, user)) in copied.chain(records.filter(|(key, _)| !key.contains(' '))) {
-            match text.is_empty() {
+            match text.is_empty() || text.ends_with(DELETED.as_bytes()) {
                 true => users.remove(name),
                 false => users.insert(name.to_owned(), Arc::clone(user)),
             };
+        }
+        users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
+        for (name, user) in &mut users {
+            let changes = change_keys(name, user.id).map(|key| known.records.get(&key));
+            if changes.iter().any(Option::is_some) {
+                let [credentials, rights] = changes.map(|it| it.map_or(&*user, |(_, part)| part));
+                *user = Arc::new(user.with(credentials, rights));
+            }
         }
         users
     }
@@ -169,8 +193,16 @@ impl Users {
 
     /// False until this node has joined its cluster and knows the users there.
     pub(crate) fn are_known(&self) -> bool {
-        let is_ready = |name| self.node.raw_table(name).is_none_or(|table| table.is_writable());
-        is_ready(DEFAULT_TABLE) && is_ready(USERS)
+        if self.has_joined.load(Ordering::Relaxed) {
+            return true;
+        }
+        let is_ready = |name| self.node.raw_table(name).map(|table| table.is_writable());
+        let [default, users] = [DEFAULT_TABLE, USERS].map(is_ready);
+        // The users' table may be created later. Clients must not be refused while it opens.
+        if default == Some(true) && users != Some(false) {
+            self.has_joined.store(true, Ordering::Relaxed);
+        }
+        default != Some(false) && users != Some(false)
     }
 
     /// Changes users on all nodes. Returns the latest write, if any, and the result of `change`. If
@@ -199,34 +231,20 @@ impl Users {
                 "ERR a cluster has at most {MOST} users: delete some with ACL DELUSER"
             )));
         }
+        if let Some(name) =
+            users.iter().find(|(_, it)| it.describe().len() > LONGEST).map(|it| it.0)
+        {
+            return Err(Failure::Other(format!(
+                "ERR the rules of user '{name}' have more than {LONGEST} bytes: use patterns and \
+                 categories"
+            )));
+        }
         // The changes are one batch, so that no node sees a part of them.
         let mut batch = table.batch();
-        if known.records.is_empty() {
-            batch = batch.put(IN_USE.as_bytes(), b"", None);
-            for (name, user) in self.initial() {
-                batch = batch.put(format!("{COPIED}{name}").as_bytes(), &user.describe(), None);
-            }
-        }
-        for (name, user) in &users {
-            let text = user.describe();
-            if text.len() > LONGEST {
-                return Err(Failure::Other(format!(
-                    "ERR the rules of user '{name}' have more than {LONGEST} bytes: use patterns \
-                     and categories"
-                )));
-            }
-            if before.get(name).is_none_or(|old| old.describe() != text) {
-                batch = batch.put(name.as_bytes(), &text, None);
-            }
-        }
-        for name in before.keys().filter(|name| !users.contains_key(*name)) {
-            let is_copied =
-                known.records.is_empty() || known.records.contains_key(&format!("{COPIED}{name}"));
-            // Deleting the record would expose the copy from the ACL file, so an empty record masks
-            // it.
-            batch = match is_copied {
-                true => batch.put(name.as_bytes(), b"", None),
-                false => batch.delete(name.as_bytes()),
+        for (key, text, expires) in self.writes(&known, &before, &users) {
+            batch = match text {
+                Some(text) => batch.put(key.as_bytes(), &text, expires),
+                None => batch.delete(key.as_bytes()),
             };
         }
         let receipt = batch.write()?;
@@ -234,6 +252,45 @@ impl Users {
         drop(known);
         self.refresh();
         Ok((receipt.map(|receipt| (table, receipt)), result))
+    }
+
+    /// Returns the writes that turn the users `before` into those `after`.
+    fn writes(&self, known: &Known, before: &UserMap, after: &UserMap) -> Vec<Write> {
+        let mut copies = if known.records.is_empty() { self.initial() } else { UserMap::new() };
+        // Each node may have another default user in its file. A change must not combine with that.
+        let has_default = [COPIED, ""].map(|it| format!("{it}{DEFAULT_USER}"));
+        if !has_default.iter().any(|key| known.records.contains_key(key))
+            && before[DEFAULT_USER].describe() != after[DEFAULT_USER].describe()
+        {
+            copies.insert(DEFAULT_USER.to_owned(), Arc::clone(&before[DEFAULT_USER]));
+        }
+        let put = |key, text| (key, Some(text), None);
+        let copy =
+            |(name, user): (&String, &Arc<User>)| put(format!("{COPIED}{name}"), user.describe());
+        let mut writes: Vec<Write> = copies.iter().map(copy).collect();
+        writes.extend(known.records.is_empty().then(|| put(IN_USE.to_owned(), Vec::new())));
+        for (name, new) in after {
+            let old = before.get(name);
+            let deleted = known.records.get(name).map_or(0, |(_, user)| user.id);
+            // Two islands that create a user choose the same id, so later changes of both count.
+            let id = old.map_or(deleted.saturating_add(1), |old| old.id);
+            writes.extend(old.is_none().then(|| put(name.clone(), format!("{ID}{id}").into())));
+            let parts = [User::describe_credentials, User::describe_rights];
+            for (key, describe) in change_keys(name, id).into_iter().zip(parts) {
+                if old.is_none_or(|old| describe(old) != describe(new)) {
+                    writes.push(put(key, describe(new)));
+                }
+            }
+        }
+        for (name, old) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
+            writes.extend(change_keys(name, old.id).map(|key| (key, None, None)));
+            // The record masks a copy from the ACL file, for as long as there is one.
+            let is_copied =
+                copies.contains_key(name) || known.records.contains_key(&format!("{COPIED}{name}"));
+            let expires = (!is_copied).then(|| unix_millis() + DELETED_FOR);
+            writes.push((name.clone(), Some(format!("{ID}{}{DELETED}", old.id).into()), expires));
+        }
+        writes
     }
 
     /// The ACL file of this node.
@@ -248,6 +305,11 @@ impl Users {
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         file.write(&users)
     }
+}
+
+/// Returns the keys of the records with the credentials and the rights of a user.
+fn change_keys(name: &str, id: u64) -> [String; 2] {
+    ["credentials", "rights"].map(|part| format!("{part} {id} {name}"))
 }
 
 fn unrestricted() -> Arc<User> {

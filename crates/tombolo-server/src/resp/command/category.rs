@@ -29,11 +29,13 @@ pub(crate) enum Category {
     Connection,
     Transaction,
     Scripting,
+    /// The operator's commands of Tombolo. Redis has no such category.
+    Operate,
 }
 
 impl Category {
     /// All categories with their names, in the order in which Redis lists them.
-    pub(crate) const ALL: [(Category, &'static str); 21] = [
+    pub(crate) const ALL: [(Category, &'static str); 22] = [
         (Category::Keyspace, "keyspace"),
         (Category::Read, "read"),
         (Category::Write, "write"),
@@ -55,6 +57,7 @@ impl Category {
         (Category::Connection, "connection"),
         (Category::Transaction, "transaction"),
         (Category::Scripting, "scripting"),
+        (Category::Operate, "operate"),
     ];
 
     /// Finds a category by its name in any case.
@@ -102,6 +105,7 @@ impl Spec {
             Category::Read if self.has(READ) && !is_frame => return true,
             Category::Write if self.has(WRITE) && !is_frame => return true,
             Category::Admin | Category::Dangerous if self.has(ADMIN) => return true,
+            Category::Operate => return self.has(ADMIN) && self.name.starts_with("tombolo|"),
             Category::Blocking => return self.has(BLOCKING),
             _ => {}
         }
@@ -149,7 +153,7 @@ mod tests {
             ("watch", "fast transaction"),
             ("eval", "slow scripting"),
             ("wait", "slow connection"),
-            ("tombolo|alter", "admin slow dangerous"),
+            ("tombolo|alter", "admin slow dangerous operate"),
         ];
         for (name, categories) in cases {
             assert_eq!(of(name), categories, "{name}");

@@ -112,6 +112,14 @@ const SETTINGS: &[Setting] = &[
         }),
     },
     Setting {
+        name: "acllog-max-len",
+        get: |session| session.shared.settings.refusals.most.load(Relaxed).to_string(),
+        parse: Some(|value| {
+            let entries = between(value, 0..=MOST_ENTRIES)? as usize;
+            here(move |session| session.shared.settings.refusals.most.store(entries, Relaxed))
+        }),
+    },
+    Setting {
         name: "tracking-table-max-keys",
         get: |session| session.shared.changes.caches.most().to_string(),
         parse: Some(|value| {

@@ -42,6 +42,8 @@ pub(crate) fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     reply.array(args.len() - 2);
     for name in args.from(2) {
         match named(name) {
+            // A few bytes can ask for the same long description again and again.
+            Some(_) if reply.has_overflowed() => break,
             Some(spec) => describe(spec, reply),
             None => reply.null(),
         }
@@ -55,7 +57,11 @@ pub(crate) fn docs(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
         _ => args.from(2).filter_map(named).collect(),
     };
     reply.map(found.len());
-    found.into_iter().for_each(|spec| document(spec, reply));
+    for spec in found {
+        if !reply.has_overflowed() {
+            document(spec, reply);
+        }
+    }
     Ok(Flow::Next)
 }
 

@@ -204,6 +204,8 @@ pub(super) async fn eval_now(
     }
     // The script selected another database before its first access, so run it again there.
     if let Err(Failure::Elsewhere(number)) = replies {
+        // Opening the database would create it.
+        session.authorize_database(number)?;
         let table = session.shared.open_database(number).await?;
         session.select(Selected { table, number: Some(number) });
         replies = eval.run(session, home.number).await;

@@ -86,6 +86,26 @@ impl Spec {
         self.flags & flags != 0
     }
 
+    /// True if the command is served before the node knows the users of its cluster. These are the
+    /// commands with which clients connect, and with which operators see why the node waits.
+    pub(crate) fn works_while_joining(&'static self) -> bool {
+        const OTHERS: [&str; 8] = [
+            "info",
+            "time",
+            "role",
+            "acl|whoami",
+            "config|get",
+            "tombolo|status",
+            "tombolo|progress",
+            "tombolo|forget",
+        ];
+        let group = super::lookup::command_of(self).group;
+        matches!(group, "connection" | "transactions") && !self.has(ADMIN)
+            || self.has(LISTENING)
+            || self.name.starts_with("command")
+            || OTHERS.contains(&self.name)
+    }
+
     pub(crate) fn is_fast(&self) -> bool {
         self.has(FAST)
     }

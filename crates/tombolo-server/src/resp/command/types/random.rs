@@ -24,7 +24,7 @@ impl Request {
     /// Parses the words after the key. `more` is the option for values or scores, if there is one.
     pub(super) fn parse(args: Args<'_>, more: Option<&str>) -> Result<Request, Failure> {
         let Some(count) = args.get(2) else { return Ok(Request { count: None, with_more: false }) };
-        let count = parse_i64(count).filter(|count| *count != i64::MIN);
+        let count = Some(parse_i64(count).ok_or(Failure::NotInteger)?).filter(|it| *it != i64::MIN);
         let count = count.ok_or_else(|| Failure::other("ERR value is out of range"))?;
         let with_more = match (args.get(3), more) {
             (None, _) => false,

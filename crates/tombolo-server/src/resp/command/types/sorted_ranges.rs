@@ -31,7 +31,8 @@ impl ScoreEnd {
             [b'(', rest @ ..] => (rest, false),
             _ => (text, true),
         };
-        let score = parse_float(text);
+        // Redis reads a bound with C's `strtod`, which skips spaces and reads no text as 0.
+        let score = if text.is_empty() { Some(0.0) } else { parse_float(text.trim_ascii_start()) };
         let score = score.ok_or_else(|| Failure::other("ERR min or max is not a float"))?;
         Ok(ScoreEnd { score, is_inside })
     }

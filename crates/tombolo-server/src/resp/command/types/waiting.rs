@@ -43,7 +43,7 @@ impl Request {
             _ => (spec.keys_of(args).collect(), args.at(args.len() - 1)),
         };
         let text = "ERR timeout is not a float or out of range";
-        let seconds = parse_float(timeout).filter(|seconds| seconds.is_finite());
+        let seconds = parse_float(timeout).filter(|seconds| *seconds < f64::INFINITY);
         let seconds = seconds.ok_or_else(|| Failure::other(text))?;
         if seconds < 0.0 {
             return Err(Failure::other("ERR timeout is negative"));
@@ -167,6 +167,7 @@ pub(crate) async fn finish(
             reply.null_array();
             return Ok(());
         }
+        session.authorize_again(spec, command.args())?;
     }
 }
 
