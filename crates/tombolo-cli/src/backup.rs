@@ -62,7 +62,9 @@ fn save(args: &BackupArgs, unfinished: &Path) -> Result<u64, Failure> {
         ))
     };
     // Only the owner may read the file, because it holds the cluster's data.
-    let options = File::options().write(true).create(true).truncate(true).mode(0o600).clone();
+    let options = File::options().write(true).create_new(true).mode(0o600).clone();
+    // A leftover could have other permissions, or be a link to another file.
+    let _ = std::fs::remove_file(unfinished);
     let file = options.open(unfinished).map_err(failed)?;
     let mut out = BufWriter::with_capacity(1 << 20, file);
     let api = Api::new(&args.node.http);

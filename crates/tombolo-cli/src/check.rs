@@ -1,5 +1,6 @@
 //! `tombolo check`: access to the ports of a configuration, and its weaknesses.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -11,8 +12,8 @@ use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
-use crate::config::Config;
-use crate::text::print_line;
+use crate::config::{Config, WRONG_CONFIGURATION};
+use crate::text::{print_error, print_line};
 
 /// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
 /// be guessed over the network.
@@ -27,7 +28,9 @@ pub fn run(args: &ServeArgs) -> ExitCode {
     };
     doors(&config).iter().for_each(print_line);
     let mut weak = weaknesses(&config);
-    let has_credentials = !config.secrets.is_empty() || config.password.is_some();
+    let has_credentials = !config.secrets.is_empty()
+        || config.password.is_some()
+        || config.discovery.iter().any(|source| has_password(source));
     let settings = args.config.as_deref().filter(|_| has_credentials);
     let private = [
         settings,
@@ -36,10 +39,17 @@ pub fn run(args: &ServeArgs) -> ExitCode {
         config.acl_file.as_deref(),
     ];
     weak.extend(private.into_iter().flatten().filter_map(readable));
-    weak.extend(certificates(&config));
-    match users(&config) {
-        Ok(users) => users.iter().flat_map(AclFile::summary).for_each(print_line),
-        Err(error) => weak.push(format!("{error:#}")),
+    match certificates(&config).and_then(|ending| Ok((ending, users(&config)?))) {
+        Ok((ending, users)) => {
+            users.iter().flat_map(AclFile::summary).for_each(print_line);
+            weak.extend(ending);
+            weak.extend(users.as_ref().and_then(short_password));
+        }
+        // A node would not start with these files.
+        Err(error) => {
+            print_error(format!("{error:#}"));
+            return ExitCode::from(WRONG_CONFIGURATION);
+        }
     }
     for weakness in &weak {
         print_line(format!("weak: {weakness}"));
@@ -84,7 +94,7 @@ pub fn doors(config: &Config) -> [String; 3] {
             "what the rules of each user allow, and those of `default` without a password"
         }
         (false, _) => "everything, from this machine",
-        (true, _) if config.insecure => "everything, for everybody",
+        (true, false) if config.insecure && !has_users => "everything, for everybody",
         (true, _) if has_users => {
             "health, readiness and metrics; everything else as the rules of each user allow"
         }
@@ -92,6 +102,7 @@ pub fn doors(config: &Config) -> [String; 3] {
         (true, false) => "health, readiness and metrics; everything else from this machine",
     };
     let nodes = match (config.link_cert.is_some(), config.secrets.is_empty(), config.plain_links) {
+        _ if config.accept_no_secret => "join without a secret, too, and then unencrypted",
         (true, true, _) => "join with a certificate, over TLS",
         (true, false, _) => "join with a certificate or the secret",
         (false, true, _) => "join without a secret, unencrypted",
@@ -120,27 +131,33 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
          Use the configuration file, or TOMBOLO_PASSWORD and TOMBOLO_SECRET",
     );
     note(
+        std::env::args_os().any(|word| word.to_str().is_some_and(has_password)),
+        "the password of a database is on the command line, which every user of this machine can \
+         read. Use the configuration file, or TOMBOLO_DISCOVERY",
+    );
+    note(
         config.insecure,
         "--insecure: whoever reaches this node's ports can read, write and join. Set --password \
          and --secret instead",
     );
     note(
-        config.secrets.iter().any(|secret| secret.len() < WEAK_SECRET),
-        "a secret has fewer than 16 characters and could be guessed: `tombolo secret` prints a \
-         strong one",
+        config.secrets.iter().any(|secret| is_guessable(secret, WEAK_SECRET)),
+        "a secret has fewer than 16 characters, or few different ones, and could be guessed: \
+         `tombolo secret` prints a strong one",
     );
     note(
         config.password.as_ref().is_some_and(|password| config.secrets.contains(password)),
         "the password is also the secret, so every client can join as a node: `tombolo secret` \
          prints another one",
     );
-    let short = |password: &String| password.len() < WEAK_PASSWORD;
+    let short = |password: &String| is_guessable(password, WEAK_PASSWORD);
     note(
         clients && config.password.as_ref().is_some_and(short),
-        "the password has fewer than 12 characters: `tombolo secret` prints a strong one",
+        "the password has fewer than 12 characters, or few different ones: `tombolo secret` prints \
+         a strong one",
     );
     note(
-        nodes && config.accept_no_secret && !config.insecure,
+        nodes && config.accept_no_secret,
         "anyone who reaches the port for nodes can join: once every node has a secret, start this \
          one without --accept-no-secret",
     );
@@ -160,6 +177,27 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     weak
 }
 
+/// Returns true if a secret is shorter than `length`, or repeats a few characters.
+fn is_guessable(secret: &str, length: usize) -> bool {
+    secret.len() < length || secret.chars().collect::<BTreeSet<_>>().len() < 6
+}
+
+/// Returns true if a text has a URL with a password.
+fn has_password(text: &str) -> bool {
+    let Some((_, rest)) = text.split_once("://") else { return false };
+    rest.split_once('@').is_some_and(|(user, _)| user.contains(':')) || rest.contains("password=")
+}
+
+/// Describes the weakness of an ACL file that has a short password in plain text.
+fn short_password(file: &AclFile) -> Option<String> {
+    file.shortest_password().filter(|length| *length < WEAK_PASSWORD)?;
+    Some(
+        "a password in the ACL file has fewer than 12 characters: `tombolo secret` prints a \
+          strong one"
+            .to_owned(),
+    )
+}
+
 /// Returns a warning if other users of the machine can read a file.
 fn readable(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
@@ -168,8 +206,8 @@ fn readable(file: &Path) -> Option<String> {
     (mode & 0o044 != 0).then(|| format!("other users can read {file}: run `chmod 600 {file}`"))
 }
 
-/// Lists the certificates that are unusable or expire soon.
-fn certificates(config: &Config) -> Vec<String> {
+/// Lists the certificates that expire soon. Fails if one is unusable.
+fn certificates(config: &Config) -> anyhow::Result<Vec<String>> {
     let clients = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
     let clients = clients.map(|(file, key)| ("clients", Tls::open(file, key).map(|it| it.ends())));
     let nodes = config.link_cert.as_deref().zip(config.link_key.as_deref());
@@ -179,12 +217,10 @@ fn certificates(config: &Config) -> Vec<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let mut weak = Vec::new();
     for (whom, opened) in clients.into_iter().chain(nodes) {
-        match opened.map(|ends| CertificateStatus::list(whom, ends)) {
-            Ok(all) => weak.extend(all.iter().filter_map(|it| it.warning(now))),
-            Err(error) => weak.push(error.to_string()),
-        }
+        let all = CertificateStatus::list(whom, opened?);
+        weak.extend(all.iter().filter_map(|it| it.warning(now)));
     }
-    weak
+    Ok(weak)
 }
 
 #[cfg(test)]

@@ -117,9 +117,10 @@ pub fn bytes(count: u64) -> String {
 }
 
 /// Replaces control characters, so that text from other machines cannot send escape sequences to
-/// the terminal.
+/// the terminal, or reverse the direction of what follows.
 pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
+    let turns = |letter| matches!(letter, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
+    text.replace(|letter: char| letter.is_control() || turns(letter), "?")
 }
 
 /// Like [`printable`], and cut to at most `most` characters.

@@ -55,3 +55,32 @@ fn private_files_that_others_can_read_are_named() {
     assert_eq!(with_mode(0o640), expected);
     assert_eq!(with_mode(0o600), [""; 0]);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn secrets_leave_the_process_list_and_stay_in_force() {
+    let other = format!("--secret=other-{WORD}");
+    let one = common::Node::start("n1", &["--secret", WORD, &other, "--password", "hunter2"]);
+    one.wait_until_ready();
+    let listed = one.process.command_line();
+    assert!(listed.contains("n1") && !listed.contains(WORD) && !listed.contains("hunter2"));
+    assert!(format!("{:?}", one.call(&["get", "a"])).contains("NOAUTH"));
+    let two = common::Node::start("n2", &[&other, "--join", &one.cluster()]);
+    common::wait_until_whole(&[one, two]);
+}
+
+#[test]
+fn a_configuration_with_which_no_node_starts_is_an_error_that_shows_no_key() {
+    let key = format!("--tls-key=-----BEGIN PRIVATE KEY-----\n{WORD}");
+    let wrong: [&[&str]; 4] = [
+        &["--acl-file", "missing"],
+        &["--tls-cert", "missing", "--tls-key", "missing"],
+        &["--tls-cert", "missing", &key],
+        &["--listen", "10.0.0.1:7381", "--secret", WORD, "--accept-no-secret"],
+    ];
+    for flags in wrong {
+        let output = tombolo().arg("check").args(flags).output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{flags:?}");
+        assert!(!String::from_utf8_lossy(&output.stderr).contains(WORD));
+    }
+}

@@ -172,12 +172,17 @@ fn a_backup_is_taken_and_restored() {
 fn a_backup_to_a_full_disk_names_the_disk_and_not_the_node() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("tables.backup");
-    // The backup is written under this name first. The device is always full.
-    std::os::unix::fs::symlink("/dev/full", path.with_extension("backup.unfinished")).unwrap();
     let node = Node::start("one", &[]);
     node.wait_until_ready();
-    let (code, said) = run(&node, &["backup", path.to_str().unwrap()]);
-    assert_eq!(code, 1, "{said}");
+    // With this limit every write to a file fails, as on a full disk.
+    let output = std::process::Command::new("sh")
+        .args(["-c", r#"trap '' XFSZ; ulimit -f 0; exec "$@""#, "sh"])
+        .args([env!("CARGO_BIN_EXE_tombolo"), "backup", path.to_str().unwrap()])
+        .args(["--http", &node.http()])
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{said}");
     assert!(said.contains("cannot write"), "{said}");
     assert!(!path.exists());
 }

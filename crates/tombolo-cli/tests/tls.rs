@@ -187,3 +187,35 @@ fn half_a_certificate_is_refused_with_a_clear_error() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("--tls-cert and --tls-key belong together"), "{error}");
 }
+
+#[test]
+fn a_new_authority_shuts_out_a_node_that_is_linked_already() {
+    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let [first, second, stolen] = folders.each_ref().map(tempfile::TempDir::path);
+    let files = ["n.pem", "n-key.pem", "ca.pem"];
+    let copy = |from: &Path, to: &Path| {
+        files.iter().for_each(|file| _ = std::fs::copy(from.join(file), to.join(file)).unwrap());
+    };
+    for folder in [first, second] {
+        assert!(certs(folder, &["init"]) && certs(folder, &["issue", "n"]));
+    }
+    copy(first, stolen);
+    let start = |name, folder: &Path, more: &[&str]| {
+        let [own, key, authority] = files.map(|file| folder.join(file).display().to_string());
+        let flags = ["--link-cert", &own, "--link-key", &key, "--link-ca", &authority];
+        Node::start(name, &[&flags, more].concat())
+    };
+    let one = start("n1", first, &[]);
+    one.wait_until_ready();
+    let join = ["--join", &one.cluster()];
+    let nodes = [start("n2", first, &join), start("thief", stolen, &join), one];
+    common::wait_until_whole(&nodes);
+    copy(second, first);
+    let peers = |node: &Node| {
+        let links = node.status().map(|status| status.links).unwrap_or_default();
+        links.into_iter().map(|link| link.peer).collect::<Vec<_>>()
+    };
+    wait_until("only the honest nodes are linked", || {
+        peers(&nodes[0]) == ["n1"] && peers(&nodes[2]) == ["n2"]
+    });
+}

@@ -73,6 +73,9 @@ impl Config {
                 credential: "secret",
             });
         }
+        if is_open(self.listen) && self.accept_no_secret {
+            return Err(ConfigError::AcceptsAnyone(self.listen));
+        }
         Ok(())
     }
 
@@ -124,6 +127,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Error in the configuration. The node was not started.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    /// Nodes without a secret are accepted beyond the loopback interface.
+    #[error(
+        "--accept-no-secret: anyone who reaches {0} could join as a node. Add --insecure until \
+         every node has a secret"
+    )]
+    AcceptsAnyone(SocketAddr),
     /// A value that its key does not accept.
     #[error("{origin}: {value} is not accepted. Accepted is {accepted}")]
     Wrong {

@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::RangeInclusive;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::{env, fmt, process};
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
@@ -12,6 +13,9 @@ use super::{ConfigError, Origin, SETTINGS, Setting};
 /// values may contain any character, so no separator would be safe.
 const NUMBERED: [&str; 2] = ["secret", "discovery"];
 const NUMBERS: RangeInclusive<usize> = 2..=8;
+
+/// Settings whose values may contain a password.
+const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
 
 /// The texts given for each setting: several for a repeated flag and for a list in the file, else
 /// one.
@@ -25,6 +29,53 @@ impl fmt::Debug for Flags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.keys()).finish()
     }
+}
+
+impl Flags {
+    /// Takes secrets out of the process list: the process executes itself again, with these flags
+    /// as environment variables, which other users cannot read. Returns if there is nothing to
+    /// hide, or if that fails.
+    pub fn hide_secrets(&self) {
+        // An invalid value stays where it is, so that its error names the flag.
+        let is_valid = |name: &str, value: &String| match name {
+            "discovery" => tombolo_discovery::parse(value).is_ok(),
+            _ => !value.is_empty(),
+        };
+        let secret = |name| {
+            let (name, values) = self.0.get_key_value(name)?;
+            let fits = values.len() <= *NUMBERS.end() && values.iter().all(|it| is_valid(name, it));
+            fits.then_some((name, values))
+        };
+        let secrets: Vec<_> = CONFIDENTIAL.into_iter().filter_map(secret).collect();
+        let Some(program) = env::current_exe().ok().filter(|_| !secrets.is_empty()) else { return };
+        let mut again = process::Command::new(program);
+        let mut words = env::args_os();
+        again.arg0(words.next().unwrap_or_default());
+        while let Some(word) = words.next() {
+            let text = word.to_string_lossy();
+            let flag = text.strip_prefix("--").and_then(|flag| flag.split('=').next());
+            if !secrets.iter().any(|(name, _)| flag == Some(name)) {
+                again.arg(&word);
+            } else if !text.contains('=') {
+                // The value is the next word.
+                words.next();
+            }
+        }
+        for (name, values) in secrets {
+            // A flag overrides all variables of its setting.
+            variables_of(name).for_each(|variable| _ = again.env_remove(variable));
+            again.envs(variables_of(name).zip(values));
+        }
+        // After a failure the secrets stay on the command line, and the log warns of that.
+        let _ = again.exec();
+    }
+}
+
+/// Returns the names of the environment variables of a setting, in the order of their values.
+fn variables_of(setting: &'static str) -> impl Iterator<Item = String> {
+    let first = variable_of(setting);
+    let more = NUMBERS.filter(move |_| NUMBERED.contains(&setting));
+    std::iter::once(first.clone()).chain(more.map(move |number| format!("{first}_{number}")))
 }
 
 impl FromArgMatches for Flags {
@@ -92,12 +143,7 @@ impl Sources {
     ) -> Result<Self, ConfigError> {
         // Many tools can only set a variable to the empty string, not unset it.
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let values = |setting| -> Vec<String> {
-            let first = variable_of(setting);
-            let more = NUMBERS.filter(|_| NUMBERED.contains(&setting));
-            let more = more.map(|number| format!("{first}_{number}"));
-            std::iter::once(first.clone()).chain(more).filter_map(|name| variable(&name)).collect()
-        };
+        let values = |setting| variables_of(setting).filter_map(|name| variable(&name)).collect();
         let variables = written(values);
         let named = || variable("TOMBOLO_CONFIG").map(PathBuf::from);
         let path = path.map(Path::to_owned).or_else(named);
@@ -147,8 +193,9 @@ fn parse<T>(texts: &[String], origin: Origin, value: &Value<T>) -> Result<T, Con
         Parse::Each(parse) => parse(texts),
     };
     parsed.ok_or_else(|| {
-        // A URL that was given to the wrong setting may contain a password.
-        let may_be_secret = value.is_confidential || joined.contains('@');
+        // A URL with a password, or a private key, may have been given to the wrong setting.
+        let may_be_secret =
+            value.is_confidential || joined.contains('@') || joined.contains("-----BEGIN");
         let shown =
             if may_be_secret { "the given value".to_owned() } else { format!("`{joined}`") };
         ConfigError::Wrong { origin, value: shown, accepted: value.accepted }

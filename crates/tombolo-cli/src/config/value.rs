@@ -181,8 +181,8 @@ pub(super) const FOLDER: Value<PathBuf> = Value {
 
 pub(super) const FILE: Value<PathBuf> = Value {
     placeholder: "FILE.pem",
-    accepted: "the path of a file",
-    parse: Parse::One(folder),
+    accepted: "the path of a file, not its content",
+    parse: Parse::One(|text| folder(text).filter(|_| !text.contains("-----BEGIN"))),
     is_confidential: false,
 };
 

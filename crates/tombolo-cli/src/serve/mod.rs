@@ -37,6 +37,8 @@ const TASKS_END_WITHIN: Duration = Duration::from_millis(200);
 
 /// Runs `tombolo serve`.
 pub fn run(args: &ServeArgs) -> ExitCode {
+    // This comes first, because a configuration from a pipe can be read only once.
+    args.settings.hide_secrets();
     let config = match Config::read_or_report(args.config.as_deref(), &args.settings) {
         Ok(config) => config,
         Err(status) => return status,
@@ -205,6 +207,9 @@ async fn start(config: &Config, started_after: u64) -> anyhow::Result<Node> {
     {
         builder = builder.certificate(certificate, key, authority);
     }
+    if config.insecure {
+        builder = builder.insecure();
+    }
     if config.plain_links {
         builder = builder.plain_links();
     }
@@ -249,7 +254,7 @@ impl Servers {
         if let Some(tls) = &tls {
             let tls = tls.clone();
             let shutdown = shutdown.clone();
-            tokio::spawn(async move { tls.follow(shutdown).await });
+            tokio::spawn(async move { tls.follow(shutdown, || {}).await });
         }
         let settings = resp::Settings {
             ack_latencies: Arc::clone(&ack_latencies),
