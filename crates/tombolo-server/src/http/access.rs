@@ -25,7 +25,8 @@ use crate::resp::acl::{AclFile, DEFAULT_USER, Log, User, Users};
 const PUBLIC: [&str; 3] = ["/health", "/ready", "/metrics"];
 
 /// Pause after a wrong password, which limits the speed of guessing.
-const GUESS_PAUSE: Duration = Duration::from_millis(100);
+// A fuzzer would spend all its time in this pause.
+const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
 
 /// Address of the client, which [`accept`](super::accept) adds to every request.
 #[derive(Clone, Copy)]

@@ -129,7 +129,8 @@ pub(crate) fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Delay after a wrong password, which limits a connection to ten guesses per second.
-const GUESS_PAUSE: Duration = Duration::from_millis(100);
+// A fuzzer would spend all its time in this pause.
+const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
 
 /// Logs a wrong password, and refuses the login after a delay.
 pub(crate) async fn refuse_login(session: &Session) -> Result<(), Failure> {
