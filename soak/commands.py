@@ -1,6 +1,6 @@
 """Random commands on keys of every type, each with the reply that the rules of merges.py expect.
 
-A command returns its words and the reply, and changes the island as the nodes should.
+A command returns its words and the reply, and applies the command to the model of the island.
 """
 
 from merges import unique
@@ -9,7 +9,7 @@ FIELDS = ["a", "b", "c", "d", "e", "f"]
 
 
 def some_end(random, now):
-    """A time in whole milliseconds at which a key expires: mostly in some hours."""
+    """Returns a random expiry time in whole milliseconds, usually a few hours ahead."""
     seconds = random.randrange(3, 8) if random.random() < 0.2 else 10_000 + next(unique)
     return int((now + seconds) * 1000)
 

@@ -1,7 +1,7 @@
 """Random commands of every type on the islands of a cluster, and a comparison after each change of
-the islands: all nodes must hold what docs/types.md promises.
+the islands: the data on every node must follow the rules of docs/types.md.
 
-Commands are sent one after the other, so it is known what each of them saw.
+Commands are sent one after the other, so the causal context of each command is known.
 """
 
 import collections
@@ -26,7 +26,7 @@ return replies"""
 
 
 class Wrong(Exception):
-    """The nodes hold something that the rules do not allow."""
+    """The data on the nodes violates the merge rules."""
 
 
 def connect(port):
@@ -37,7 +37,7 @@ def connect(port):
 
 
 class Islands:
-    """The nodes in their islands, and what each island must hold."""
+    """The nodes in their islands, and the expected content of each island."""
 
     def __init__(self, nodes, random):
         self.nodes, self.random = nodes, random
@@ -124,8 +124,8 @@ class Islands:
                 raise Wrong(f"{words} on n{node + 1} replied {found}, not {reply}\n{self.tell(keys)}")
 
     def send(self, node, commands):
-        """Sends one command, or several as a transaction or script. Returns the replies, or for
-        each the error that leaves its outcome open."""
+        """Sends one command, or several as a transaction or script. Returns the replies. If
+        the outcome is uncertain, returns the error once for each command."""
         commands = [[str(word) for word in words] for words in commands]
         client = self.clients[node]
         deadline = time.monotonic() + 30
@@ -151,7 +151,7 @@ class Islands:
     # Comparison.
 
     def settle(self, event):
-        """Waits until the nodes of each island are linked and equal, and checks what they hold."""
+        """Waits until the nodes of each island are linked and equal, then checks their content."""
         self.event = event
         wait_for(self.are_linked, f"the islands are linked after this: {event}")
         for group, island in self.groups:
@@ -170,7 +170,7 @@ class Islands:
                    for group, _ in self.groups for node in group)
 
     def check(self, group, island):
-        """Compares the keys on each node of an island with what it must hold."""
+        """Compares the keys on each node of an island with the expected content."""
         island.now = time.time()
         found = [self.content(node) for node in group]
         for key in KEYS:
@@ -213,8 +213,8 @@ class Islands:
                 for key, type, expiry in zip(KEYS, types, expiries)}
 
     def clean(self, group, island):
-        """Deletes keys whose content is not known, and those that two types claim. Nothing of them
-        may come back."""
+        """Deletes keys whose content is not known, and keys with entries of two types. The deleted
+        data must not reappear."""
         for key in KEYS:
             island.resolve(key)
             types = {entry.type for entry in island.shown(key)}
@@ -230,8 +230,8 @@ class Islands:
 
 
 def differs(island, key, type, expiry, content, size):
-    """The difference between what a node shows under a key and what it must hold, or None. Takes
-    over from the node whatever the rules leave open."""
+    """Returns the difference between a key's actual and expected content, or None. Where the
+    rules allow several outcomes, the model adopts the node's outcome."""
     if type != (island.type_of(key) or "none"):
         return f"it must be a {island.type_of(key)}"
     if type == "none":
@@ -255,7 +255,7 @@ def differs(island, key, type, expiry, content, size):
 
 
 def in_places(island, key, elements):
-    """The elements of a list by their places. None if one is not expected, or there twice."""
+    """Maps list elements to their places. Returns None for an unexpected or duplicate element."""
     places = {value: entry.member for entry in island.entries(key, "list")
               for value in [entry.value]}
     if len(set(elements)) < len(elements) or not set(elements) <= places.keys():
@@ -264,7 +264,7 @@ def in_places(island, key, elements):
 
 
 def run(nodes, random, until):
-    """Splits, joins and restarts the nodes under commands until a time."""
+    """Splits, joins and restarts the nodes while sending commands, up to the deadline `until`."""
     islands = Islands(nodes, random)
     while time.monotonic() < until:
         islands.some_commands()

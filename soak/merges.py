@@ -1,7 +1,7 @@
 """The rules of docs/types.md: an observed-remove set of entries for each key.
 
-Each island has the entries that it holds, and all that it has ever seen. When two islands join,
-an entry stays unless one of them has seen it and holds it no more.
+Each island tracks its live entries and all entries that it has ever seen. When two islands join,
+an entry survives unless one island has seen and removed that entry.
 """
 
 import dataclasses
@@ -19,8 +19,8 @@ unique = itertools.count(1)
 
 @dataclasses.dataclass(eq=False)
 class Entry:
-    """One write. `member` is a field, a member, or the place of a list's element. The value of a
-    lifetime is the end of earlier collections under the key."""
+    """One write. `member` is a field, a member, or the place of a list's element. In a lifetime
+    entry, `value` is the time at which earlier collections under the key expired."""
     type: str
     member: object
     value: object
@@ -41,14 +41,14 @@ def rank(entry):
 
 
 def latest_of(entries):
-    """The entries that may be the latest, mostly one."""
+    """Returns the entries that could be the latest. Usually there is only one."""
     latest = max(entries, key=rank, default=None)
     return [entry for entry in entries if entry.time >= latest.time - CLOSE
             and (entry.time != latest.time or entry.renewed >= latest.renewed - CLOSE)]
 
 
 class Island:
-    """What the nodes of one island hold. Times are in seconds."""
+    """The expected content of the nodes of one island. Times are in seconds."""
 
     def __init__(self):
         self.now = 0
@@ -60,7 +60,7 @@ class Island:
         self.orders = {}
 
     def copy(self):
-        """The same content, for the other side of a split."""
+        """Returns a copy of the content, for the other side of a split."""
         other = Island()
         other.held = {key: list(entries) for key, entries in self.held.items()}
         other.seen = set(self.seen)
@@ -68,7 +68,7 @@ class Island:
 
     @staticmethod
     def joined(islands):
-        """What all nodes hold once the islands have met."""
+        """Returns the expected content after the islands have merged."""
         whole = islands[0].copy()
         deleted = set().union(*(island.deleted for island in islands))
         for other in islands[1:]:
@@ -85,7 +85,7 @@ class Island:
     # Reads.
 
     def cutoff(self, key):
-        """Members that were written before this time are over."""
+        """Returns the key's cutoff time. Members written before that time have expired."""
         latest = max(self.lifetimes(key), key=lambda entry: entry.time, default=None)
         if latest is None:
             return 0
@@ -118,11 +118,11 @@ class Island:
                 if entry.type == type and (member is None or entry.member == member)]
 
     def members(self, key, type):
-        """Names of the members, without doubles and in the order of a list."""
+        """Names of the members, without duplicates and in list order."""
         return list(dict.fromkeys(entry.member for entry in self.entries(key, type)))
 
     def candidates(self, key, type, member):
-        """The entries that may be the latest of a member, mostly one, and what readers see then."""
+        """Maps each entry that could be a member's latest to the value that readers would see."""
         entries = self.entries(key, type, member)
         total = sum(entry.value for entry in entries if entry.is_increment)
         written = [entry for entry in entries if not entry.is_increment]
@@ -136,7 +136,7 @@ class Island:
         return self.values(key, type, member)[0]
 
     def expiries(self, key):
-        """All times at which the key may expire: mostly one."""
+        """All times at which the key may expire. Usually there is only one."""
         written = [entry for entry in self.entries(key, "string") if not entry.is_increment]
         written = written or self.lifetimes(key)
         return {entry.expires for entry in latest_of(written)} or {None}
@@ -149,7 +149,7 @@ class Island:
         self.seen.add(entry)
 
     def remove(self, key, type=None, member=None):
-        """Deletes a member, or all that readers see under the key."""
+        """Deletes a member, or all visible entries of the key."""
         strings = [entry for entry in self.entries(key, "string") if not entry.is_increment]
         if type is None and strings:
             latest = max(strings, key=rank)
@@ -157,18 +157,18 @@ class Island:
         self.take(key, type, member)
 
     def take(self, key, type=None, member=None):
-        """Takes away what a write replaces."""
+        """Removes the entries that a write replaces."""
         gone = [entry for entry in self.shown(key)
                 if type is None or (entry.type, entry.member) == (type, member)]
         self.held[key] = [entry for entry in self.held.get(key, []) if entry not in gone]
 
     def set(self, key, value, time, expires=None):
-        """Writes a string in the place of whatever is there."""
+        """Writes a string, replacing the key's content."""
         self.take(key)
         self.add(key, Entry("string", "", value, time, expires=expires))
 
     def put(self, key, type, member, value, time, at=None):
-        """Writes a member in the place of what was there, a new one at an index."""
+        """Overwrites a member, or inserts a new member at the index `at`."""
         held = self.held.get(key, [])
         at = next((at for at, entry in enumerate(held)
                    if (entry.type, entry.member) == (type, member)), at)
@@ -190,7 +190,7 @@ class Island:
         return any(entry.is_increment for entry in self.entries(key, "string"))
 
     def begin(self, key, time):
-        """A collection that begins anew does not expire with an earlier one."""
+        """Starts a new collection, which does not inherit the expiry of an earlier one."""
         if self.type_of(key) is None and self.expiries(key) != {None}:
             self.live_until(key, None, time)
 
@@ -225,20 +225,20 @@ class Island:
     # Outcomes that the rules leave open, adopted from the nodes.
 
     def choose(self, key, type, member, shown):
-        """Of several values that were written at the same time the nodes show this one."""
+        """Records which of several simultaneous values the nodes show."""
         others = [entry for entry, value in self.candidates(key, type, member).items()
                   if str(value) != shown]
         self.held[key] = [entry for entry in self.held[key] if entry not in others]
 
     def resolve(self, key):
-        """Once all nodes have them, the latest of several strings deletes the others."""
+        """Keeps only the latest of several sibling strings, once all nodes have them."""
         strings = [entry for entry in self.entries(key, "string") if not entry.is_increment]
         latest = max(strings, key=rank, default=None)
         self.held[key] = [entry for entry in self.held.get(key, [])
                           if entry is latest or entry not in strings]
 
     def take_order(self, key, order):
-        """Returns a problem if the order of a list breaks that of an island that it comes from."""
+        """Returns a problem if a merged list contradicts the order on one of the merged islands."""
         for earlier in self.orders.pop(key, []):
             earlier = [place for place in earlier if place in order]
             if earlier != [place for place in order if place in earlier]:

@@ -8,7 +8,7 @@ import urllib.request
 
 
 def wait_for(holds, what, seconds=60):
-    """How long it took, in seconds."""
+    """Waits until `holds()` is true. Returns the time waited, in seconds."""
     start = time.monotonic()
     while not holds():
         if time.monotonic() - start > seconds:
@@ -60,7 +60,7 @@ class Nodes:
         self.http(other, f"/api/v1/drills/cut?peer=n{one + 1}", "POST")
 
     def heal(self, node):
-        """Ends the cuts of one node. Those that others have made from it stay."""
+        """Heals the links that this node has cut. Cuts made by other nodes stay."""
         self.http(node, "/api/v1/drills/heal", "POST")
 
     def http(self, node, path, method="GET"):

@@ -1,6 +1,6 @@
 """The longest PING of a node while it works on a whole table, beside that of an idle Redis server.
 
-Whatever the machine itself does to both of them shows in the second column.
+The second column shows the delays that the machine itself causes for both servers.
 """
 
 import argparse
@@ -40,7 +40,7 @@ def command(*words):
 
 
 def fill(keys, *options, write=("SET",)):
-    """Writes so many keys, or fields, to the first node."""
+    """Writes the given number of keys, or fields, to the first node."""
     with connect(port(0, "resp")) as client:
         replies = client.makefile("rb")
         for start in range(0, keys, 1000):
@@ -51,7 +51,7 @@ def fill(keys, *options, write=("SET",)):
 
 
 class Pings(threading.Thread):
-    """Sends a PING each 5 ms and keeps the longest time that one took."""
+    """Sends a PING every 5 ms and records the highest latency."""
 
     def __init__(self, number):
         super().__init__(daemon=True)
@@ -107,7 +107,7 @@ class Cluster:
             process.wait()
 
     def lost_links(self):
-        """What the nodes logged of peers that they did not hear."""
+        """Returns the log messages about peers that went silent."""
         logs = [os.path.join(self.folder, f"n{node}.log") for node in range(3)]
         lines = [line for log in logs for line in open(log, errors="replace")]
         return [line.strip() for line in lines if "nothing was heard" in line]
@@ -126,7 +126,7 @@ def until_empty():
 
 
 def measure(what, work):
-    """Runs `work` and prints the longest PING meanwhile. Returns whether it was short enough."""
+    """Runs `work` and prints the longest PING meanwhile. Returns true if within the limit."""
     ours, theirs, begun = Pings(port(0, "resp")), Pings(REDIS), time.monotonic()
     ours.start()
     theirs.start()

@@ -1,7 +1,7 @@
 """Runs programs against a Redis server, and against three nodes of which one is killed in between.
 
-What a program prints must be the same both times. The connections to Redis are broken at the same
-moment, because libraries have ways of their own to deal with that.
+A program's output must be the same in both runs. The connections to Redis are broken at the same
+point, because each library handles a lost connection in its own way.
 """
 
 import argparse
@@ -62,7 +62,7 @@ class Nodes:
         return subprocess.Popen([self.binary, "serve", *options], stdout=log, stderr=log)
 
     def configuration(self):
-        """Takes the recipe out of the page, and gives it the ports of these nodes."""
+        """Extracts the HAProxy configuration from the page and fills in these nodes' ports."""
         recipe = re.search(r"```haproxy\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
         recipe = recipe.replace("*:6379", "%s:%d" % BALANCER)
         for node in range(3):
@@ -108,8 +108,8 @@ def give_name(folder):
 
 
 def run(command, server, nodes, name, in_between):
-    """The lines that a program prints. Calls `in_between` when it pauses. `nodes` are for programs
-    that take a list of addresses in the place of `server`."""
+    """Runs a program and returns its output lines. Calls `in_between` when the program pauses.
+    `nodes` is for programs that take a list of addresses instead of `server`."""
     addresses = {"SERVER": server[0], "NODES": ",".join("%s:%d" % node for node in nodes)}
     process = subprocess.Popen([*command, str(server[1]), name], cwd=PROBES, text=True,
                                env=os.environ | addresses, stdin=subprocess.PIPE,
@@ -131,7 +131,7 @@ def run(command, server, nodes, name, in_between):
 
 
 def judge(expected, found):
-    """The result in words, by what a program printed with Redis and with Tombolo."""
+    """Compares a program's output with Redis and with Tombolo. Returns the verdict as text."""
     repeated = sum(int(line.split()[1]) for line in found if line.startswith("REPEATED"))
     expected, found = ([line for line in lines if not line.startswith("REPEATED")]
                        for lines in (expected, found))
@@ -154,7 +154,7 @@ def missing_commands():
 
 
 def break_connections():
-    """Does to the clients of Redis what the death of a node does to those of Tombolo."""
+    """Disconnects the clients of Redis, as killing a node disconnects those of Tombolo."""
     for kind in ("normal", "pubsub"):
         redis_cli(REDIS, "client", "kill", "type", kind)
 

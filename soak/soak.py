@@ -1,7 +1,7 @@
 """Three real nodes under nine writers, killed, cut and healed in turn.
 
-Each writer has keys of its own and writes one after the other, so what a key must hold in the end
-is known: what was acknowledged last, or a later attempt that got no answer.
+Each writer has its own keys and writes sequentially, so the final value of each key is known.
+That value is the last acknowledged write, or a later attempt that got no answer.
 """
 
 import argparse
@@ -45,7 +45,7 @@ def equal(nodes):
 
 
 class Writers:
-    """What was written, and what of it was acknowledged."""
+    """The writers, and a record of their attempted and acknowledged writes."""
 
     def __init__(self, nodes):
         self.nodes = nodes
@@ -89,7 +89,7 @@ class Writers:
         self.writes += 1
 
     def check(self, after):
-        """Every node holds what it must, and all hold the same."""
+        """Checks that every node has the expected values, and that all nodes are equal."""
         self.paused.set()
         wait_for(lambda: all(self.idle), "the writers pause")
         wait_for(self.nodes.whole, "the cluster is whole")

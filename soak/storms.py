@@ -1,5 +1,5 @@
-"""Clients on all nodes that write while nodes are killed and cut off, and what must be there after
-each fault. A command that got no answer may have been carried out, or not.
+"""Clients write on all nodes while nodes are killed and cut off. The data is checked after each
+fault. A command that got no answer may or may not have been executed.
 """
 
 import collections
@@ -100,7 +100,7 @@ class Storm:
             time.sleep(0.01)
 
     def audit(self, client):
-        """Checks that readers see no part of a transfer."""
+        """Checks that readers never see a partial transfer."""
         try:
             found = client.execute_command("MGET", "account:1", "account:2")
         except redis.RedisError:

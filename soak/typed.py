@@ -18,7 +18,7 @@ TURN = 2
 
 
 def turn(binary, count, run):
-    """Runs a part on new nodes. Returns true if it found nothing, and all nodes ended in order."""
+    """Runs one part on new nodes. Returns true if it passed and all nodes exited cleanly."""
     with tempfile.TemporaryDirectory(prefix="tombolo-types-") as folder:
         nodes = Nodes(binary, folder, BASE, count)
         try:

@@ -1,4 +1,4 @@
-"""What the programs of Python print, and where they wait until a node was killed."""
+"""Helpers for the Python programs: printing results, and waiting until a node is killed."""
 
 import os
 import sys
@@ -16,8 +16,8 @@ paused = False
 
 
 def program(name, package=None):
-    """Registers a program under the name that docs/programs.md shows. `package` is the one that it
-    shows the version of, if it has another name."""
+    """Registers a program under the name that docs/programs.md shows. `package` names the package
+    whose version is shown, if that differs from the program's name."""
     def register(function):
         programs[name] = function
         packages[name] = package or name

@@ -1,4 +1,4 @@
-"""Caches, sessions and rate limits of Python."""
+"""Caches, sessions and rate limits in Python libraries."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Clients, locks, messages and queues of Python."""
+"""Clients, locks, messages and queues in Python libraries."""
 
 import asyncio
 import time
