@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_keeps_the_expiry_and_is_bounded() {
+    fn an_append_keeps_the_expiry_and_respects_the_size_limit() {
         let append = |bytes: &str| Edit::Append(bytes.as_bytes().into());
         let done = decide(&append("cd"), &Expect::Anything, Some("ab"));
         let Decision::Put { value, expires, .. } = &done else { panic!("{done:?}") };
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_leader_refuses_what_grows() {
+    fn a_full_leader_refuses_writes_that_need_more_memory() {
         let full = Room { most: 20, may_grow: false };
         let dot = Dot { origin: Incarnation(1), seq: 1 };
         let entry = EntryRef {

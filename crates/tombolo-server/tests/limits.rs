@@ -87,7 +87,7 @@ fn a_pop_whose_reply_is_too_large_takes_nothing() {
 }
 
 #[test]
-fn nor_does_it_in_a_transaction() {
+fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
     let server = Server::start(Settings::default());
     expect_nothing_lost(&mut server.connect(), 9 << 20, |client, pop| {
         client.ask("multi", "+OK|");

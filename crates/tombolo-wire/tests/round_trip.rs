@@ -92,7 +92,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_published_and_who_subscribes_is_unchanged(
+    fn published_messages_and_subscriber_counts_round_trip(
         topic in bytes(),
         message in bytes(),
         pattern in any::<bool>(),

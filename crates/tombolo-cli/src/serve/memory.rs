@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_taken_of_what_is_granted() {
+    fn a_percentage_limit_is_a_share_of_the_available_memory() {
         let granted = granted();
         assert!(granted > LITTLE);
         assert_eq!(limit(MaxMemory::Share(50)), Some(granted / 100 * 50));

@@ -100,7 +100,7 @@ default  set   last_writer_wins  keep        auto   noeviction    -      0
 }
 
 #[test]
-fn a_change_of_the_secret_is_told_with_how_far_it_is() {
+fn a_change_of_the_secret_is_reported_with_its_progress() {
     let mut view = view();
     view.secrets = 2;
     let ready = "2 secrets are accepted: every linked node knows the new one, the old one can go";

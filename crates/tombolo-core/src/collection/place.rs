@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_an_inserted_element_is_found_whoever_inserted_it() {
+    fn the_number_of_an_element_inserted_by_another_origin_is_found() {
         let mut list = List::default();
         "ad".chars().for_each(|element| list.push(ME, true, element));
         let names: Vec<Vec<u8>> = list.0.into_keys().collect();

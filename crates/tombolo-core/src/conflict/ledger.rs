@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_turns_out_to_have_been_seen_was_no_conflict() {
+    fn retracting_the_only_losing_value_removes_the_conflict() {
         let mut ledger = Ledger::new(5_000);
         ledger.note(conflict(2, 1, 10));
         ledger.retract(entry(2, 10).dot);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_does_not_take_along_what_was_not() {
+    fn retracting_one_losing_value_keeps_the_others() {
         let mut ledger = Ledger::new(5_000);
         let mut two = conflict(3, 1, 10);
         two.lost.push(entry(2, 10));

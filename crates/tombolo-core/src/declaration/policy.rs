@@ -225,7 +225,7 @@ mod tests {
     use alloc::format;
 
     #[test]
-    fn every_policy_is_read_as_it_is_shown() {
+    fn every_policy_round_trips_through_text() {
         for text in [
             "last_writer_wins",
             "newest",
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_policy_is_told_with_those_there_are() {
+    fn the_error_for_an_invalid_policy_lists_the_valid_ones() {
         for text in [
             "",
             "lww",

@@ -33,7 +33,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_beyond_a_base_restores_the_whole_on_it(a in vector(), base in vector()) {
+    fn joining_the_difference_equals_joining_the_whole_vector(a in vector(), base in vector()) {
         let beyond = a.beyond(&base);
         prop_assert_eq!(joined(&base, &beyond), joined(&base, &a));
         prop_assert!(beyond.iter().all(|(o, seq)| seq > base.reach(o) && seq == a.reach(o)));
@@ -41,7 +41,7 @@ proptest! {
     }
 
     #[test]
-    fn a_vector_includes_what_covers_no_dot_more(a in vector(), b in vector()) {
+    fn a_vector_includes_another_that_covers_no_further_dot(a in vector(), b in vector()) {
         let by_dots = dots().all(|dot| !b.covers(dot) || a.covers(dot));
         prop_assert_eq!(a.includes(&b), by_dots);
         prop_assert_eq!(a.includes(&b), joined(&a, &b) == a);
@@ -54,7 +54,7 @@ proptest! {
     }
 
     #[test]
-    fn what_changed_restores_the_vector_on_what_it_changed_from(a in vector(), base in vector()) {
+    fn applying_the_changes_to_their_base_restores_the_vector(a in vector(), base in vector()) {
         let changes = a.changes_from(&base);
         prop_assert_eq!(base.with_changes(&changes), a.clone());
         prop_assert_eq!(changes.is_empty(), a == base);

@@ -19,7 +19,7 @@ fn told(replica: &Replica, after: u64) -> Vec<(ChangeKind, Vec<u8>)> {
 }
 
 #[test]
-fn each_change_is_called_what_it_is() {
+fn each_change_is_reported_with_the_right_kind() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     here.write(NOW, b"k", put(b"unwatched"));
     assert_eq!(here.table.changes_since(0, 1), Err(TooOld), "nobody watched");
@@ -85,7 +85,7 @@ fn the_end_of_an_expired_value_is_told_as_its_delete() {
 }
 
 #[test]
-fn what_is_not_kept_any_more_is_not_taken_for_nothing() {
+fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
     let head = here.table.watch();
     let large = vec![0; Limits::default().feed_bytes / 4];

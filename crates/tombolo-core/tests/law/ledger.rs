@@ -62,7 +62,7 @@ proptest! {
 
     /// Of what comes by ops: a sync does not tell what the writers had seen.
     #[test]
-    fn what_a_writer_had_seen_is_not_noted_in_the_end(
+    fn overwritten_values_do_not_stay_in_the_ledger(
         history in history(any_setup()),
         turns in turns(),
     ) {

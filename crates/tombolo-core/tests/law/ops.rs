@@ -114,7 +114,7 @@ proptest! {
 
     /// Rule 10: whenever a node learns that an owner was superseded.
     #[test]
-    fn what_superseded_owners_wrote_goes_everywhere_whenever_that_is_learned(
+    fn records_of_superseded_owners_are_removed_in_any_order_of_events(
         history in history(Just(Setup::hiding())),
         turns in turns(),
         others in turns(),

@@ -105,7 +105,7 @@ fn another_key_value_or_expiry_under_the_same_dot_is_told() {
 }
 
 #[test]
-fn what_is_deleted_leaves_nothing_in_the_fingerprint() {
+fn a_deleted_value_leaves_no_trace_in_the_fingerprint() {
     let [mut writer, _] = pair(|_, _| ());
     writer.write(NOW, KEY, Change::Delete).unwrap();
     assert_eq!(writer.fingerprint(), 0);

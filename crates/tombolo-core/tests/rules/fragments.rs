@@ -50,7 +50,7 @@ fn notices(effects: &[Effect]) -> Vec<&Notice> {
 }
 
 #[test]
-fn whoever_hears_of_one_fragment_makes_all() {
+fn a_node_that_hears_of_one_fragment_creates_all_fragments() {
     let mut node = linked();
     let effects = hears(&mut node, 2, &three(), &Epochs::default());
     let made = &node.tables().made;

@@ -202,7 +202,7 @@ fn a_time_in_the_future_never_settles() {
 }
 
 #[test]
-fn what_is_no_file_is_an_error_that_names_it() {
+fn a_path_that_is_not_a_file_is_named_in_the_error() {
     let directory = tempfile::tempdir().unwrap();
     let error = File::new(directory.path()).nodes().unwrap_err();
     assert!(matches!(&error, DiscoveryError::NotAFile { path } if path == directory.path()));

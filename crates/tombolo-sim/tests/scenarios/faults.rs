@@ -91,7 +91,7 @@ fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
 
 /// The leader carries out an atomic operation for the node that asked, which owns the record.
 #[test]
-fn what_a_leader_wrote_for_a_node_belongs_to_that_node() {
+fn a_record_that_a_leader_wrote_for_a_node_belongs_to_that_node() {
     scenario(
         3,
         "declare policy=newest owner_down=hide
@@ -202,7 +202,7 @@ fn a_write_does_not_replace_what_is_hidden() {
 /// Regression: a local write kept a hidden record. Every other node removed the record, because it
 /// was older and from an epoch in which the last writer won.
 #[test]
-fn what_is_hidden_of_a_last_writer_wins_epoch_goes_with_a_newer_write() {
+fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_epoch() {
     scenario(
         2,
         "start all

@@ -55,7 +55,7 @@ fn nothing_passes_between_islands_until_somebody_approves() {
 }
 
 #[test]
-fn who_joins_another_island_does_not_lead_both_at_once() {
+fn a_leader_that_joins_another_island_does_not_lead_both_immediately() {
     split(
         "policy=newest merge=hold",
         "wait 2000
@@ -211,7 +211,7 @@ fn a_node_that_is_not_filled_has_no_side_to_choose() {
 /// Regression: an attachment was forgotten if it arrived before the peer was joined. After an
 /// overflow, the dropped ops then counted as acknowledged.
 #[test]
-fn what_was_dropped_before_a_peer_joined_is_not_acknowledged() {
+fn ops_dropped_before_a_peer_joined_are_not_acknowledged() {
     scenario(
         2,
         "declare policy=yield_island

@@ -54,7 +54,7 @@ fn a_pause_gives_up_the_sync_under_way_and_asks_again_afterwards() {
 }
 
 #[test]
-fn what_expires_during_a_pause_is_swept_after_it() {
+fn a_record_that_expires_during_a_pause_is_swept_afterwards() {
     scenario(
         2,
         "start all
@@ -98,7 +98,7 @@ fn a_link_that_comes_and_goes_during_a_pause_loses_nothing() {
 }
 
 #[test]
-fn who_watches_a_table_that_is_altered_is_told_what_it_shows_now_also_during_a_pause() {
+fn a_watcher_sees_values_changed_by_an_alteration_even_during_a_pause() {
     for (before, after) in [("", ""), ("pause 0", "unpause 0\nwait 60\ntold 0")] {
         let script = format!(
             "declare policy=last_version(/version)

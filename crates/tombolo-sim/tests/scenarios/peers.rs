@@ -411,7 +411,7 @@ fn a_merge_keeps_what_both_sides_wrote() {
 
 /// Values that a merge had discarded left no trace.
 #[test]
-fn what_a_merge_discards_is_in_the_ledger() {
+fn values_discarded_by_a_merge_are_in_the_ledger() {
     for policy in ["last_writer_wins", "newest"] {
         let story = format!(
             "declare policy={policy}
@@ -471,7 +471,7 @@ fn a_slow_node_does_not_hold_up_the_others() {
 
 /// Two nodes that only a third could reach never got each other's writes.
 #[test]
-fn a_partial_split_is_bridged_by_whoever_reaches_both_sides() {
+fn a_node_that_reaches_both_sides_bridges_a_partial_split() {
     scenario(
         4,
         "declare policy=newest owner_down=hide

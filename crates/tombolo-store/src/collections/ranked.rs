@@ -420,7 +420,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_an_ordered_map_with_ranks(
+        fn ranked_behaves_like_an_ordered_map_with_ranks(
             steps in prop::collection::vec((0..12_u64, 0..60_u8, 0..5_u32), 1..1_500),
         ) {
             let mut ranked = Ranked::default();

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_told_once_and_counted_whatever_it_says() {
+    fn a_repeated_fault_is_reported_once_and_counted_even_if_its_text_varies() {
         let tasks = Tasks::default();
         let mut heard = tasks.events.listen(tokio_util::sync::CancellationToken::new());
         for number in 0..3 {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_under_way_until_it_ends_also_by_a_panic() {
+    fn a_call_counts_as_running_until_it_returns_or_panics() {
         let tasks = Tasks::default();
         let seen = tasks.call("resolver \"r\"", None, || {
             let _ = tasks.call("resolver \"r\"", None, || panic!("over"));

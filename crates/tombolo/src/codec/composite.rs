@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_leaves_what_is_there() {
+    fn encoding_appends_to_the_existing_bytes_of_the_buffer() {
         let mut out = b"kept".to_vec();
         encode(&mut out, b"a", b"b");
         prefix(&mut out, b"c");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_composite_has_no_key() {
+    fn a_malformed_composite_does_not_decode() {
         let bad: [&[u8]; 8] =
             [b"", b"a", b"\0", b"a\0", b"a\0\x01", b"a\0\xFF", b"a\0\xFFb\0", b"\0\xFE\0\0"];
         for bytes in bad {
@@ -192,7 +192,7 @@ mod tests {
         }
 
         #[test]
-        fn what_begins_alike_is_below_the_upper_bound(prefix in bytes(), other in bytes()) {
+        fn prefix_bounds_hold_exactly_the_matching_keys(prefix in bytes(), other in bytes()) {
             let below = match upper(&prefix) {
                 Bound::Excluded(end) => other < end,
                 bound => bound == Bound::Unbounded,

@@ -93,7 +93,7 @@ mod tests {
     use tombolo_core::Kind;
 
     #[test]
-    fn what_is_packed_comes_out_as_if_each_were_encoded() {
+    fn packed_records_equal_separately_encoded_records() {
         for kind in [Kind::Set, Kind::OrderedSet] {
             let codec = Codec::new("t", kind);
             let records = [("a", 1u32), ("", 70_000), ("bcd", 0)];

@@ -272,7 +272,7 @@ fn fields_may_be_added_removed_and_reordered() {
 }
 
 #[test]
-fn what_can_be_written_is_never_too_deep_to_be_read() {
+fn a_value_that_encodes_is_never_too_deep_to_decode() {
     let mut value = External::Unit;
     let mut json = Value::Null;
     for _ in 0..MAX_DEPTH {

@@ -163,7 +163,7 @@ mod tests {
     use super::{Alarm, Slack};
 
     #[test]
-    fn memory_is_returned_once_after_it_fell() {
+    fn memory_is_returned_once_after_each_fall_in_usage() {
         let mut slack = Slack::default();
         let used = [10, 200, 190, 150, 20, 20, 20, 30, 10, 200, 199, 100, 100];
         let due: Vec<bool> = used.into_iter().map(|mib| slack.is_due(mib << 20)).collect();

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_in_makes_room_and_what_is_taken_in_soon_makes_more() {
+    fn acknowledged_bytes_free_the_window_and_prompt_ones_enlarge_it() {
         let pieces = InFlight::default();
         for _ in 0..4 {
             assert!(pieces.have_room());

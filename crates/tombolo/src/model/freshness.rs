@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_who_was_heard_and_who_is_silent() {
+    fn freshness_reports_reachable_and_silent_members() {
         let members = vec![
             member("n2", true, Some(40)),
             member("n3", true, Some(12)),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_within_no_bound() {
+    fn unknown_freshness_satisfies_no_bound() {
         let members = vec![member("n2", true, Some(40)), member("n3", true, None)];
         let freshness = Freshness { members };
         assert_eq!(

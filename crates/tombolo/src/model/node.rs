@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_is_read_as_it_is_shown() {
+    fn a_down_reason_round_trips_through_text() {
         let silent = DownReason::Silent { link: "closed (by n2)".to_owned() };
         for reason in [DownReason::Left, DownReason::Superseded, silent] {
             assert_eq!(reason.to_string().parse(), Ok(reason));

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_in_pieces_of_any_size() {
+    fn a_container_can_be_read_in_pieces_of_any_size() {
         let items: Vec<Vec<u8>> = (0..40u32).map(|n| vec![n as u8; 20_000]).collect();
         let bytes = container(&items);
         for piece in [1, 7, 4096, usize::MAX] {

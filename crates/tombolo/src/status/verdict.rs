@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_ended_is_down_and_who_is_silent_may_be_on_the_other_side_of_a_split() {
+    fn an_ended_member_means_down_and_a_silent_member_means_split() {
         let told = |evidence| {
             let members = [
                 member("n1", MemberState::Up, Evidence::None),

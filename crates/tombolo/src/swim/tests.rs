@@ -97,7 +97,7 @@ fn a_process_that_was_suspended_is_up_again_at_once_and_blames_nobody() {
 }
 
 #[test]
-fn who_is_suspended_with_a_verdict_pending_lets_the_suspect_object_first() {
+fn a_resumed_node_lets_a_suspect_refute_before_declaring_it_down() {
     for seed in seeds() {
         let mut network = Network::mesh(seed, "ab");
         // Now b suspects a. Then b is suspended until long after the timeout of the suspicion,
@@ -222,7 +222,7 @@ fn halves_that_gave_each_other_up_are_one_again_when_the_links_are_back() {
 }
 
 #[test]
-fn who_leaves_is_down_at_once_and_does_not_come_back() {
+fn a_member_that_leaves_is_down_at_once_and_stays_down() {
     for seed in seeds() {
         let mut network = Network::mesh(seed, "abcdef");
         network.step("a", Swim::leave);
@@ -248,7 +248,7 @@ fn a_superseded_process_that_lives_on_causes_no_storm() {
 }
 
 #[test]
-fn who_learns_that_it_is_superseded_does_not_declare_its_successor_down() {
+fn a_superseded_node_does_not_declare_its_successor_down() {
     let mut old = Swim::new(&id("a"), &address("a"), Settings::default(), 1);
     let successor = NodeId { started: 2, ..id("a") };
     let packet = indirect_ping(&Member::alive(Identity::new(&successor, &address("a"))));
@@ -258,7 +258,7 @@ fn who_learns_that_it_is_superseded_does_not_declare_its_successor_down() {
 }
 
 #[test]
-fn who_has_left_does_not_take_the_echo_for_a_mistake() {
+fn a_node_that_has_left_does_not_refute_gossip_that_it_is_down() {
     let echo = indirect_ping(&Member::down(Identity::new(&id("a"), &address("a"))));
     for (leaves, bump) in [(false, 1), (true, 0)] {
         let mut swim = Swim::new(&id("a"), &address("a"), Settings::default(), 1);

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_is_the_same_when_it_was_text() {
+    fn a_cursor_round_trips_through_text() {
         for numbers in [vec![], vec![0], vec![7, u64::MAX, 3]] {
             let cursor = Cursor { process: Incarnation(u64::MAX), table: TableId(1), numbers };
             assert_eq!(cursor.to_string().parse(), Ok(cursor));

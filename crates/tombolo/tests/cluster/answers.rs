@@ -22,7 +22,7 @@ async fn a_receipt_is_waited_for_until_every_member_has_the_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_says_whether_it_has_converged_or_who_is_behind() {
+async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     let (nodes, tables) = cluster(3).await;
     for number in 0..50u32 {
         tables[0].put(&number.to_be_bytes(), b"v", None).unwrap();
@@ -51,7 +51,7 @@ async fn a_table_says_whether_it_has_converged_or_who_is_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_throttled_join_tells_how_far_it_is_and_takes_parts_from_every_peer() {
+async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     // The rate limit makes the join last long enough to be observed.
     let slow = |name: &'static str| builder(name).sync_rate(500_000);
     let first = slow("n1").start().await.unwrap();
@@ -94,7 +94,7 @@ async fn a_throttled_join_tells_how_far_it_is_and_takes_parts_from_every_peer() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_returning_node_brought_and_lost_is_told() {
+async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
     let (nodes, tables) = cluster(2).await;
     for key in [b"a", b"b", b"c"] {
         tables[0].put(key, b"v", None).unwrap();

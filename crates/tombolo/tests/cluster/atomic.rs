@@ -29,7 +29,7 @@ fn told(outcome: AtomicResult) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_who_insert_the_same_key_on_all_nodes_one_does() {
+async fn only_one_of_many_concurrent_inserts_of_a_key_succeeds() {
     let (_nodes, tables) = cluster(3).await;
     let mut tasks = tokio::task::JoinSet::new();
     for (at, table) in tables.iter().enumerate() {
@@ -193,7 +193,7 @@ async fn each_island_has_a_leader_and_the_join_settles_what_both_did() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conditions_and_numbers_are_checked_where_it_is_done() {
+async fn conditions_and_numbers_are_checked_for_requests_from_any_node() {
     let (_nodes, tables) = cluster(2).await;
     for (round, table) in tables.iter().enumerate() {
         let key = format!("k{round}");
@@ -211,7 +211,7 @@ async fn conditions_and_numbers_are_checked_where_it_is_done() {
 
 /// The leader executes the requests. The records belong to the nodes that sent them.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_leader_wrote_for_others_is_seen_when_the_leader_is_gone() {
+async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() {
     let (nodes, _) = cluster(3).await;
     let hide = Declaration {
         policy: Policy::Newest,

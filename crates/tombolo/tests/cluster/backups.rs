@@ -31,7 +31,7 @@ fn bag(policy: Policy) -> Declaration {
 }
 
 #[tokio::test]
-async fn what_is_missing_or_differs_is_written_anew_and_nothing_is_deleted() {
+async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     let node = start("n1", &[]).await;
     let table = node.create_table("t", Declaration::default()).await.unwrap();
     let far = tombolo::raw::unix_millis() + 1_000_000;
@@ -128,7 +128,7 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
 }
 
 #[tokio::test]
-async fn what_is_no_whole_backup_says_so() {
+async fn a_truncated_or_corrupt_backup_is_reported() {
     let node = start("n1", &[]).await;
     let table = node.create_table("t", Declaration::default()).await.unwrap();
     table.put(b"k", &[1; 500], None).unwrap();

@@ -19,7 +19,7 @@ async fn pair() -> ([Node; 2], [Database; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_both_sides_of_a_split_wrote_is_there_afterwards() {
+async fn writes_from_both_sides_of_a_split_survive_the_merge() {
     let (nodes, [a, b]) = pair().await;
     a.counter("visits").add(5).await.unwrap();
     a.map("cart").insert("apples", "3").await.unwrap();
@@ -80,7 +80,7 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_after_the_end_is_new_also_if_the_other_side_renewed_the_key() {
+async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_key() {
     let (nodes, [a, b]) = pair().await;
     a.set("likes").insert("ada").await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);

@@ -48,7 +48,7 @@ async fn another_nodes_copy_is_read_in_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_stays_is_in_a_dump_exactly_once_beside_writers() {
+async fn a_dump_has_each_lasting_key_exactly_once_despite_concurrent_writes() {
     let (_nodes, tables) = cluster(2).await;
     fill(&tables[0], 3_000, 500).await;
     let over = Arc::new(AtomicBool::new(false));

@@ -47,7 +47,7 @@ async fn with_a_secret_nothing_readable_passes_unless_both_nodes_want_plain_link
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_relay_changes_repeats_or_leaves_out_ends_an_encrypted_link() {
+async fn changed_repeated_or_missing_bytes_close_an_encrypted_link() {
     let (nodes, relay) = cluster(|node| node.secret("hush")).await;
     let tables = tables(&nodes, "t").await;
     let attacks: [(&str, Attack); 4] = [

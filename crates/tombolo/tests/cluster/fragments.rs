@@ -198,7 +198,7 @@ async fn all_objects_of_a_key_of_a_bag_are_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_altered_in_all_fragments_and_not_in_their_number() {
+async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number() {
     let (nodes, _) = cluster(2).await;
     let tables = declare(&nodes, &four(Kind::Set)).await;
     fill(&tables[0], &keys(50), b"v");
@@ -250,7 +250,7 @@ async fn another_number_of_fragments_is_another_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_clusters_that_spread_it_otherwise_keep_their_own() {
+async fn tables_with_different_fragment_counts_stay_apart() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
     let ours = a.create_table("x", four(Kind::Set)).await.unwrap();
@@ -271,7 +271,7 @@ async fn two_clusters_that_spread_it_otherwise_keep_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_heals_in_all_fragments() {
+async fn all_fragments_converge_after_a_split() {
     let (nodes, _) = cluster(3).await;
     let tables = declare(&nodes, &four(Kind::Set)).await;
     fill(&tables[0], &keys(300), b"before");
@@ -319,7 +319,7 @@ async fn a_table_that_holds_is_kept_apart_and_joined_as_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_node_that_is_down_wrote_is_hidden_in_all_fragments() {
+async fn records_of_a_node_that_is_down_are_hidden_in_all_fragments() {
     let (mut nodes, _) = cluster(2).await;
     let hides = Declaration {
         policy: Policy::Newest,

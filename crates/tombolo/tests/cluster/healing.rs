@@ -316,7 +316,7 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_ignores_the_others_stays_as_it_is_until_a_side_is_chosen() {
+async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
     let (nodes, tables) = split(&declared("ignore")).await;
     write(&tables[0], b"one", b"1").await;
     write(&tables[1], b"two", b"2").await;

@@ -326,7 +326,7 @@ async fn the_back_end_of_the_example_is_asked() {
 /// The hook deletes the records of a node that was only cut off. The node returns before the hook
 /// is done, and writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_returns_does_not_meet_the_cleaning_after_it() {
+async fn a_returning_node_waits_until_the_cleanup_of_its_records_is_done() {
     let gate = Gate::default();
     let waits = gate.clone();
     let table = Arc::new(std::sync::OnceLock::<RawTable>::new());

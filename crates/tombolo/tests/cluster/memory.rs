@@ -9,7 +9,7 @@ use tombolo::status::Verdict;
 use tombolo::{Ack, AtomicError, Declaration, Evict, InsertError, Policy, Refused, WriteError};
 
 #[tokio::test]
-async fn a_full_node_takes_deletes_and_refuses_what_grows() {
+async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() {
     let (nodes, tables) = cluster(2).await;
     let table = &tables[0];
     table.put(b"a", b"12345", None).unwrap();

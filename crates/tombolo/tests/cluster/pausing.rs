@@ -51,7 +51,7 @@ async fn a_table_that_is_paused_twice_moves_when_both_guards_are_gone() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_guard_goes_with_the_task_that_owns_it_when_that_is_aborted_or_panics() {
+async fn a_guard_is_dropped_when_its_task_is_aborted_or_panics() {
     let (_nodes, tables) = cluster(1).await;
     let table = tables[0].clone();
     let owner = tokio::spawn(async move {

@@ -131,7 +131,7 @@ async fn records_whose_owner_is_replaced_do_not_come_back_with_its_snapshot() {
 }
 
 #[tokio::test]
-async fn what_changed_is_written_while_the_node_runs() {
+async fn a_running_node_writes_snapshots_of_changed_tables() {
     let dir = tempfile::tempdir().unwrap();
     let every = Duration::from_millis(20);
     let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
@@ -212,7 +212,7 @@ fn rewrite(change: impl FnOnce(&mut Vec<u8>)) -> impl FnOnce(&Path) {
 }
 
 #[tokio::test]
-async fn whatever_is_damaged_is_set_aside_and_the_table_starts_empty() {
+async fn a_damaged_snapshot_is_set_aside_and_the_table_starts_empty() {
     let flipped = damaged(
         "tombolo",
         rewrite(|bytes| {
@@ -248,7 +248,7 @@ async fn snapshots_follow_a_change_of_the_clusters_name() {
 }
 
 #[tokio::test]
-async fn what_a_crash_left_unfinished_is_removed_and_the_one_before_is_used() {
+async fn an_unfinished_snapshot_is_removed_and_the_previous_one_is_used() {
     let dir = tempfile::tempdir().unwrap();
     let file = one_snapshot(dir.path(), "tombolo").await;
     let unfinished = file.with_extension("snapshot.tmp");

@@ -171,7 +171,7 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_could_not_be_read_again_is_refused() {
+async fn a_write_that_could_not_be_read_back_is_refused() {
     let a = start("a", &[]).await;
     let table = a.table::<u8, Tagged>("flattened").await.unwrap();
     let more = BTreeMap::from([("name".to_owned(), serde_json::json!("eve"))]);

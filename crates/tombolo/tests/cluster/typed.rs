@@ -238,7 +238,7 @@ async fn a_bag_holds_many_objects_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn put_says_what_was_there() {
+async fn put_returns_the_previous_value() {
     let [a, b] = two().await;
     let here = a.table::<String, u32>("t").await.unwrap();
     let there = b.table::<String, u32>("t").await.unwrap();
@@ -347,7 +347,7 @@ impl Serialize for Unwritable {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_decoded_is_an_item_among_others() {
+async fn an_undecodable_record_is_an_error_item_and_iteration_continues() {
     let a = start("a", &[]).await;
     let table = a.table_with::<String, u32>("t", ordered()).await.unwrap();
     table.insert("b", &7).await.unwrap();

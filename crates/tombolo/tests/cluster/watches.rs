@@ -86,7 +86,7 @@ async fn declare(nodes: &[Node], declaration: &Declaration) -> Vec<RawTable> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_another_node_writes_is_told_here() {
+async fn a_watcher_sees_the_writes_of_other_nodes() {
     let (_nodes, tables) = cluster(2).await;
     tables[1].put(b"before", b"0", None).unwrap();
     equal(&tables).await;
@@ -109,7 +109,7 @@ async fn what_another_node_writes_is_told_here() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_expires_is_told_when_it_is_swept() {
+async fn a_watcher_sees_a_delete_when_an_expired_record_is_swept() {
     let (_nodes, tables) = cluster(1).await;
     let mut here = Follower::new(tables[0].watch(Filter::All));
     here.current().await;
@@ -170,7 +170,7 @@ async fn a_conflict_and_its_outcome_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_are_told_to_be_hidden_with_their_owner_and_shown_with_it() {
+async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns() {
     let (nodes, _) = cluster(3).await;
     let policy = "newest".parse().unwrap();
     let owner_down = OwnerDown::Hide;
@@ -198,7 +198,7 @@ async fn records_are_told_to_be_hidden_with_their_owner_and_shown_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_filter_lets_through_only_what_it_means() {
+async fn a_filter_passes_only_matching_keys() {
     for kind in [Kind::Set, Kind::OrderedSet] {
         let (nodes, _) = cluster(1).await;
         let tables = declare(&nodes, &Declaration { kind, ..Declaration::default() }).await;

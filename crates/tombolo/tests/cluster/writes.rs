@@ -71,7 +71,7 @@ async fn counts_of_copies_and_what_is_missing_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_a_copy_is_told_when_a_node_that_came_later_has_it() {
+async fn a_node_that_joins_later_satisfies_a_writer_waiting_for_a_copy() {
     let a = start("a", &[]).await;
     let table = tables(std::slice::from_ref(&a), "t").await.pop().unwrap();
     let receipt = table.put(b"k", b"v", None).unwrap();
@@ -101,7 +101,7 @@ async fn a_table_keeps_its_node_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_ends_tells_who_waits_that_a_write_was_not_acknowledged() {
+async fn a_stopping_node_fails_the_waits_for_unacknowledged_writes() {
     let (nodes, tables) = cluster(2).await;
     let receipt = tables[0].put(b"k", b"v", None).unwrap();
     let waiting = tables[0].clone();

@@ -34,7 +34,7 @@ mod paths {
     use super::*;
 
     #[test]
-    fn what_is_no_path_is_refused_with_the_forms() {
+    fn the_error_for_an_invalid_path_shows_the_valid_forms() {
         for text in ["", "a", "a/b", " /a", "json:/a", "msgpack:", "msgpack:a", "MSGPACK:/a"] {
             let error = Path::parse(text).unwrap_err();
             assert_eq!(error, PathError::Form(text.to_owned()));
@@ -133,7 +133,7 @@ mod json {
     }
 
     #[test]
-    fn what_is_not_json_has_no_fields() {
+    fn invalid_json_has_no_fields() {
         let bad: [&[u8]; 16] = [
             b"",
             b" ",
@@ -406,7 +406,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_cut_short_has_no_fields(document in document(), at: prop::sample::Index) {
+    fn a_truncated_document_has_no_fields(document in document(), at: prop::sample::Index) {
         let mut all = Vec::new();
         pointers(&document, "", &mut all);
         let json = document.to_string().into_bytes();

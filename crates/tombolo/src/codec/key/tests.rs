@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_bytes_there_are_nothing_panics(bytes in vec(0u8..4, 0..60)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in vec(0u8..4, 0..60)) {
         let _ = decode::<Key>(&bytes);
         let _ = decode::<(u64, f32, char, Option<bool>)>(&bytes);
         if let Ok(texts) = decode::<Vec<(Id, String)>>(&bytes) {

@@ -142,7 +142,7 @@ async fn two_nodes_learn_of_each_other_on_both_lanes_and_no_byte_is_lost() {
 }
 
 #[tokio::test]
-async fn what_comes_in_one_packet_with_the_confirmation_stays_in_the_stream() {
+async fn bytes_that_arrive_with_the_confirmation_stay_in_the_stream() {
     let [a, b] = ["a", "b"].map(local);
     let (mut dialled, mut accepted) = connection().await;
     let (exchange, key) = Exchange::begin();
@@ -376,7 +376,7 @@ async fn a_hello_that_was_changed_on_its_way_is_refused_as_such() {
 }
 
 #[tokio::test]
-async fn whom_admit_refuses_is_refused_and_told_why() {
+async fn a_peer_refused_by_admit_is_told_the_reason() {
     let [a, b] = ["a", "b"].map(local);
     let taken = Refusal::NameTaken {
         name: "a".to_owned(),
@@ -460,7 +460,7 @@ async fn half_a_hello_is_a_broken_connection() {
 }
 
 #[tokio::test]
-async fn who_is_silent_or_slow_is_dropped_when_the_time_is_up() {
+async fn a_silent_or_slow_peer_is_dropped_at_the_timeout() {
     let limit = Duration::from_millis(100);
     let b = local("b");
     let whole = opening(&Handshake::Hello(hello_of(&local("a"))));

@@ -22,7 +22,7 @@ async fn rejoin_all(nodes: &[Node], all: &[Vec<RawTable>]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_side_inserts_or_deletes_holds_on_both_whatever_the_policy() {
+async fn inserts_and_deletes_of_one_side_reach_both_under_every_policy() {
     let (nodes, _) = cluster(3).await;
     let all = one_of_each(&nodes).await;
     for tables in &all {
@@ -112,7 +112,7 @@ async fn of_an_insert_and_a_delete_the_later_stays_or_what_the_delete_never_saw(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_while_a_link_breaks_is_on_both_sides_in_the_end() {
+async fn writes_made_while_a_link_breaks_eventually_reach_both_sides() {
     let (nodes, tables) = cluster(2).await;
     for number in 0..200u32 {
         tables[0].put(&number.to_be_bytes(), b"before", None).unwrap();

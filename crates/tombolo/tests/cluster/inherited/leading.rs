@@ -34,7 +34,7 @@ async fn with_leader() -> (Vec<Node>, Vec<Ages>, Freezer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_there_is_not_inserted_anew_wherever_it_is_tried() {
+async fn insert_new_refuses_an_existing_key_on_every_node() {
     let (nodes, _) = cluster(2).await;
     let ages = ages(&nodes).await;
     assert!(ages[1].insert_new("alice", &32).await.unwrap());
@@ -178,7 +178,7 @@ async fn the_leader_is_the_same_everywhere_and_another_when_it_goes_or_a_lower_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_leader_that_joins_meanwhile_brings_along_is_not_overwritten() {
+async fn a_pending_insert_new_does_not_overwrite_the_record_of_a_joining_leader() {
     let second = start("n2", &[]).await;
     let third = start("n3", &[&second]).await;
     let mut nodes = vec![second, third];

@@ -15,7 +15,7 @@ async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_joins_later_has_what_has_not_expired_for_as_long_as_the_others() {
+async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     let (mut nodes, _) = cluster(2).await;
     let declaration =
         Declaration { ttl: Some(Duration::from_millis(50_000)), ..Declaration::default() };
@@ -40,7 +40,7 @@ async fn who_joins_later_has_what_has_not_expired_for_as_long_as_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_expires_on_one_side_of_a_split_is_gone_on_both_unless_it_was_touched() {
+async fn a_record_that_expires_in_a_split_is_gone_on_both_sides_unless_touched() {
     let (nodes, _) = cluster(2).await;
     let codes = codes(&nodes, &Declaration::default()).await;
     let soon = Duration::from_secs(3);
@@ -62,7 +62,7 @@ async fn what_expires_on_one_side_of_a_split_is_gone_on_both_unless_it_was_touch
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_tables_that_meet_are_one_and_every_dump_of_it_is_the_same() {
+async fn large_tables_merge_and_all_their_dumps_are_equal() {
     let mut nodes = vec![start("n1", &[]).await, start("n2", &[]).await];
     let mut tables = Vec::new();
     for node in &nodes {

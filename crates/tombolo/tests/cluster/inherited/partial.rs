@@ -160,7 +160,7 @@ async fn the_ends_of_a_longer_line_read_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_only_the_middle_hears_joins_through_it() {
+async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
     let (mut nodes, mut shared) = cluster(3).await;
     write(&shared[2], "of the old n3", "1").await;
     nodes[0].admin().cut("n3").unwrap();

@@ -33,7 +33,7 @@ async fn a_write_from_the_past_is_not_taken_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_saw_a_value_and_overwrites_it_always_wins() {
+async fn a_write_always_wins_over_a_value_that_its_writer_saw() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;
     for tables in &all {
@@ -90,7 +90,7 @@ async fn islands_that_meet_in_any_order_have_the_latest_of_each_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_isolated_is_caught_up_without_another_write() {
+async fn an_isolated_node_catches_up_without_another_write() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;
     split(&nodes, 1).await;

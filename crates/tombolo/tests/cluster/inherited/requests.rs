@@ -76,7 +76,7 @@ async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn what_waited_for_a_pause_is_done_in_its_order_inserts_and_deletes_alike() {
+async fn inserts_and_deletes_queued_during_a_pause_are_applied_in_order() {
     let (nodes, _) = cluster(2).await;
     let squares = squares(&nodes).await;
     let table = &squares[0];
@@ -161,7 +161,7 @@ async fn a_ping_of_all_is_answered_alone_and_when_one_of_them_dies_meanwhile() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn who_waits_for_a_pause_is_told_when_the_node_ends_and_the_guard_may_outlive_it() {
+async fn a_paused_write_fails_when_the_node_stops_and_the_guard_may_outlive_the_node() {
     let (nodes, _) = cluster(2).await;
     let squares = squares(&nodes).await;
     squares[0].insert(&1, &1).await.unwrap();
@@ -176,7 +176,7 @@ async fn who_waits_for_a_pause_is_told_when_the_node_ends_and_the_guard_may_outl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pause_ends_with_the_thread_that_holds_it_however_that_ends() {
+async fn a_pause_ends_when_its_owning_thread_ends_in_any_way() {
     let (nodes, _) = cluster(1).await;
     let table = squares(&nodes).await.remove(0);
     for crashes in [true, false] {

@@ -84,7 +84,7 @@ async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_process_wrote_alone_before_it_died_lives_on_where_it_was_seen() {
+async fn writes_of_a_dead_process_survive_on_the_nodes_that_received_them() {
     let (mut nodes, mut shared) = cluster(3).await;
     write(&shared[2], "k", "before").await;
     split(&nodes, 1).await;

@@ -27,7 +27,7 @@ async fn three() -> (Vec<Node>, Vec<RawTable>, Freezer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_who_wait_for_a_peer_are_answered_when_it_is_killed() {
+async fn all_writers_waiting_for_a_peer_are_answered_when_the_peer_is_killed() {
     let (mut nodes, mut shared, freezer) = three().await;
     let mut other = tables(&nodes, "other").await;
     let frozen = freezer.freeze().await;
@@ -58,7 +58,7 @@ async fn all_who_wait_for_a_peer_are_answered_when_it_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_fewer_or_for_less_time_is_answered_by_itself() {
+async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently() {
     let (_nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let short = Duration::from_millis(200);
@@ -79,7 +79,7 @@ async fn who_waits_for_fewer_or_for_less_time_is_answered_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_a_silent_peer_is_answered_when_it_counts_as_gone() {
+async fn a_writer_stops_waiting_for_a_silent_peer_once_the_peer_counts_as_gone() {
     let (nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let receipt = tables[1].put(b"k", b"v", None).unwrap();
@@ -113,7 +113,7 @@ async fn writes_go_through_while_a_peer_says_goodbye() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_on_a_node_that_leaves_is_told_that_not_all_have_the_write() {
+async fn writers_on_a_leaving_node_learn_that_acknowledgements_are_missing() {
     let (nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let mut waiters = Vec::new();

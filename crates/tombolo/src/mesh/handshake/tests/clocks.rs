@@ -8,7 +8,7 @@ fn fast(local: Local) -> Local {
 }
 
 #[tokio::test]
-async fn clocks_that_are_too_far_apart_are_refused_whoever_dials() {
+async fn clocks_too_far_apart_are_refused_whichever_side_dials() {
     let good = local("a");
     let fast = fast(local("b"));
     for (dialer, acceptor) in [(&good, &fast), (&fast, &good)] {
