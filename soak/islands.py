@@ -236,8 +236,10 @@ def differs(island, key, type, expiry, content, size):
         return f"it must be a {island.type_of(key)}"
     if type == "none":
         return None
-    if expiry not in {round(when * 1000) if when else -1 for when in island.expiries(key)}:
+    expiries = {round(when * 1000) if when else -1: when for when in island.expiries(key)}
+    if expiry not in expiries:
         return f"it must expire at {island.expiries(key)}"
+    island.choose_expiry(key, expiries[expiry])
     pairs = {"string": lambda: {"": content}, "set": lambda: dict.fromkeys(content, ""),
              "list": lambda: in_places(island, key, content)}
     shown = pairs.get(type, lambda: dict(zip(content[::2], content[1::2])))()

@@ -30,6 +30,8 @@ class Entry:
     # The write whose value this one renews, and the time of the renewal. `time` is that of the value.
     original: "Entry | None" = None
     renewed: float = 0
+    # True for a lifetime that the nodes write only if they still have that of an emptied collection.
+    is_optional: bool = False
 
     def is_part(self):
         """True if the entry ends with the lifetime of its key."""
@@ -107,8 +109,10 @@ class Island:
         entries = self.held.get(key, [])
         ends = {end for entry in entries for end in [entry.expires, entry.type == "lifetime"
                                                      and entry.value] if end}
-        return any(abs(self.now - end) < DOUBT or abs(entry.time - end) < DOUBT
-                   for end in ends for entry in entries)
+        is_unsure = any(entry.is_optional for entry in entries) and any(
+            entry.expires and entry.expires <= self.now for entry in self.lifetimes(key))
+        return is_unsure or any(abs(self.now - end) < DOUBT or abs(entry.time - end) < DOUBT
+                                for end in ends for entry in entries)
 
     def type_of(self, key):
         return min((entry.type for entry in self.shown(key)), key=TYPES.index, default=None)
@@ -139,7 +143,8 @@ class Island:
         """All times at which the key may expire. Usually there is only one."""
         written = [entry for entry in self.entries(key, "string") if not entry.is_increment]
         written = written or self.lifetimes(key)
-        return {entry.expires for entry in latest_of(written)} or {None}
+        certain = [entry for entry in written if not entry.is_optional]
+        return {entry.expires for entry in latest_of(written) + latest_of(certain)} or {None}
 
     # Writes.
 
@@ -196,8 +201,9 @@ class Island:
 
     def live_until(self, key, expires, time):
         cutoff, old = self.cutoff(key), self.lifetimes(key)
+        is_optional = expires is None and not any(entry.is_part() for entry in self.shown(key))
         self.held[key] = [entry for entry in self.held.get(key, []) if entry not in old]
-        self.add(key, Entry("lifetime", "", cutoff, time, expires=expires))
+        self.add(key, Entry("lifetime", "", cutoff, time, expires=expires, is_optional=is_optional))
 
     def expire(self, key, expires, time):
         written = [entry for entry in self.entries(key, "string") if not entry.is_increment]
@@ -229,6 +235,13 @@ class Island:
         others = [entry for entry, value in self.candidates(key, type, member).items()
                   if str(value) != shown]
         self.held[key] = [entry for entry in self.held[key] if entry not in others]
+
+    def choose_expiry(self, key, expires):
+        """Records which of several simultaneous lifetimes the nodes show."""
+        chosen = [entry for entry in self.lifetimes(key) if entry.expires == expires]
+        if chosen and all(entry.is_part() for entry in self.shown(key)):
+            self.held[key] = [entry for entry in self.held[key]
+                              if entry.type != "lifetime" or entry in chosen]
 
     def resolve(self, key):
         """Keeps only the latest of several sibling strings, once all nodes have them."""
