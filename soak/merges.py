@@ -111,6 +111,10 @@ class Island:
                                                      and entry.value] if end}
         is_unsure = any(entry.is_optional for entry in entries) and any(
             entry.expires and entry.expires <= self.now for entry in self.lifetimes(key))
+        # An earlier string returns when the later one expires, unless all nodes had both before.
+        strings = [entry for entry in entries if entry.type == "string" and not entry.is_increment]
+        is_unsure |= len(strings) > 1 and any(
+            entry.expires and entry.expires <= self.now for entry in strings)
         return is_unsure or any(abs(self.now - end) < DOUBT or abs(entry.time - end) < DOUBT
                                 for end in ends for entry in entries)
 
@@ -196,7 +200,7 @@ class Island:
 
     def begin(self, key, time):
         """Starts a new collection, which does not inherit the expiry of an earlier one."""
-        if self.type_of(key) is None and self.expiries(key) != {None}:
+        if self.type_of(key) is None and self.lifetimes(key):
             self.live_until(key, None, time)
 
     def live_until(self, key, expires, time):
@@ -234,6 +238,11 @@ class Island:
         """Records which of several simultaneous values the nodes show."""
         others = [entry for entry, value in self.candidates(key, type, member).items()
                   if str(value) != shown]
+        # The others return if the string that is shown expires soon. So they only become older.
+        if any(entry.expires and entry.expires < self.now + 60 for entry in self.entries(key, type)):
+            for entry in filter(None, others):
+                entry.time -= 2 * CLOSE
+            return
         self.held[key] = [entry for entry in self.held[key] if entry not in others]
 
     def choose_expiry(self, key, expires):
