@@ -263,7 +263,8 @@ fn every_command_is_in_the_categories_of_redis() {
     };
     let known = &words(&mut model, "command list") & &words(&mut node, "command list");
     let categories = words(&mut model, "acl cat");
-    assert_eq!(words(&mut node, "acl cat"), categories);
+    let own = BTreeSet::from(["operate".to_owned()]);
+    assert_eq!(words(&mut node, "acl cat"), &categories | &own);
     for category in categories {
         let command = format!("acl cat {category}");
         let expected = &words(&mut model, &command) & &known;
