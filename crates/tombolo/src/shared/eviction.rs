@@ -154,25 +154,30 @@ impl SharedTable {
     /// Makes room for a write of `bytes` bytes, if memory is short. Returns false if the write must
     /// be refused.
     pub(super) fn make_room(&self, machine: &mut Machine, time: Millis, bytes: usize) -> bool {
-        // Records that are about to go must not make the table evict more.
-        let held = |machine: &Machine| self.records.bytes().saturating_sub(machine.emptied.bytes());
-        let limit = self.max_bytes.load(Relaxed);
-        let fits = |machine: &Machine| held(machine).saturating_add(bytes) <= limit;
-        if self.has_room(bytes) || fits(machine) && !self.memory.is_short() {
+        let mut excess = self.excess(machine, bytes);
+        if self.has_room(bytes) || excess == 0 && !self.memory.is_short() {
             return true;
         }
-        // Evict twice the write's size, so that memory pressure falls. Deletes are remembered until
-        // every node has seen them, so the memory is freed a little later.
         let mut evicted = false;
-        // Sizes are estimates, and changes of an expiry may have taken the table over its limit.
+        // One round may not be enough: sizes are estimates, and changes of an expiry may have taken
+        // the table over its limit.
         for _ in 0..ROUNDS {
-            let before = held(machine);
+            // Evict twice the write's size, so that memory pressure falls. Deletes are remembered
+            // until every node has seen them, so the memory is freed a little later.
             evicted |= self.evict(machine, time, 2 * (bytes + OVERHEAD));
-            if fits(machine) || held(machine) >= before {
+            let before = std::mem::replace(&mut excess, self.excess(machine, bytes));
+            if excess == 0 || excess >= before {
                 break;
             }
         }
-        fits(machine) && (!self.memory.is_full() || evicted && self.memory.has_headroom())
+        excess == 0 && (!self.memory.is_full() || evicted && self.memory.has_headroom())
+    }
+
+    /// Returns the number of bytes by which a write of `bytes` bytes would exceed the table's limit.
+    /// Lifetime records of emptied collections do not count, because they are about to be deleted.
+    fn excess(&self, machine: &Machine, bytes: usize) -> usize {
+        let held = self.records.bytes().saturating_sub(machine.emptied.bytes());
+        held.saturating_add(bytes).saturating_sub(self.max_bytes.load(Relaxed))
     }
 
     /// Evicts about `bytes` bytes of records, if the table has that many eligible ones. The node
