@@ -68,7 +68,7 @@ impl SharedTable {
 
     /// Deletes some lifetime records that are no longer needed. Returns false if none was due.
     pub(super) fn clear_emptied(&self, machine: &mut Machine, time: Millis) -> bool {
-        if machine.emptied.is_empty() || machine.table.is_paused() {
+        if machine.emptied.is_empty() || !self.is_writable() || machine.table.is_paused() {
             return false;
         }
         let stable = machine.table.stable(self.me);
