@@ -87,12 +87,13 @@ impl Lens {
         match record {
             Some(record) if record.is_simple_value() && !self.lists_owners.load(Relaxed) => {
                 let entry = record.entry();
-                see(entry.expires.is_none_or(|at| now() < at).then_some(entry))
+                see(is_unexpired(&entry, now).then_some(entry))
             }
             _ => self.show_any(key, record, now, see),
         }
     }
 
+    /// Handles what [`Lens::show`] keeps out of line: missing keys, siblings and hidden owners.
     #[inline(never)]
     fn show_any<R>(
         &self,
@@ -120,7 +121,7 @@ pub(crate) struct Look<'a, N> {
 }
 
 impl<N: Fn() -> Millis> Look<'_, N> {
-    /// Passes the visible entry of a key to `see`. All reads use this function.
+    /// Passes the visible entry of a key to `see`.
     #[inline]
     pub(crate) fn show<R>(
         &self,
@@ -206,9 +207,15 @@ impl<N: Fn() -> Millis> Look<'_, N> {
     #[inline]
     fn sees(&self, entry: &EntryRef<'_>) -> bool {
         entry.value.is_some()
-            && entry.expires.is_none_or(|at| (self.now)() < at)
+            && is_unexpired(entry, &self.now)
             && self.owners.as_ref().is_none_or(|owners| lists(owners, entry))
     }
+}
+
+/// True if an entry has not expired. `now` is called only if the entry has an expiry.
+#[inline]
+fn is_unexpired(entry: &EntryRef<'_>, now: impl Fn() -> Millis) -> bool {
+    entry.expires.is_none_or(|at| now() < at)
 }
 
 /// True if entries of this owner are shown. Without a list, those of all are.
