@@ -14,8 +14,7 @@ pub(crate) struct Login {
     pub(crate) user: Arc<User>,
     /// False if the client still has to authenticate.
     pub(crate) is_done: bool,
-    /// True if the client has authenticated and may do everything, so that no command has to be
-    /// checked.
+    /// Cached result of [`Login::needs_no_checks`], which every command would have to compute.
     pub(crate) is_unrestricted: bool,
     /// Generation of the cluster's users at which `user` was looked up.
     generation: u64,
@@ -33,9 +32,15 @@ impl Login {
         let generation = shared.users.refresh();
         let user = shared.users.default_user();
         let is_done = shared.admits(&user, None, client);
-        let is_unrestricted = is_done && early.is_none() && user.is_unrestricted();
         let name = DEFAULT_USER.to_owned();
-        Login { name, user, is_done, is_unrestricted, generation, early }
+        let mut login = Login { name, user, is_done, is_unrestricted: false, generation, early };
+        login.is_unrestricted = login.needs_no_checks();
+        login
+    }
+
+    /// True if the client may do everything, and its login will not be checked again.
+    fn needs_no_checks(&self) -> bool {
+        self.is_done && self.early.is_none() && self.user.is_unrestricted()
     }
 }
 
@@ -63,9 +68,9 @@ impl Session {
             self.log_refusal("auth", self.context(), command, Some(name));
             return Err(Failure::WrongPassword);
         };
-        let is_unrestricted = early.is_none() && user.is_unrestricted();
         self.client.details().user.clone_from(&name);
-        self.login = Login { name, user, is_done: true, is_unrestricted, generation, early };
+        self.login = Login { name, user, is_done: true, is_unrestricted: false, generation, early };
+        self.login.is_unrestricted = self.login.needs_no_checks();
         self.shared.registry.authenticated(self.client.id);
         Ok(())
     }
@@ -91,18 +96,18 @@ impl Session {
             self.login.is_done =
                 self.shared.admits(&user, password.as_deref(), self.client.address);
         }
-        self.login.is_unrestricted =
-            self.login.is_done && self.login.early.is_none() && user.is_unrestricted();
+        self.login.user = user;
+        self.login.is_unrestricted = self.login.needs_no_checks();
         // These would go on sending data to a client whose early login turned out to be wrong.
         if !self.login.is_done && (self.listening.is_subscribed() || self.tracking.is_some()) {
             return false;
         }
+        let user = &self.login.user;
         let kinds = [(Kind::Channel, false), (Kind::Pattern, true), (Kind::Shard, false)];
         // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
         let may_hear = kinds.iter().all(|(kind, is_pattern)| {
             self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
         });
-        self.login.user = user;
         // Until the connection has ended, every further call must give the same answer.
         if may_hear {
             self.login.generation = generation;
