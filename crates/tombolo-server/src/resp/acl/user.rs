@@ -102,7 +102,7 @@ impl User {
     }
 
     /// Returns this user with the credentials of one user and the rights of another.
-    pub(super) fn with(&self, credentials: &User, rights: &User) -> User {
+    pub(super) fn with_credentials_and_rights(&self, credentials: &User, rights: &User) -> User {
         let User { root, others, .. } = rights.clone();
         User { id: self.id, root, others, ..credentials.clone() }
     }

@@ -49,8 +49,17 @@ const DELETED: &str = " deleted";
 /// Milliseconds for which the record of a deleted user is kept: 90 days.
 const DELETED_FOR: u64 = 90 * 24 * 3_600_000;
 
-/// A write to the users' table: the key, the value or `None` for a delete, and the expiry.
-type Write = (String, Option<Vec<u8>>, Option<u64>);
+/// A write to the users' table.
+enum Write {
+    Put { key: String, text: Vec<u8>, expires: Option<u64> },
+    Delete { key: String },
+}
+
+impl Write {
+    fn put(key: String, text: Vec<u8>) -> Write {
+        Write::Put { key, text, expires: None }
+    }
+}
 
 /// The users, as this node knows them.
 pub(crate) struct Users {
@@ -71,7 +80,8 @@ pub(crate) struct Users {
 struct Known {
     table: Option<RawTable>,
     fingerprint: u64,
-    /// Each record with its parsed user. An empty record marks a copied user as deleted.
+    /// Each record with its parsed user. The user of a record that ends in [`DELETED`] has only
+    /// an id.
     records: BTreeMap<String, (Vec<u8>, Arc<User>)>,
     users: Arc<UserMap>,
 }
@@ -169,7 +179,7 @@ impl Users {
             let changes = change_keys(name, user.id).map(|key| known.records.get(&key));
             if changes.iter().any(Option::is_some) {
                 let [credentials, rights] = changes.map(|it| it.map_or(&*user, |(_, part)| part));
-                *user = Arc::new(user.with(credentials, rights));
+                *user = Arc::new(user.with_credentials_and_rights(credentials, rights));
             }
         }
         users
@@ -241,10 +251,10 @@ impl Users {
         }
         // The changes are one batch, so that no node sees a part of them.
         let mut batch = table.batch();
-        for (key, text, expires) in self.writes(&known, &before, &users) {
-            batch = match text {
-                Some(text) => batch.put(key.as_bytes(), &text, expires),
-                None => batch.delete(key.as_bytes()),
+        for write in self.writes(&known, &before, &users) {
+            batch = match write {
+                Write::Put { key, text, expires } => batch.put(key.as_bytes(), &text, expires),
+                Write::Delete { key } => batch.delete(key.as_bytes()),
             };
         }
         let receipt = batch.write()?;
@@ -256,41 +266,52 @@ impl Users {
 
     /// Returns the writes that turn the users `before` into those `after`.
     fn writes(&self, known: &Known, before: &UserMap, after: &UserMap) -> Vec<Write> {
-        let mut copies = if known.records.is_empty() { self.initial() } else { UserMap::new() };
-        // Each node may have another default user in its file. A change must not combine with that.
-        let has_default = [COPIED, ""].map(|it| format!("{it}{DEFAULT_USER}"));
-        if !has_default.iter().any(|key| known.records.contains_key(key))
-            && before[DEFAULT_USER].describe() != after[DEFAULT_USER].describe()
-        {
-            copies.insert(DEFAULT_USER.to_owned(), Arc::clone(&before[DEFAULT_USER]));
+        let copies = self.users_to_copy(known, before, after);
+        let mut writes = Vec::new();
+        for (name, user) in &copies {
+            writes.push(Write::put(format!("{COPIED}{name}"), user.describe()));
         }
-        let put = |key, text| (key, Some(text), None);
-        let copy =
-            |(name, user): (&String, &Arc<User>)| put(format!("{COPIED}{name}"), user.describe());
-        let mut writes: Vec<Write> = copies.iter().map(copy).collect();
-        writes.extend(known.records.is_empty().then(|| put(IN_USE.to_owned(), Vec::new())));
+        if known.records.is_empty() {
+            writes.push(Write::put(IN_USE.to_owned(), Vec::new()));
+        }
         for (name, new) in after {
             let old = before.get(name);
-            let deleted = known.records.get(name).map_or(0, |(_, user)| user.id);
+            let last_id = known.records.get(name).map_or(0, |(_, user)| user.id);
             // Two islands that create a user choose the same id, so later changes of both count.
-            let id = old.map_or(deleted.saturating_add(1), |old| old.id);
-            writes.extend(old.is_none().then(|| put(name.clone(), format!("{ID}{id}").into())));
+            let id = old.map_or(last_id.saturating_add(1), |old| old.id);
+            if old.is_none() {
+                writes.push(Write::put(name.clone(), format!("{ID}{id}").into()));
+            }
             let parts = [User::describe_credentials, User::describe_rights];
             for (key, describe) in change_keys(name, id).into_iter().zip(parts) {
                 if old.is_none_or(|old| describe(old) != describe(new)) {
-                    writes.push(put(key, describe(new)));
+                    writes.push(Write::put(key, describe(new)));
                 }
             }
         }
         for (name, old) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
-            writes.extend(change_keys(name, old.id).map(|key| (key, None, None)));
+            writes.extend(change_keys(name, old.id).map(|key| Write::Delete { key }));
             // The record masks a copy from the ACL file, for as long as there is one.
             let is_copied =
                 copies.contains_key(name) || known.records.contains_key(&format!("{COPIED}{name}"));
             let expires = (!is_copied).then(|| unix_millis() + DELETED_FOR);
-            writes.push((name.clone(), Some(format!("{ID}{}{DELETED}", old.id).into()), expires));
+            let text = format!("{ID}{}{DELETED}", old.id).into();
+            writes.push(Write::Put { key: name.clone(), text, expires });
         }
         writes
+    }
+
+    /// Returns the users of the ACL file that a change must copy to the table: all of them with the
+    /// first change, and the default user with the first change of that user.
+    fn users_to_copy(&self, known: &Known, before: &UserMap, after: &UserMap) -> UserMap {
+        let mut copies = if known.records.is_empty() { self.initial() } else { UserMap::new() };
+        let is_default_stored = known.records.contains_key(DEFAULT_USER)
+            || known.records.contains_key(&format!("{COPIED}{DEFAULT_USER}"));
+        // Without a copy, each node would apply the change to the default user of its own file.
+        if !is_default_stored && before[DEFAULT_USER].describe() != after[DEFAULT_USER].describe() {
+            copies.insert(DEFAULT_USER.to_owned(), Arc::clone(&before[DEFAULT_USER]));
+        }
+        copies
     }
 
     /// The ACL file of this node.
