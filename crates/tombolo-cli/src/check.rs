@@ -190,12 +190,12 @@ fn has_password(text: &str) -> bool {
 
 /// Describes the weakness of an ACL file that has a short password in plain text.
 fn short_password(file: &AclFile) -> Option<String> {
-    file.shortest_password().filter(|length| *length < WEAK_PASSWORD)?;
-    Some(
-        "a password in the ACL file has fewer than 12 characters: `tombolo secret` prints a \
-          strong one"
-            .to_owned(),
-    )
+    (file.shortest_password()? < WEAK_PASSWORD).then(|| {
+        format!(
+            "a password in the ACL file has fewer than {WEAK_PASSWORD} characters: `tombolo \
+             secret` prints a strong one"
+        )
+    })
 }
 
 /// Returns a warning if other users of the machine can read a file.

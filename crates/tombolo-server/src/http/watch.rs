@@ -50,8 +50,7 @@ pub(super) async fn watch(
         return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
     };
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
-    // The table filters only by prefix, which keeps most other keys out of the queue. `follow`
-    // matches the full pattern.
+    // `follow` matches the full pattern. A prefix only keeps most other keys out of the queue.
     let filter = match table.takes_collections() {
         // The records of members do not begin with the key of their collection.
         true => Filter::All,

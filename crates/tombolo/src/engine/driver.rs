@@ -67,7 +67,7 @@ fn watch_links(engine: &Arc<Engine>, paused: Duration) {
     let detector = &engine.detector;
     for link in engine.mesh.links().iter() {
         if paused > detector.ping_interval {
-            link.excuse(paused.as_millis() as u64);
+            link.discount_suspension(paused.as_millis() as u64);
         }
         // In a large cluster at rest, a healthy peer is silent until its turn comes.
         let silent = link.silent_millis();

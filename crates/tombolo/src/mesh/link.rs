@@ -162,7 +162,7 @@ impl Link {
     }
 
     /// Discounts `paused` milliseconds in which this process was suspended and read nothing.
-    pub(crate) fn excuse(&self, paused: u64) {
+    pub(crate) fn discount_suspension(&self, paused: u64) {
         // `heard` must not pass the present, or it would hide a silence that begins now.
         self.counters.heard.fetch_add(paused.min(self.silent_millis()), Relaxed);
         self.counters.probed.store(0, Relaxed);

@@ -204,7 +204,7 @@ impl SharedTable {
             return Ok(());
         }
         let grows = |(key, value): (&[u8], Option<&[u8]>)| {
-            let size = value.filter(|value| !is_bookkeeping(key, value))?.len();
+            let size = value.filter(|value| !is_reset_or_lifetime(key, value))?.len();
             let held = machine.table.largest_value(key);
             held.is_none_or(|held| held < size).then_some(key.len() + size)
         };
@@ -580,6 +580,6 @@ impl Outgoing {
 
 /// Returns true if a record stands for a delete or for a change of an expiry: the reset of a sum,
 /// or the lifetime of a collection.
-fn is_bookkeeping(record: &[u8], value: &[u8]) -> bool {
+fn is_reset_or_lifetime(record: &[u8], value: &[u8]) -> bool {
     PartKey::parse(record).is_some_and(|part| part.role == Role::Lifetime || part.is_reset(value))
 }

@@ -34,7 +34,7 @@ pub(crate) enum Category {
 }
 
 impl Category {
-    /// All categories with their names, in the order in which Redis lists them.
+    /// All categories with their names, in Redis's order, followed by Tombolo's own `operate`.
     pub(crate) const ALL: [(Category, &'static str); 22] = [
         (Category::Keyspace, "keyspace"),
         (Category::Read, "read"),

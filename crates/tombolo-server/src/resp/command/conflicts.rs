@@ -4,7 +4,7 @@ use tombolo::conflict::{Choice, Conflict, KeyEvent, Undecided};
 
 use super::{
     super::{
-        failure::{Failure, quoted, table_name},
+        failure::{Failure, quoted, whole_name},
         number::parse_i64,
         parser::Args,
         reply::Reply,
@@ -48,8 +48,7 @@ impl Wanted {
             let wrong = || Failure::option(word, "TABLE table or LIMIT count");
             let value = words.next().ok_or_else(wrong)?;
             match word.to_ascii_lowercase().as_slice() {
-                // Table names have at most 255 bytes, so this limit never truncates a valid name.
-                b"table" => wanted.table = Some(table_name(value)),
+                b"table" => wanted.table = Some(whole_name(value)),
                 b"limit" => {
                     let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
                     let limit = limit.filter(|limit| (1..=MOST_LISTED).contains(limit));
@@ -154,7 +153,7 @@ impl<'a> Decision<'a> {
 
 pub(crate) fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let decision = Decision::parse(args)?;
-    let table = operate::table(&session.shared.node, &table_name(args.at(2)))?;
+    let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
     // `Choice` borrows the text of the dot, which `decision` owns.
     let choice = match &decision {
         Decision::Take(dot) => Choice::Take(dot),

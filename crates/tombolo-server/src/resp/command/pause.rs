@@ -8,7 +8,7 @@ use tombolo::raw::RawTable;
 
 use super::{
     super::{
-        failure::{Failure, table_name},
+        failure::{Failure, whole_name},
         number::parse_i64,
         parser::{Args, Command},
         reply::Reply,
@@ -50,7 +50,7 @@ impl TimedPause {
 }
 
 pub(crate) fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let table = operate::table(&session.shared.node, &table_name(args.at(2)))?;
+    let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
     let time = parse_i64(args.at(3)).filter(|time| (1..=LONGEST).contains(time));
     let time = time.ok_or_else(|| {
         Failure::Other(format!("ERR a pause takes 1 to {LONGEST} milliseconds, and then ends"))
@@ -66,7 +66,7 @@ pub(crate) fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
 }
 
 pub(crate) fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let name = table_name(args.at(2));
+    let name = whole_name(args.at(2));
     let Some(held) = session.pauses.iter().rposition(|pause| pause.holds(&name)) else {
         return Err(Failure::Other(format!(
             "ERR this connection has not paused table {name:?}; a pause ends after its \

@@ -6,7 +6,7 @@ use tombolo::status::{HeldStatus, LinkStatus, MemberStatus, PreviewStatus, Table
 use super::{
     super::{
         databases::DATABASES,
-        failure::{Failure, quoted, table_name},
+        failure::{Failure, quoted, whole_name},
         number::parse_i64,
         parser::Args,
         reply::Reply,
@@ -199,7 +199,7 @@ pub(crate) fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) ->
 }
 
 pub(crate) fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let name = args.get(2).map(table_name);
+    let name = args.get(2).map(whole_name);
     let tables = operate::tables(&session.shared.node, name.as_deref())?;
     reply.map(tables.len());
     for table in tables {
@@ -229,14 +229,14 @@ pub(crate) fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         .shared
         .node
         .admin()
-        .approve(&table_name(args.at(2)))
+        .approve(&whole_name(args.at(2)))
         .map_err(operate::OperationError::from)?;
     reply.ok();
     Ok(Flow::Next)
 }
 
 pub(crate) fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let name = table_name(args.at(2));
+    let name = whole_name(args.at(2));
     session.shared.node.admin().forget(&name).map_err(operate::OperationError::from)?;
     reply.ok();
     Ok(Flow::Next)
@@ -247,7 +247,7 @@ pub(crate) fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
         .shared
         .node
         .admin()
-        .choose_side(&table_name(args.at(2)))
+        .choose_side(&whole_name(args.at(2)))
         .map_err(operate::OperationError::from)?;
     reply.ok();
     Ok(Flow::Next)
@@ -277,7 +277,7 @@ pub(crate) fn fingerprint(
 ) -> CommandResult {
     let table = match args.get(2) {
         None => session.table.clone(),
-        Some(name) => operate::table(&session.shared.node, &table_name(name))?,
+        Some(name) => operate::table(&session.shared.node, &whole_name(name))?,
     };
     reply.text(&format!("{:016x}", table.fingerprint()));
     Ok(Flow::Next)
@@ -305,13 +305,13 @@ pub(crate) fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
         let text = "ERR CREATE gives a table its INDEX, also one that is there already";
         return Err(Failure::other(text));
     }
-    operate::alter(&session.shared.node, &table_name(args.at(2)), changes)?;
+    operate::alter(&session.shared.node, &whole_name(args.at(2)), changes)?;
     reply.ok();
     Ok(Flow::Next)
 }
 
 pub(crate) fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    operate::drop(&session.shared.node, &table_name(args.at(2)))?;
+    operate::drop(&session.shared.node, &whole_name(args.at(2)))?;
     reply.ok();
     Ok(Flow::Next)
 }
