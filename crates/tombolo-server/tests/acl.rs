@@ -24,12 +24,6 @@ fn server() -> (Server, Client) {
     (server, client)
 }
 
-fn connect_as(server: &Server, user: &str, password: &str) -> Client {
-    let mut client = server.connect();
-    client.ask(&format!("auth {user} {password}"), "+OK|");
-    client
-}
-
 /// An ACL file that is deleted at the end of the test.
 struct File(PathBuf);
 
@@ -55,7 +49,7 @@ impl Drop for File {
 fn a_user_can_be_locked_out_when_the_memory_is_full() {
     let (server, mut client) = server();
     client.ask("acl setuser eve on >word ~* +@all", "+OK|");
-    let mut eve = connect_as(&server, "eve", "word");
+    let mut eve = server.connect_as("eve", "word");
     client.ask("config set maxmemory 1", "+OK|");
     eve.refused("set a b", &["OOM"]);
     client.ask("acl setuser eve off", "+OK|");
@@ -85,7 +79,7 @@ fn a_user_does_what_its_rules_allow() {
     admin.ask("acl setuser app on >secret ~app:* %R~shared:* &news +@read +set +publish", "+OK|");
     admin.ask("set shared:a 1", "+OK|");
     server.connect().refused("auth app wrong", &["WRONGPASS invalid username-password pair"]);
-    let mut app = connect_as(&server, "app", "secret");
+    let mut app = server.connect_as("app", "secret");
     app.refused("acl whoami", &["NOPERM this user has no permissions to run the 'acl|whoami'"]);
     app.ask("set app:a 1", "+OK|");
     app.ask("get shared:a", "$1|1|");
@@ -107,7 +101,7 @@ fn a_user_does_what_its_rules_allow() {
 fn pipelines_and_transactions_are_checked_command_by_command() {
     let (server, mut admin) = server();
     admin.ask("acl setuser app on nopass ~a* +incr +multi +exec +get", "+OK|");
-    let mut app = connect_as(&server, "app", "x");
+    let mut app = server.connect_as("app", "x");
     let keys = "-NOPERM this user has no permissions to access one of the keys used as arguments|";
     app.send("incr a\r\nincr b\r\nincr a\r\n");
     app.expect(format!(":1|{keys}:2|").replace('|', "\r\n"));
@@ -130,7 +124,7 @@ fn pipelines_and_transactions_are_checked_command_by_command() {
 fn decisions_on_conflicts_are_writes() {
     let (server, mut admin) = server();
     admin.ask("acl setuser reader on nopass +@all %R~*", "+OK|");
-    let mut reader = connect_as(&server, "reader", "x");
+    let mut reader = server.connect_as("reader", "x");
     reader.ask("get k", "$-1|");
     reader.refused("tombolo resolve default k value 1", &["NOPERM"]);
     reader.refused("tombolo undo 1", &["NOPERM"]);
@@ -144,17 +138,17 @@ fn deleted_users_are_disconnected() {
     let (server, mut admin) = server();
     admin.ask("acl setuser a on nopass &* +@all", "+OK|");
     admin.ask("acl setuser b on nopass &news +@all", "+OK|");
-    let mut idle = connect_as(&server, "a", "x");
-    let mut listening = connect_as(&server, "b", "x");
+    let mut idle = server.connect_as("a", "x");
+    let mut listening = server.connect_as("b", "x");
     listening.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
-    let mut off = connect_as(&server, "b", "x");
+    let mut off = server.connect_as("b", "x");
     admin.ask("acl deluser a nobody", ":1|");
     idle.expect_end();
     admin.ask("acl setuser b off resetchannels", "+OK|");
     listening.expect_end();
     off.ask("ping", "+PONG|");
     server.connect().refused("auth b x", &["WRONGPASS"]);
-    let mut other = connect_as(&server, "default", "x");
+    let mut other = server.connect_as("default", "x");
     admin.refused("client kill user nobody", &["No such user"]);
     assert!(admin.call("client kill user default").as_i64().unwrap() >= 1);
     other.expect_end();
@@ -174,7 +168,7 @@ fn databases_can_be_limited() {
     admin.ask("tombolo create orders", "+OK|");
     admin.ask("tombolo create sessions index 7", "+OK|");
     admin.ask("acl setuser app on nopass ~* +@all db=7,ord*", "+OK|");
-    let mut app = connect_as(&server, "app", "x");
+    let mut app = server.connect_as("app", "x");
     let refusal = "-NOPERM this user has no permissions to access the database|";
     app.ask("get a", refusal);
     app.ask("select 0", refusal);
@@ -227,7 +221,7 @@ fn three_nodes_have_the_same_users() {
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on >secret ~* +get", "+OK|");
     // The answer comes when the other nodes have the user.
-    let mut apps = servers.each_ref().map(|server| connect_as(server, "app", "secret"));
+    let mut apps = servers.each_ref().map(|server| server.connect_as("app", "secret"));
     for app in &mut apps {
         app.ask("get a", "$-1|");
         app.refused("set a 1", &["NOPERM"]);
@@ -276,7 +270,7 @@ fn a_conflict_of_users_concerns_only_those_who_may_do_everything() {
         conflicts(&mut admins[at]) != json!([])
     });
     let noted = conflicts(&mut admins[at]);
-    let mut reader = connect_as(&servers[at], "reader", "secret");
+    let mut reader = servers[at].connect_as("reader", "secret");
     assert_eq!(conflicts(&mut reader), json!([]));
     let undo = format!("tombolo undo {}", noted[0]["id"].as_str().unwrap());
     reader.refused(&undo, &["has an entry"]);
@@ -288,7 +282,7 @@ fn the_file_counts_until_a_user_is_changed() {
     let file = File::new("file", "user default off\nuser root on >secret ~* &* +@all\n");
     let server = Server::start(file.settings());
     server.connect().ask("get a", "-NOAUTH Authentication required.|");
-    let mut root = connect_as(&server, "root", "secret");
+    let mut root = server.connect_as("root", "secret");
     root.ask("acl users", "*2|$7|default|$4|root|");
     root.ask("acl setuser app on nopass", "+OK|");
     fs::write(&file.0, "user root on >other ~* &* +@all\nuser x +nonsense").unwrap();
@@ -305,7 +299,7 @@ fn the_file_counts_until_a_user_is_changed() {
     root.ask("acl load", "+OK|");
     root.ask("acl users", "*2|$7|default|$4|root|");
     server.connect().refused("auth root secret", &["WRONGPASS"]);
-    connect_as(&server, "root", "other").ask("acl deluser root", ":1|");
+    server.connect_as("root", "other").ask("acl deluser root", ":1|");
     server.connect().ask("acl users", "*1|$7|default|");
 }
 
@@ -318,7 +312,7 @@ fn the_password_of_the_configuration_stays_that_of_the_default_user() {
     admin.ask("auth secret", "+OK|");
     admin.ask("acl setuser default nopass -@dangerous", "+OK|");
     server.connect().ask("get a", "-NOAUTH Authentication required.|");
-    let mut default = connect_as(&server, "default", "secret");
+    let mut default = server.connect_as("default", "secret");
     default.ask("get a", "$-1|");
     default.refused("keys *", &["NOPERM"]);
 }
@@ -349,7 +343,7 @@ fn users_without_a_password_serve_only_this_machine() {
     let (server, mut admin) = server();
     admin.ask("acl setuser guest on nopass ~* +@all", "+OK|");
     admin.ask("acl setuser shop on >word ~* +@all", "+OK|");
-    connect_as(&server, "guest", "any");
+    server.connect_as("guest", "any");
     let mut outside = connect_from_outside(&server);
     outside.refused("get a", &["NOAUTH"]);
     outside.refused("auth default any", &["WRONGPASS"]);
@@ -451,7 +445,7 @@ fn the_first_change_on_another_island_brings_back_no_user_of_the_file() {
         let merged = json!(["bob", "carl", "default"]);
         until("the users are merged", || server.connect().call("acl users") == merged);
         server.connect().refused("auth bob old", &["WRONGPASS"]);
-        connect_as(server, "bob", "new");
+        server.connect_as("bob", "new");
     }
 }
 
@@ -463,9 +457,9 @@ fn a_login_before_the_join_is_checked_again_after_it() {
     drop(Server::named("n2", &[&one], file.settings(), true).connect().call("select 1"));
     one.node.admin().cut("n2").unwrap();
     let two = Server::named("n2", &[&one], file.settings(), true);
-    let mut bob = connect_as(&two, "bob", "old");
-    let mut eve = connect_as(&two, "eve", "pw");
-    let mut listener = connect_as(&two, "bob", "old");
+    let mut bob = two.connect_as("bob", "old");
+    let mut eve = two.connect_as("eve", "pw");
+    let mut listener = two.connect_as("bob", "old");
     listener.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
     for command in ["tombolo drop db1", "monitor", "acl list", "config set hz 9", "publish a b"] {
         bob.refused(command, &["LOADING"]);

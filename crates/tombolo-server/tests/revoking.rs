@@ -6,18 +6,12 @@ use serde_json::json;
 use support::{Client, Server, cut, heal, pair, until, web::request};
 use tombolo_server::resp::Settings;
 
-fn log_in(server: &Server, credentials: &str) -> Client {
-    let mut client = server.connect();
-    client.ask(&format!("auth {credentials}"), "+OK|");
-    client
-}
-
 /// Starts a server with the user `ada`. Returns it with an administrator and with `ada`.
 fn with_user(rules: &str) -> (Server, Client, Client) {
     let server = Server::start(Settings::default());
     let mut admin = server.connect();
     admin.ask(&format!("acl setuser ada on >pw {rules}"), "+OK|");
-    let ada = log_in(&server, "ada pw");
+    let ada = server.connect_as("ada", "pw");
     (server, admin, ada)
 }
 
@@ -37,7 +31,7 @@ fn a_later_change_on_another_island_brings_back_neither_a_user_nor_a_password() 
     assert_eq!(one.call("acl users"), json!(["default", "rotated"]));
     for server in &servers {
         server.connect().refused("auth rotated old", &["WRONGPASS"]);
-        log_in(server, "rotated new").ask("ping", "+PONG|");
+        server.connect_as("rotated", "new").ask("ping", "+PONG|");
     }
 }
 
@@ -62,7 +56,7 @@ fn a_user_that_is_created_again_keeps_no_connection_of_the_old_one() {
     let servers = pair();
     let mut admin = servers[0].connect();
     admin.ask("acl setuser ada on >stolen ~none +get", "+OK|");
-    let mut thief = log_in(&servers[1], "ada stolen");
+    let mut thief = servers[1].connect_as("ada", "stolen");
     cut(&servers);
     admin.ask("acl deluser ada", ":1|");
     admin.ask("acl setuser ada on >other ~* +@all", "+OK|");

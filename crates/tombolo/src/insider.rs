@@ -251,6 +251,9 @@ async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_for
     let is_named = || a.status().refusals.iter().any(|it| it.peer == "liar");
     until("it is named", is_named).await;
     until("it is cut off", || a.status().links.iter().all(|link| link.peer == "b")).await;
+    let is_invented = |name: &str| name.starts_with("nobody-");
+    until("they are forgotten", || !a.status().members.iter().any(|it| is_invented(&it.name)))
+        .await;
     assert!(a.status().refusals.iter().all(|it| it.peer != "b"));
 }
 

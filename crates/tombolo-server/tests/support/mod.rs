@@ -83,6 +83,12 @@ impl Server {
         stream.set_nodelay(true).unwrap();
         Client { stream }
     }
+
+    pub fn connect_as(&self, user: &str, password: &str) -> Client {
+        let mut client = self.connect();
+        client.ask(&format!("auth {user} {password}"), "+OK|");
+        client
+    }
 }
 
 impl Drop for Server {
