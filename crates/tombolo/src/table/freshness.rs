@@ -18,7 +18,8 @@ impl RawTable {
     /// A member that is down counts, because it may be alive on the other side of a split, until it
     /// says goodbye or a newer process of its name comes. Where that is too strict, compare with
     /// [`Freshness::reachable`]. In a healthy cluster, a bound below 300 ms is missed now and then,
-    /// and one below 1.3 s may be missed by the first call in 10 s: see [`Freshness`].
+    /// and one below 1.3 s may be missed by the first call in 10 s. In an idle cluster of more than
+    /// nine nodes, that call may miss a bound of many seconds: see [`Freshness`].
     ///
     /// # Errors
     ///
