@@ -140,8 +140,8 @@ pub(crate) fn quoted(bytes: &[u8], limit: usize) -> String {
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
-/// Returns a client's word as the name of a table or a node. Unlike [`quoted`], it cuts nothing off:
-/// the rights were checked for the whole word.
+/// Returns a client's word as the name of a table or a node. Unlike [`quoted`], it cuts nothing
+/// off: the rights were checked for the whole word.
 pub(crate) fn whole_name(word: &[u8]) -> String {
     String::from_utf8_lossy(word).into_owned()
 }

@@ -173,7 +173,7 @@ impl SharedTable {
         excess == 0 && (!self.memory.is_full() || evicted && self.memory.has_headroom())
     }
 
-    /// Returns the number of bytes by which a write of `bytes` bytes would exceed the table's limit.
+    /// Returns by how many bytes a write of `bytes` bytes would exceed the table's limit.
     /// Lifetime records of emptied collections do not count, because they are about to be deleted.
     fn excess(&self, machine: &Machine, bytes: usize) -> usize {
         let held = self.records.bytes().saturating_sub(machine.emptied.bytes());
