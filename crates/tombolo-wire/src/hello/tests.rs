@@ -37,8 +37,8 @@ fn a_node_of_the_same_cluster_with_a_good_clock_is_accepted() {
 
 #[test]
 fn another_protocol_or_cluster_is_refused_with_both_values() {
-    let protocol = 9;
-    let refusal = Refusal::Protocol { ours: PROTOCOL, theirs: 9 };
+    let protocol = PROTOCOL + 1;
+    let refusal = Refusal::Protocol { ours: PROTOCOL, theirs: protocol };
     assert_eq!(check(&Hello { protocol, ..hello() }), Err(refusal));
 
     let clusters = vec!["test".to_owned(), "dev".to_owned()];

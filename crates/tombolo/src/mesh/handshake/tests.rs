@@ -332,11 +332,12 @@ async fn a_node_that_dials_itself_hears_so_on_both_ends() {
 
 #[tokio::test]
 async fn another_protocol_version_is_refused_whatever_its_hello_looks_like() {
-    let mut bytes = opening(&Handshake::Hello(Hello { protocol: 9, ..hello_of(&local("a")) }));
+    let protocol = hello::PROTOCOL + 1;
+    let mut bytes = opening(&Handshake::Hello(Hello { protocol, ..hello_of(&local("a")) }));
     // This version of the protocol would call the rest garbled.
     let cluster = hello::MAGIC.len() + LENGTH_BYTES + 3;
     bytes[cluster..].fill(0xff);
-    let expected = Refusal::Protocol { ours: hello::PROTOCOL, theirs: 9 };
+    let expected = Refusal::Protocol { ours: hello::PROTOCOL, theirs: protocol };
     assert_eq!(refused(accept_after(&bytes).await), expected);
 }
 
