@@ -306,7 +306,8 @@ impl NodeBuilder {
     }
 
     /// Sets the interval between pings to each peer, from 50 ms to 1 h. Peers are pinged at least
-    /// once a second regardless. The membership protocol probes a member a little more often.
+    /// once a second regardless, except in an idle cluster of more than nine nodes, where they take
+    /// turns. The membership protocol probes a member a little more often.
     /// Default: 1 s.
     #[must_use]
     pub fn ping_interval(mut self, interval: Duration) -> Self {

@@ -131,8 +131,8 @@ where
     }
 
     /// Writes `new` if the key holds exactly `expected`. `None` stands for a key without a value,
-    /// so a `new` of `None` deletes the key. Values are equal if serde writes them alike. Maps may
-    /// be in any order. A `HashSet` is a list for serde, so use a `BTreeSet` in such values.
+    /// so a `new` of `None` deletes the key. Values are equal if serde writes them alike. Maps and
+    /// hash sets may be in any order.
     ///
     /// # Errors
     ///
