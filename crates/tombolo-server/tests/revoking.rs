@@ -119,3 +119,21 @@ fn a_collection_is_shown_over_http_only_to_users_who_may_read_its_type() {
     let (_, page) = get("/api/v1/records?table=default");
     assert!(page.contains("red") && !page.contains("secret"), "{page}");
 }
+
+#[test]
+fn a_write_that_waits_for_a_pause_needs_its_rights_when_the_pause_ends() {
+    for (pause, unpause) in [
+        ("tombolo pause default 60000", "tombolo unpause default"),
+        ("client pause 60000 write", "client unpause"),
+    ] {
+        let (_server, mut admin, mut ada) = with_user("~* +@all");
+        admin.ask("rpush jobs secret", ":1|");
+        admin.ask(pause, "+OK|");
+        ada.send("lpop jobs\r\n");
+        until("it waits", || admin.info("clients").contains("blocked_clients:1"));
+        admin.ask("acl setuser ada resetkeys", "+OK|");
+        admin.ask(unpause, "+OK|");
+        assert!(ada.line().starts_with("-NOPERM"));
+        admin.ask("llen jobs", ":1|");
+    }
+}

@@ -283,20 +283,24 @@ impl Connection {
             self.send().await?;
         }
         let start = self.reply.len();
-        let blocked = waits.then(|| self.session.shared.blocked.enter());
+        let shared = Arc::clone(&self.session.shared);
         // Boxed, because this future is large and most connections never need it.
         let finished = Box::pin(command::finish(slow, &mut self.session, &mut self.reply));
         let flow = if waits {
+            let blocked = async {
+                let _blocked = shared.blocked.enter();
+                hung_up(self.stream.tcp()).await;
+            };
             tokio::select! {
+                // The command is polled first, so that it counts as blocked only once it has made
+                // its first attempt and has its place in line.
+                biased;
                 flow = finished => flow,
-                () = hung_up(self.stream.tcp()) => {
-                    return Err(io::ErrorKind::ConnectionAborted.into());
-                }
+                () = blocked => return Err(io::ErrorKind::ConnectionAborted.into()),
             }
         } else {
             finished.await
         };
-        drop(blocked);
         if let Flow::Slow(slow) = flow {
             return Ok(Some(BatchEnd::Slow(slow)));
         }

@@ -204,15 +204,17 @@ async fn ask(
     key: &[u8],
     writes: bool,
 ) -> Result<Replies, Failure> {
+    if writes {
+        pause::wait_for_end(session).await?;
+        // The client may have lost its rights while it waited.
+        if !session.follows_user() {
+            return Err(Failure::NotAuthenticated);
+        }
+    }
     let rights = session.rights();
     let call = Call::new(session, protocol, &rights, session.number, watched, commands, key)?;
     // Only a transaction that writes needs the leader. A read-only one uses this node's copy.
-    if writes {
-        pause::wait_for_end(session).await?;
-        call.ask_leader(session).await
-    } else {
-        call.look(session).await
-    }
+    if writes { call.ask_leader(session).await } else { call.look(session).await }
 }
 
 /// Executes a command of a transaction whose reply begins at `start`.

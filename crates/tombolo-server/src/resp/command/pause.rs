@@ -117,6 +117,10 @@ pub(crate) async fn execute_in_turn(
         session.shared.client_pause.ended().await;
         session.shared.large.ended().await;
         let turn = table.unpaused().await?;
+        // The client may have lost its rights while it waited.
+        if !session.follows_user() {
+            return Ok(Flow::Close);
+        }
         let start = reply.len();
         // With this flag, `attempt` reports another pause as an error and does not queue the write
         // again.

@@ -133,6 +133,8 @@ pub(crate) async fn finish(
             session.shared.large.ended().await;
             continue;
         }
+        // The client may have lost its rights during any of the waits.
+        session.authorize_again(spec, command.args())?;
         let done = match execute_here(session, spec, command.args(), reply) {
             // The table was paused again after the wait.
             Err(Failure::Paused) => continue,
@@ -167,7 +169,6 @@ pub(crate) async fn finish(
             reply.null_array();
             return Ok(());
         }
-        session.authorize_again(spec, command.args())?;
     }
 }
 
