@@ -381,7 +381,7 @@ impl NodeBuilder {
         resolve: impl Fn(&K, Vec<V>) -> Option<V> + Send + Sync + 'static,
     ) -> Self
     where
-        K: DeserializeOwned,
+        K: Serialize + DeserializeOwned,
         V: Serialize + DeserializeOwned,
     {
         let resolve = Arc::new(resolve);

@@ -85,13 +85,13 @@ impl Codec {
         self.add_key::<K, Q>(Vec::with_capacity(KEY_ROOM), key)
     }
 
-    /// Encodes the first part of a key.
+    /// Encodes the first part of a key of an ordered table.
     pub(crate) fn part_of_key<P>(&self, part: &P) -> Result<Vec<u8>, EncodeError>
     where
         P: Serialize + ?Sized,
     {
         // A prefix need not decode as a whole key, so it gets no round-trip check.
-        Ok(self.encode_key(Vec::with_capacity(KEY_ROOM), part)?.bytes)
+        key::encode_prefix(part).map_err(|cause| EncodeError::new("key", cause))
     }
 
     /// Encodes a value of type `V`, which may be given in its borrowed form `W`.
@@ -215,7 +215,10 @@ impl Codec {
         Packed::of(keys, |packed, key| packed.push_key::<K, K>(self, key.borrow()))
     }
 
-    pub(crate) fn decode_key<K: DeserializeOwned>(&self, bytes: &[u8]) -> Result<K, DecodeError> {
+    pub(crate) fn decode_key<K: Serialize + DeserializeOwned>(
+        &self,
+        bytes: &[u8],
+    ) -> Result<K, DecodeError> {
         let decode = if self.is_ordered() { key::decode } else { msgpack::decode };
         decode(bytes).map_err(|cause| self.error(cause))
     }
@@ -224,7 +227,7 @@ impl Codec {
         decode_value(bytes).map_err(|cause| self.error(cause))
     }
 
-    pub(crate) fn pair<K: DeserializeOwned, V: DeserializeOwned>(
+    pub(crate) fn pair<K: Serialize + DeserializeOwned, V: DeserializeOwned>(
         &self,
         key: &[u8],
         value: &[u8],
@@ -232,7 +235,7 @@ impl Codec {
         Ok((self.decode_key(key)?, self.decode_value(value)?))
     }
 
-    pub(crate) fn pairs<K: DeserializeOwned, V: DeserializeOwned>(
+    pub(crate) fn pairs<K: Serialize + DeserializeOwned, V: DeserializeOwned>(
         &self,
         records: &[(Vec<u8>, impl Deref<Target = [u8]>)],
     ) -> Result<Vec<(K, V)>, DecodeError> {

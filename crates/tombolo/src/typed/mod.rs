@@ -59,8 +59,9 @@ use std::time::Duration;
 /// neither flattened nor tagged, and they contain no hash sets or hash maps.
 ///
 /// **The type of the keys must not change.** Lookups would miss the old keys. In an ordered table,
-/// a walk could even show them as other keys: with fields swapped, or as another variant. Copy the
-/// records to a new table instead.
+/// a walk reports them as errors: each key ends with a hash of its number types and of the names of
+/// its fields and variants. New variants at the end of an enum are fine. For any other change, copy
+/// the records to a new table.
 ///
 /// Serde itself cannot tell the variants of an untagged enum apart if they look alike, such as a
 /// `u128` beside a `String`. `serde_json::value::RawValue` cannot be stored.

@@ -25,7 +25,7 @@ pub struct TableWatch<K, V> {
 
 debug_as!(TableWatch<K, V>, watch, watch: watch.watch);
 
-impl<K: DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
+impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     fn new(watch: Watch, raw: &RawTable) -> TableWatch<K, V> {
         TableWatch { watch, codec: raw.codec(), types: PhantomData }
     }
@@ -58,7 +58,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     }
 }
 
-impl<K: DeserializeOwned, V: DeserializeOwned> Stream for TableWatch<K, V> {
+impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> Stream for TableWatch<K, V> {
     type Item = Result<WatchEvent<K, V>, DecodeError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

@@ -18,6 +18,10 @@
 //!
 //! No value is preceded by its length, and the end of each can be recognised. So a key is never a
 //! prefix of another key of the same type.
+//!
+//! These bytes do not tell their type: a `u64` would read as an `i64` of another value. So four
+//! more bytes follow, the *shape*: a hash of the types of the numbers, and of the names of fields
+//! and variants. Keys differ before their shapes, which therefore do not affect the order.
 
 mod de;
 mod ser;
@@ -25,23 +29,31 @@ mod ser;
 mod tests;
 
 use super::msgpack::Encoded;
+use ser::Writer;
 use serde::Serialize;
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Error as _};
 
 /// Appends the bytes of a key to `out`, and returns all bytes.
 pub(crate) fn encode<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Encoded, Error> {
-    let mut writer = ser::Writer { out };
-    key.serialize(&mut writer)?;
-    Ok(Encoded { bytes: writer.out, is_doubtful: false })
+    let Writer { mut out, shape } = Writer::write(out, key)?;
+    out.extend_from_slice(&shape.to_be_bytes());
+    Ok(Encoded { bytes: out, is_doubtful: false })
+}
+
+/// Returns the bytes with which the keys begin whose first fields are `prefix`.
+pub(crate) fn encode_prefix<P: Serialize + ?Sized>(prefix: &P) -> Result<Vec<u8>, Error> {
+    Ok(Writer::write(Vec::new(), prefix)?.out)
 }
 
 /// Decodes a key that takes up all of `bytes`.
-pub(crate) fn decode<K: DeserializeOwned>(bytes: &[u8]) -> Result<K, Error> {
+pub(crate) fn decode<K: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<K, Error> {
     let mut reader = de::Reader { rest: bytes };
     let key = K::deserialize(&mut reader)?;
-    match reader.rest.len() {
-        0 => Ok(key),
-        left => Err(Error::custom(format_args!("{left} bytes are left over"))),
+    // Serde tells a reader less about the names than a writer, so the key is written again.
+    let shape = Writer::write(Vec::with_capacity(bytes.len()), &key)?.shape;
+    if reader.rest != shape.to_be_bytes() {
+        return Err(Error::custom("the key was written as another type, or with other names"));
     }
+    Ok(key)
 }

@@ -12,15 +12,35 @@ pub(super) const END: u8 = 0;
 /// Precedes the number of a variant that takes four bytes.
 pub(super) const WIDE: u8 = u8::MAX;
 
-#[derive(Default)]
+/// Offset basis and prime of the hash FNV-1a with 32 bits.
+const BASIS: u32 = 0x811c_9dc5;
+const PRIME: u32 = 0x0100_0193;
+
 pub(super) struct Writer {
     pub(super) out: Vec<u8>,
+    /// Hash of the types and names that were written so far.
+    pub(super) shape: u32,
 }
 
 type Written = Result<(), Error>;
 
 impl Writer {
-    fn variant(&mut self, index: u32) {
+    pub(super) fn write<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Writer, Error> {
+        let mut writer = Writer { out, shape: BASIS };
+        key.serialize(&mut writer)?;
+        Ok(writer)
+    }
+
+    /// Adds the name of a type, field or variant to the shape.
+    fn note(&mut self, name: &str) {
+        // The zero byte keeps the names apart.
+        for byte in name.bytes().chain([0]) {
+            self.shape = (self.shape ^ u32::from(byte)).wrapping_mul(PRIME);
+        }
+    }
+
+    fn variant(&mut self, index: u32, name: &str) {
+        self.note(name);
         match u8::try_from(index) {
             Ok(index) if index < WIDE => self.out.push(index),
             _ => {
@@ -36,6 +56,7 @@ macro_rules! numbers {
     ($($name:ident: $number:ty, $flip:expr;)*) => {
         $(fn $name(self, number: $number) -> Written {
             let flip: fn($number) -> _ = $flip;
+            self.note(stringify!($number));
             self.out.extend_from_slice(&flip(number).to_be_bytes());
             Ok(())
         })*
@@ -76,16 +97,19 @@ impl Serializer for &mut Writer {
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Written {
+        self.note("str");
         composite::prefix(&mut self.out, bytes);
         Ok(())
     }
 
     fn serialize_none(self) -> Written {
+        self.note("None");
         self.out.push(END);
         Ok(())
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
+        self.note("Some");
         self.out.push(MORE);
         value.serialize(self)
     }
@@ -98,8 +122,8 @@ impl Serializer for &mut Writer {
         Ok(())
     }
 
-    fn serialize_unit_variant(self, _: &'static str, index: u32, _: &'static str) -> Written {
-        self.variant(index);
+    fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Written {
+        self.variant(index, name);
         Ok(())
     }
 
@@ -114,13 +138,13 @@ impl Serializer for &mut Writer {
         self,
         _: &'static str,
         index: u32,
-        _: &'static str,
+        name: &'static str,
         value: &T,
     ) -> Written
     where
         T: Serialize + ?Sized,
     {
-        self.variant(index);
+        self.variant(index, name);
         value.serialize(self)
     }
 
@@ -160,10 +184,10 @@ impl Serializer for &mut Writer {
         self,
         _: &'static str,
         index: u32,
-        _: &'static str,
+        name: &'static str,
         _: usize,
     ) -> Result<Self, Error> {
-        self.variant(index);
+        self.variant(index, name);
         Ok(self)
     }
 
@@ -181,10 +205,10 @@ impl Serializer for &mut Writer {
         self,
         _: &'static str,
         index: u32,
-        _: &'static str,
+        name: &'static str,
         _: usize,
     ) -> Result<Self, Error> {
-        self.variant(index);
+        self.variant(index, name);
         Ok(self)
     }
 
@@ -240,12 +264,17 @@ impl ser::SerializeMap for &mut Writer {
 }
 
 macro_rules! fields {
-    ($($of:ident $field:ident ($($name:ty)?) $($skip:ident)?;)*) => {
+    ($($of:ident $field:ident ($($name:ident)?) $($skip:ident)?;)*) => {
         $(impl ser::$of for &mut Writer {
             type Ok = ();
             type Error = Error;
 
-            fn $field<T: Serialize + ?Sized>(&mut self, $(_: $name,)? value: &T) -> Written {
+            fn $field<T: Serialize + ?Sized>(
+                &mut self,
+                $($name: &'static str,)?
+                value: &T,
+            ) -> Written {
+                $(self.note($name);)?
                 value.serialize(&mut **self)
             }
 
@@ -266,8 +295,8 @@ fields! {
     SerializeTuple serialize_element ();
     SerializeTupleStruct serialize_field ();
     SerializeTupleVariant serialize_field ();
-    SerializeStruct serialize_field (&'static str) skip_field;
-    SerializeStructVariant serialize_field (&'static str) skip_field;
+    SerializeStruct serialize_field (name) skip_field;
+    SerializeStructVariant serialize_field (name) skip_field;
 }
 
 /// Refuses a hash set or a hash map: two equal ones could become two keys.

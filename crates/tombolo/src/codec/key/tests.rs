@@ -1,4 +1,4 @@
-use super::decode;
+use super::{decode, encode_prefix};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
@@ -135,11 +135,13 @@ proptest! {
 
 #[test]
 fn the_bytes_are_as_documented() {
-    assert_eq!(encode(&-1i16).unwrap(), [0x7f, 0xff]);
-    assert_eq!(encode(&("a\0", 1u8)).unwrap(), *b"a\0\xff\0\0\x01");
-    assert_eq!(encode(&Some(vec![7u8])).unwrap(), [1, 1, 7, 0]);
-    assert_eq!(encode(&Shape::Box(0, -1)).unwrap(), [2, 0x80, 0x7f]);
-    assert_eq!(encode(&()).unwrap(), [0u8; 0]);
+    // The shape is the ASCII text "u8" and a zero byte, hashed by FNV-1a.
+    assert_eq!(encode(&7u8).unwrap(), [7, 0xb1, 0xff, 0xbc, 0x68]);
+    assert_eq!(encode_prefix(&-1i16).unwrap(), [0x7f, 0xff]);
+    assert_eq!(encode_prefix(&("a\0", 1u8)).unwrap(), *b"a\0\xff\0\0\x01");
+    assert_eq!(encode_prefix(&Some(vec![7u8])).unwrap(), [1, 1, 7, 0]);
+    assert_eq!(encode_prefix(&Shape::Box(0, -1)).unwrap(), [2, 0x80, 0x7f]);
+    assert_eq!(encode_prefix(&()).unwrap(), [0u8; 0]);
     assert_eq!(encode(&1.0f32).unwrap().cmp(&encode(&-1.0f32).unwrap()), Ordering::Greater);
 }
 
@@ -157,16 +159,51 @@ fn variants_beyond_a_byte_compare_alike() {
     let numbers = [0, 1, 253, 254, 255, 256, 65_535, 65_536, u32::MAX];
     let encoded = numbers.map(|number| encode(&Variant(number)).unwrap());
     assert!(encoded.is_sorted_by(|one, next| one < next && !next.starts_with(one)));
-    assert_eq!((encoded[3].len(), encoded[4].len()), (1, 5));
+    assert_eq!((encoded[3].len(), encoded[4].len()), (1 + 4, 5 + 4));
 }
 
 #[test]
 fn bytes_that_are_left_over_or_missing_are_told() {
     let text = |result: Result<u16, super::Error>| result.unwrap_err().to_string();
-    assert_eq!(text(decode(&[1, 2, 3])), "1 bytes are left over");
+    let longer = [encode(&7u16).unwrap(), vec![3]].concat();
+    assert!(text(decode(&longer)).contains("another type"));
     assert_eq!(text(decode(&[1])), "the bytes end too early");
     assert!(decode::<String>(b"abc").is_err());
     assert!(decode::<String>(b"\xff\0\0").is_err());
     assert!(decode::<Shape>(&[9]).is_err());
     assert!(decode::<bool>(&[2]).is_err());
+}
+
+#[test]
+fn a_key_is_never_read_as_a_key_of_another_type() {
+    #[derive(Serialize, Deserialize)]
+    struct Old {
+        room: u32,
+        seat: u32,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Swapped {
+        seat: u32,
+        room: u32,
+    }
+    #[derive(Serialize, Deserialize)]
+    enum Inserted {
+        Point,
+        Empty,
+    }
+    #[derive(Serialize, Deserialize, PartialEq, Debug)]
+    enum Appended {
+        Empty,
+        Point,
+    }
+    let number = encode(&3u64).unwrap();
+    assert!(decode::<i64>(&number).is_err() && decode::<f64>(&number).is_err());
+    assert!(decode::<(u32, u32)>(&number).is_err());
+    assert!(decode::<u32>(&encode("ab").unwrap()).is_err());
+    assert!(decode::<Option<u8>>(&encode(&false).unwrap()).is_err());
+    assert!(decode::<Vec<u8>>(&encode(&false).unwrap()).is_err());
+    assert!(decode::<Swapped>(&encode(&Old { room: 1, seat: 2 }).unwrap()).is_err());
+    let empty = encode(&Shape::Empty).unwrap();
+    assert!(decode::<Inserted>(&empty).is_err());
+    assert_eq!(decode::<Appended>(&empty).unwrap(), Appended::Empty);
 }
