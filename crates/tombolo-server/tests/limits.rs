@@ -87,6 +87,27 @@ fn a_pop_whose_reply_is_too_large_takes_nothing() {
 }
 
 #[test]
+fn the_limit_of_a_reply_holds_when_another_node_leads() {
+    let one = Server::start(Settings::default());
+    let two =
+        Server::named("n2", &[&one], Settings { max_reply: 1_000, ..Settings::default() }, false);
+    let servers = [one, two];
+    support::whole(&servers);
+    let refusal = ["the reply is over the limit of 1000 bytes"];
+    let mut client = servers[1].connect();
+    expect_nothing_lost(&mut client, 400, |client, pop| {
+        client.refused(pop, &refusal);
+        let words: Vec<String> = pop.split(' ').map(|word| format!("'{word}'")).collect();
+        client.refused(&format!("eval \"return redis.call({})\" 0", words.join(",")), &refusal);
+    });
+    client.ask(&format!("set value {}", "v".repeat(400)), "+OK|");
+    client.send("multi\r\nincr n\r\n".to_owned() + &"get value\r\n".repeat(3));
+    client.expect("+OK\r\n".to_owned() + &"+QUEUED\r\n".repeat(4));
+    client.refused("exec", &refusal);
+    client.ask("exists n", ":0|");
+}
+
+#[test]
 fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
     let server = Server::start(Settings::default());
     expect_nothing_lost(&mut server.connect(), 9 << 20, |client, pop| {

@@ -94,10 +94,15 @@ impl Session {
 
     /// Notes a command that the leader has executed in a transaction, with its reply.
     pub(crate) fn ended_on_leader(&mut self, number: u16, reply: &[u8]) {
-        self.received(number);
-        self.meter.started = true;
+        self.counts_for(number);
         self.count(number);
         self.count_error_in(reply);
+    }
+
+    /// Makes a command that the leader has executed the current one, so that errors count for it.
+    pub(crate) fn counts_for(&mut self, number: u16) {
+        self.command = number;
+        self.meter.started = true;
     }
 
     /// Counts a reply of the leader as a failure of the current command, if it is an error.

@@ -40,6 +40,10 @@ pub(crate) struct Monitors {
 }
 
 impl Monitors {
+    pub(crate) fn are_there(&self) -> bool {
+        self.count.load(Relaxed) > 0
+    }
+
     pub(crate) fn join(&self) -> Monitoring {
         let (client, lines) = mpsc::channel(MOST);
         let mut clients = self.lock();
@@ -98,7 +102,7 @@ impl Session {
     pub(crate) fn show_to_monitors(&self, spec: &Spec, args: Args<'_>) {
         let monitors = &self.shared.monitors;
         // As in Redis, administrative commands are hidden, because they may contain secrets.
-        if monitors.count.load(Relaxed) > 0 && !spec.has(ADMIN) {
+        if monitors.are_there() && !spec.has(ADMIN) {
             // Arguments are truncated as in the slow log, and passwords are redacted.
             let Words(words) = Words::of(args);
             let words = words.iter().map(|word| &word[..]);

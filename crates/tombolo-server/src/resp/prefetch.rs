@@ -38,11 +38,6 @@ impl UpcomingKeys {
     }
 }
 
-/// True if `input` begins with a whole command that has at least one argument.
-pub(crate) fn has_command(input: &[u8]) -> bool {
-    command(input, 0).is_some()
-}
-
 /// The first argument of the command at `at`, and the position after the command. `None` unless the
 /// buffer holds the whole command, with at least one argument.
 fn command(input: &[u8], at: usize) -> Option<(Span, usize)> {

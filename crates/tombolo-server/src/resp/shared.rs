@@ -15,7 +15,7 @@ use tombolo::raw::RawTable;
 
 use crate::resp::acl::Users;
 
-use super::command::{ClientPause, LargeCommand};
+use super::command::{ClientPause, LargeCommand, PauseBudget};
 use super::{
     Settings, changes::Changes, monitors::Monitors, registry::Registry, statistics::Statistics,
     tuning::Tuning,
@@ -48,6 +48,7 @@ pub(crate) struct Shared {
     pub(crate) users: Users,
     pub(crate) tuning: Tuning,
     pub(crate) client_pause: ClientPause,
+    pub(crate) pause_budget: PauseBudget,
     pub(crate) large: LargeCommand,
     pub(crate) monitors: Monitors,
     /// Admits read-only transactions and scripts.
@@ -132,6 +133,7 @@ impl Shared {
             users,
             tuning: Tuning::default(),
             client_pause: ClientPause::default(),
+            pause_budget: PauseBudget::default(),
             large: LargeCommand::default(),
             monitors: Monitors::default(),
             readers: Semaphore::new(READERS),

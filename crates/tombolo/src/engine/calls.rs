@@ -48,7 +48,8 @@ impl Engine {
 
     /// Waits for the program to set its procedure. Returns false if it does not in time.
     async fn has_procedure(&self, until: Instant) -> bool {
-        let until = until.min(Instant::now() + GRACE);
+        // The grace is given once, so that a program without a procedure delays no later call.
+        let until = until.min(*self.first_call.get_or_init(Instant::now) + GRACE);
         while self.procedure.get().is_none() {
             if Instant::now() >= until {
                 return false;

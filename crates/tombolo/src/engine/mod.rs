@@ -86,6 +86,8 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedure: OnceLock<Procedure>,
+    /// Time at which the procedure was first needed.
+    first_call: OnceLock<tokio::time::Instant>,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
     pub(crate) applied: Latencies,
     /// History of the nodes that went down, with the reasons.
@@ -160,6 +162,7 @@ impl Engine {
             callers: parts.common.callers,
             requests: Requests::default(),
             procedure: OnceLock::new(),
+            first_call: OnceLock::new(),
             applied: Latencies::default(),
             events: parts.tasks.events.clone(),
             tasks: parts.tasks,

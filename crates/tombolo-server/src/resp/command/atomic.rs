@@ -26,6 +26,7 @@ const NO_NUMBER: &str = "ERR increment would produce NaN or Infinity";
 pub(crate) const TAKEN: &str = "BUSYKEY Target key name already exists.";
 
 /// An atomic operation, and the form of its reply.
+#[derive(Clone)]
 pub(crate) struct AtomicOperation {
     pub(crate) op: AtomicOp,
     pub(crate) answer: Answer,

@@ -2,17 +2,20 @@
 //!
 //! A call is encoded as Redis commands, of which the first is a header. The header has the client's
 //! protocol version and rights, and the database numbers of the table and the client. It also has
-//! the number of commands that MONITOR shows, and the watched keys.
+//! the number of commands that MONITOR shows, the limit of the replies, and the watched keys.
 //!
 //! The answer is encoded as commands too: the notes of scripts, one command with all replies, and
 //! the PUBLISH commands of scripts. The requesting node publishes last, so that subscribers find
 //! the script's writes on every node.
+
+use std::sync::Arc;
 
 use tombolo::raw::{Collection, RawTable, Transaction};
 use tombolo::{AtomicError, Receipt};
 
 use super::{
     super::{
+        Settings,
         failure::Failure,
         number::parse_i64,
         parser::{Advance, Args, Command, Limits, Outcome, Parser},
@@ -67,6 +70,18 @@ impl Commands {
         }
         self.count += 1;
         Ok(())
+    }
+
+    /// Moves all commands of `other` to the end of these. The caller must limit their size.
+    pub(crate) fn append(&mut self, other: &mut Commands) {
+        self.encoded.raw(other.encoded.bytes());
+        self.count += other.count;
+        other.encoded.truncate(0);
+        other.count = 0;
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.count
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -161,9 +176,10 @@ impl Call {
         // An empty word stands for a table without a number.
         let [here, home] = numbers.map(|it| it.map_or_else(String::new, |it| it.to_string()));
         let shown = session.shared.monitors.shown_of_script().to_string();
+        let limit = session.shared.settings.max_reply.min(BYTES).to_string();
         let watched = watched.iter().flat_map(|it| [&it.key[..], it.version.as_bytes()]);
         let words = [protocol.as_bytes(), rights, here.as_bytes(), home.as_bytes()];
-        call.push(words.into_iter().chain([shown.as_bytes()]).chain(watched))?;
+        call.push(words.into_iter().chain([shown.as_bytes(), limit.as_bytes()]).chain(watched))?;
         call.encoded.raw(commands.encoded.bytes());
         Ok(Call { argument: call.encoded.into_bytes(), key: key.to_vec() })
     }
@@ -171,15 +187,26 @@ impl Call {
     /// Lets the leader execute the call, and waits for the acknowledgements that the server's
     /// settings require.
     pub(crate) async fn ask_leader(self, session: &mut Session) -> Result<Replies, Failure> {
-        let ack = session.shared.settings.ack;
-        let timeout = session.shared.settings.ack_timeout;
-        let result = session.table.call(&self.key, &self.argument, ack, timeout).await;
-        session.leader_answered(&result);
-        match result {
-            Ok((_, answer)) => read_answer(session, &answer),
-            Err(AtomicError::Timeout(lacking)) => Err(Failure::Other(refusal(&lacking, timeout))),
-            Err(error) => Err(error.into()),
+        let answer = self.send(session).await.map_err(|error| failure(session, error))?;
+        read_answer(session, &answer)
+    }
+
+    /// Asks the leader as [`Call::ask_leader`] does. Returns `None` instead of an error if the call
+    /// was refused as a whole, so that nothing was changed.
+    pub(crate) async fn offer(self, session: &mut Session) -> Result<Replies, Failure> {
+        match self.send(session).await {
+            Ok(answer) if answer.starts_with(b"-") => Ok(None),
+            Ok(answer) => read_answer(session, &answer),
+            Err(AtomicError::Refused(_) | AtomicError::Write(_)) => Ok(None),
+            Err(error) => Err(failure(session, error)),
         }
+    }
+
+    async fn send(self, session: &mut Session) -> Result<Arc<[u8]>, AtomicError> {
+        let Settings { ack, ack_timeout, .. } = session.shared.settings;
+        let result = session.table.call(&self.key, &self.argument, ack, ack_timeout).await;
+        session.leader_answered(&result);
+        result.map(|(_, answer)| answer)
     }
 
     /// Executes a read-only call on this node, against a consistent view of the table.
@@ -195,6 +222,15 @@ impl Call {
         drop(turn);
         // The blocking task is cancelled only when the runtime shuts down.
         read_answer(session, &answer.map_err(|_| Failure::Stopped)??)
+    }
+}
+
+fn failure(session: &Session, error: AtomicError) -> Failure {
+    match error {
+        AtomicError::Timeout(lacking) => {
+            Failure::Other(refusal(&lacking, session.shared.settings.ack_timeout))
+        }
+        error => error.into(),
     }
 }
 
@@ -262,15 +298,21 @@ pub(crate) fn procedure(transaction: &mut Transaction, argument: &[u8]) -> Vec<u
             let is_new = args.at(0) == b"3";
             let protocol = if is_new { Protocol::Resp3 } else { Protocol::Resp2 };
             let numbers = [args.at(2), args.at(3)].map(parse_i64).map(|it| it.map(|it| it as u8));
-            let shown = parse_i64(args.at(4)).unwrap_or_default() as usize;
-            client = Some((protocol, Caller::new(args.at(1), numbers, shown)));
+            let number = |at| args.get(at).and_then(parse_i64).unwrap_or_default() as usize;
+            let limit = number(5).min(BYTES);
+            client = Some((protocol, Caller::new(args.at(1), numbers, number(4), limit)));
             return check_watched(transaction, args);
         };
         let mut reply = Reply::new(*protocol);
         inside::execute(transaction, caller, args, &mut reply)?;
         messages.append(&mut reply.messages);
-        // A short transaction can ask for one large value many times.
+        // A short transaction can ask for one large value many times. The first reply was limited
+        // already, and may be one value that is larger than the limit.
+        let is_first = replied == 0;
         replied += reply.len();
+        if !is_first && replied > caller.limit {
+            return Err(Failure::ReplyTooLarge(caller.limit).into());
+        }
         if replied + messages.len() > BYTES {
             return Err(Failure::ReplyTooLarge(BYTES).into());
         }
@@ -305,7 +347,7 @@ pub(crate) fn procedure(transaction: &mut Transaction, argument: &[u8]) -> Vec<u
 }
 
 fn check_watched(transaction: &mut Transaction, args: Args<'_>) -> Result<(), Stop> {
-    let mut words = args.from(5);
+    let mut words = args.from(6);
     while let (Some(key), Some(seen)) = (words.next(), words.next()) {
         if version_in(transaction, key)?.as_bytes() != seen {
             return Err(Stop::Changed);

@@ -10,6 +10,7 @@ use super::{
     super::{Settings, number::parse_i64, parser::Args, reply::Reply, session::Session},
     atomic::{self, AtomicOperation},
     lookup, refuse,
+    run::Taken,
 };
 
 /// Maximum number of operations in a group: half of those that a node may have in flight.
@@ -48,44 +49,20 @@ impl Group {
         group
     }
 
-    /// Returns the command-table numbers of the group's commands.
-    pub(crate) fn numbers(&self) -> Vec<u16> {
-        self.commands.iter().map(|command| command.number).collect()
-    }
-
-    /// Adds a command if it is an atomic operation that can be sent with the group. Otherwise
-    /// returns false and changes nothing.
-    pub(crate) fn take(&mut self, session: &mut Session, args: Args<'_>) -> bool {
-        if self.operations.len() >= OPERATIONS || self.commands.len() >= COMMANDS {
-            return false;
-        }
-        let Some((number, spec)) = lookup::find(args.at(0)) else { return false };
-        let Some(parse) = spec.atomic.filter(|_| spec.takes(args.len())) else { return false };
-        // A forbidden command must take the normal path, which replies with the refusal and logs
-        // it.
-        if session.permits(spec, args).is_err() {
-            return false;
-        }
-        let is_large =
-            |key| session.table.read(key, |it| it.is_some_and(|it| it.value.len() > LARGE));
-        // Commands on collections take a different execution path.
-        let has_members = |key| session.table.collection(key).is_some_and(|it| !it.is_number());
+    /// Offers the client's next command to the group, which takes only atomic operations.
+    pub(crate) fn take(&mut self, session: &Session, args: Args<'_>) -> Taken {
+        let is_full = self.operations.len() >= OPERATIONS || self.commands.len() >= COMMANDS;
+        let Some((number, spec)) = lookup::find(args.at(0)) else { return Taken::No };
+        let Some(parse) = spec.atomic.filter(|_| spec.takes(args.len())) else { return Taken::No };
         let key = args.at(1);
-        // The leader would hold back the writes to a paused table, and the commands behind them.
-        if session.table.is_paused()
-            || session.shared.large.holds(&session.table, spec, args)
-            || key.starts_with(&RESERVED)
-            || is_large(key)
-            || has_members(key)
-        {
-            return false;
-        }
-        let taken = parse(args).is_ok_and(|operation| self.add(number, operation));
-        if taken {
-            session.show_to_monitors(spec, args);
-            session.command = number;
-        }
-        taken
+        let is_large = session.table.read(key, |it| it.is_some_and(|it| it.value.len() > LARGE));
+        // Commands on collections take a different execution path.
+        let has_members = session.table.collection(key).is_some_and(|it| !it.is_number());
+        let fits = !is_full && !is_large && !has_members && !key.starts_with(&RESERVED);
+        let is_taken = fits
+            && session.may_batch(spec, args)
+            && parse(args).is_ok_and(|operation| self.add(number, operation));
+        if is_taken { Taken::Yes } else { Taken::No }
     }
 
     fn add(&mut self, command: u16, operation: AtomicOperation) -> bool {
@@ -110,7 +87,8 @@ impl Group {
     }
 
     /// Sends all operations to the leader, and writes the replies in the order of the commands.
-    pub(crate) async fn finish(self, session: &mut Session, reply: &mut Reply) {
+    /// Returns the command-table numbers of the commands.
+    pub(crate) async fn finish(self, session: &mut Session, reply: &mut Reply) -> Vec<u16> {
         let Settings { ack, ack_timeout, .. } = session.shared.settings;
         let asked: Vec<_> = self
             .operations
@@ -155,10 +133,12 @@ impl Group {
                 }
                 (_, result) => atomic::resolve(result, operation.answer, ack_timeout, reply),
             };
+            session.counts_for(command.number);
             if let Err(failure) = written {
                 refuse(session, &failure, start, reply);
             }
         }
+        self.commands.iter().map(|command| command.number).collect()
     }
 }
 

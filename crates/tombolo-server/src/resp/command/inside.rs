@@ -50,6 +50,8 @@ pub(crate) struct Caller {
     selected: Cell<Option<u8>>,
     /// True once a command on records was executed.
     has_begun: Cell<bool>,
+    /// Maximum size of the replies, in bytes.
+    pub(super) limit: usize,
 }
 
 /// A message for the client's node, as a list of words.
@@ -58,7 +60,12 @@ type Note = Vec<Vec<u8>>;
 impl Caller {
     /// Creates a caller. `rights` come from [`User::rights_in`]. `here` and `home` are the database
     /// numbers of the transaction and the client. `shown` limits the commands recorded for MONITOR.
-    pub(crate) fn new(rights: &[u8], [here, home]: [Option<u8>; 2], shown: usize) -> Caller {
+    pub(crate) fn new(
+        rights: &[u8],
+        [here, home]: [Option<u8>; 2],
+        shown: usize,
+        limit: usize,
+    ) -> Caller {
         Caller {
             user: (!rights.is_empty()).then(|| User::parse(rights)),
             notes: RefCell::default(),
@@ -69,6 +76,7 @@ impl Caller {
             home,
             selected: Cell::new(home),
             has_begun: Cell::default(),
+            limit,
         }
     }
 
@@ -271,7 +279,8 @@ fn run(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<(), Failure> {
-    let start = reply.begin(REPLY_LIMIT);
+    let limit = caller.limit.min(REPLY_LIMIT);
+    let start = reply.begin(limit);
     let done = match spec.by_caller {
         Some(run) => run(transaction, caller, args, reply),
         None if spec.has(spec::READ | spec::WRITE) => {
@@ -291,8 +300,8 @@ fn run(
         Ok(_) if !reply.has_overflowed() => return Ok(()),
         // Fail the whole transaction. Otherwise the client would lose the elements that the command
         // removed.
-        Ok(_) if spec.has(spec::WRITE) => return Err(Failure::ReplyTooLarge(REPLY_LIMIT)),
-        Ok(_) => Failure::ReplyTooLarge(REPLY_LIMIT),
+        Ok(_) if spec.has(spec::WRITE) => return Err(Failure::ReplyTooLarge(limit)),
+        Ok(_) => Failure::ReplyTooLarge(limit),
     };
     reply.truncate(start);
     reply.error(&failure.to_string());

@@ -47,12 +47,14 @@ mod lookup;
 mod multi;
 mod ordered;
 mod pause;
+mod pause_budget;
 mod pubsub;
 mod ranges;
 mod receipts;
 mod records;
 mod rename;
 mod rows;
+mod run;
 mod scan;
 mod scripts;
 mod set;
@@ -74,7 +76,9 @@ pub(crate) use large::LargeCommand;
 pub(crate) use lookup::{all_commands, by_number, named, positions};
 pub(crate) use multi::{Queue, Watch};
 pub(crate) use pause::TimedPause;
+pub(crate) use pause_budget::PauseBudget;
 pub(crate) use rows::COMMANDS;
+pub(crate) use run::{Run, Taken};
 pub(crate) use spec::{ADMIN, NO_AUTH, READ, Spec, WRITE};
 pub(crate) use tracking::Tracking;
 pub(crate) use types::cleaning::run as clean;
@@ -143,9 +147,6 @@ pub(crate) enum Slow {
     Atomic(Box<atomic::AtomicOperation>),
     /// A command on typed keys that the leader executes, or that waits for members.
     Typed(Box<types::waiting::Request>),
-    /// A command on a collection that is sent to the leader together with its neighbours in a
-    /// pipeline.
-    Run(Box<types::run::Run>),
     /// A write to a paused table, a command during CLIENT PAUSE, or a command blocked by a large
     /// command.
     Paused(Command),
@@ -159,6 +160,29 @@ impl Slow {
             Slow::Typed(request) => request.waits(),
             _ => false,
         }
+    }
+
+    /// True if the command only has to travel to the leader, so that others may travel with it.
+    pub(crate) fn is_for_leader(&self) -> bool {
+        matches!(self, Slow::Atomic(_) | Slow::Typed(_)) && !self.waits()
+    }
+}
+
+impl Session {
+    /// True if a command may skip the normal path to join a batch for the leader. A command that is
+    /// forbidden or has to wait may not.
+    fn may_batch(&self, spec: &'static Spec, args: Args<'_>) -> bool {
+        self.permits(spec, args).is_ok()
+            && !self.table.is_paused()
+            && !self.shared.client_pause.holds(self, spec, args)
+            && !self.shared.large.holds(&self.table, spec, args)
+    }
+}
+
+/// Shows monitors a command that has joined a batch for the leader.
+pub(crate) fn show_batched(session: &Session, args: Args<'_>) {
+    if let Some((_, spec)) = lookup::find(args.at(0)) {
+        session.show_to_monitors(spec, args);
     }
 }
 
@@ -242,10 +266,6 @@ pub(crate) async fn finish(slow: Slow, session: &mut Session, reply: &mut Reply)
         Slow::Transfer(transfer) => across::transfer(session, *transfer, reply).await,
         Slow::Atomic(operation) => atomic::ask_leader(session, *operation, reply).await,
         Slow::Typed(request) => types::waiting::finish(session, *request, reply).await,
-        Slow::Run(run) => {
-            run.finish(session, reply).await;
-            Ok(())
-        }
         Slow::Range(range) => ordered::range_in_steps(session, *range, reply).await,
     };
     conclude(session, done.map(|()| Flow::Next), start, reply)

@@ -15,6 +15,7 @@ use super::{
         session::Session,
     },
     CommandResult, Flow, Slow, attempt,
+    pause_budget::Charge,
 };
 use crate::operate;
 
@@ -32,8 +33,8 @@ pub(crate) struct TimedPause {
 }
 
 impl TimedPause {
-    fn new(table: &RawTable, time: Duration) -> TimedPause {
-        let guard = table.pause();
+    fn new(table: &RawTable, time: Duration, charge: Charge) -> TimedPause {
+        let guard = (table.pause(), charge);
         // The task owns the guard. So the pause ends in time while the connection is busy, and at
         // once when the connection closes, which aborts the task.
         let timer = tokio::spawn(async move {
@@ -60,7 +61,15 @@ pub(crate) fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     if session.pauses.len() >= MOST_PAUSES {
         return Err(Failure::other("ERR this connection has paused too often; UNPAUSE first"));
     }
-    session.pauses.push(TimedPause::new(&table, Duration::from_millis(time as u64)));
+    let time = Duration::from_millis(time as u64);
+    let charge = session.shared.pause_budget.charge(time).map_err(|left| {
+        Failure::Other(format!(
+            "ERR tables of this node were paused for too long, and {} milliseconds of pause are \
+             left; each millisecond without a pause gives one back",
+            left.as_millis()
+        ))
+    })?;
+    session.pauses.push(TimedPause::new(&table, time, charge));
     reply.ok();
     Ok(Flow::Next)
 }

@@ -21,7 +21,6 @@ mod lists;
 mod numbers;
 mod random;
 mod rows;
-pub(crate) mod run;
 mod scanning;
 mod sets;
 mod sorted;
@@ -84,7 +83,7 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         }
         return Ok(Flow::Next);
     }
-    if spec.has(spec::LEADER) && !replaces(spec, args) {
+    if needs_leader(spec, args) {
         return waiting::execute(session, spec, args, reply);
     }
     if deleting::is_large(session, spec, args) {
@@ -105,6 +104,11 @@ pub(crate) fn execute(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
             Ok(Flow::Next)
         }
     }
+}
+
+/// True if a command on typed keys must take effect only once in an island.
+pub(super) fn needs_leader(spec: &Spec, args: Args<'_>) -> bool {
+    spec.has(spec::LEADER) && !only_reads(spec, args) && !replaces(spec, args)
 }
 
 /// True for a command that only writes with an option, and was sent without it.

@@ -19,7 +19,7 @@ use super::super::{
     inside, lookup, pause,
     spec::{self, Spec},
 };
-use super::{list_moves::parse_keys, run::Run};
+use super::list_moves::parse_keys;
 
 /// A command that could not be finished at once.
 pub(crate) struct Request {
@@ -85,9 +85,6 @@ pub(super) fn execute(
     let request = spec.has(spec::BLOCKING).then(|| Request::parse(spec, args)).transpose()?;
     if execute_here(session, spec, args, reply)? == Some(true) {
         return Ok(Flow::Next);
-    }
-    if let Some(run) = Run::begin(args) {
-        return Ok(Flow::Slow(Slow::Run(Box::new(run))));
     }
     let request = request.map_or_else(|| Request::parse(spec, args), Ok)?;
     Ok(Flow::Slow(Slow::Typed(Box::new(request))))
@@ -191,6 +188,7 @@ async fn ask_leader(
     if spec.has(spec::BLOCKING) && is_nothing {
         return Ok(false);
     }
+    session.count_error_in(answer);
     reply.raw(answer);
     Ok(true)
 }

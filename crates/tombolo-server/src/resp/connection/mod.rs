@@ -1,6 +1,8 @@
 //! A client connection. It executes all commands that have arrived, waits once until their writes
 //! are acknowledged, and sends all replies at once.
 
+mod batching;
+
 use std::{
     future::poll_fn,
     io,
@@ -20,11 +22,11 @@ use tokio_util::sync::CancellationToken;
 use crate::socket::Socket;
 
 use super::{
-    command::{self, Flow, Group, Slow},
+    command::{self, Flow, Run, Slow},
     failure::Failure,
-    parser::{Advance, Args, Limits, Outcome, Parser},
+    parser::{Limits, Outcome, Parser},
     pending::PendingReplies,
-    prefetch::{self, UpcomingKeys},
+    prefetch::UpcomingKeys,
     read_buffer::ReadBuffer,
     registry::ClientInfo,
     reply::Reply,
@@ -58,6 +60,8 @@ pub(crate) struct Connection {
     unfinished: Stall,
     /// Deadline for the authentication.
     login: Option<Instant>,
+    /// Number of further commands for the leader that begin no run, because a run was refused.
+    without_run: usize,
 }
 
 /// Event that wakes a waiting connection.
@@ -98,6 +102,9 @@ enum BatchEnd {
     Yield,
     /// The last command has to wait.
     Slow(Slow),
+    /// The last command has to travel to the leader, and more input follows. Has the run that the
+    /// command begins, if it can begin one.
+    ForLeader(Slow, Option<Box<Run>>),
     /// The connection closes once the replies are sent.
     Close,
 }
@@ -119,6 +126,7 @@ impl Connection {
             pending: PendingReplies::default(),
             unfinished: Stall::default(),
             login: None,
+            without_run: 0,
         }
     }
 
@@ -235,21 +243,11 @@ impl Connection {
                     tokio::task::yield_now().await;
                     continue;
                 }
-                BatchEnd::Slow(Slow::Atomic(first)) => {
-                    let start = self.reply.len();
-                    let mut group = Group::new(self.session.command, *first);
-                    self.gather(|session, args| group.take(session, args));
-                    let numbers = group.numbers();
-                    Box::pin(group.finish(&mut self.session, &mut self.reply)).await;
-                    self.ended_together(start, numbers);
-                    continue;
-                }
-                BatchEnd::Slow(Slow::Run(mut run)) => {
-                    let start = self.reply.len();
-                    self.gather(|session, args| run.take(session, args));
-                    let numbers = run.numbers();
-                    Box::pin(run.finish(&mut self.session, &mut self.reply)).await;
-                    self.ended_together(start, numbers);
+                BatchEnd::ForLeader(slow, run) => {
+                    // Boxed, because this future is large and the leader's clients never need it.
+                    if !Box::pin(self.batch_for_leader(&slow, run)).await {
+                        left = self.finish(slow).await?;
+                    }
                     continue;
                 }
                 BatchEnd::Slow(slow) => {
@@ -314,39 +312,6 @@ impl Connection {
         self.session.wanted.end(&mut self.reply, start);
         self.pending.note(&mut self.session, start, &self.reply);
         Ok(matches!(flow, Flow::Close).then_some(BatchEnd::Close))
-    }
-
-    /// Counts commands that went to the leader together. Their replies begin at `start`.
-    fn ended_together(&mut self, start: usize, numbers: Vec<u16>) {
-        self.session.client.touch(self.session.command);
-        self.session.count_batch(numbers.len());
-        self.session.wanted.end(&mut self.reply, start);
-        self.session.ended_late(numbers);
-    }
-
-    /// Consumes further commands from the input while `take` accepts them for the same request to
-    /// the leader.
-    fn gather(&mut self, mut take: impl FnMut(&mut Session, Args<'_>) -> bool) {
-        // Batch only while replies are on, because CLIENT REPLY applies to each command separately.
-        while self.session.wanted == Wanted::All {
-            let input = self.read_buffer.unread();
-            // Parse only complete commands, because a command that `take` declines is parsed again.
-            if !prefetch::has_command(input) {
-                return;
-            }
-            // Parse as authenticated: the preceding command was executed, so the client is logged
-            // in.
-            let Ok(Advance { used, outcome: Outcome::Command }) = self.parser.advance(input, true)
-            else {
-                // `execute_one` parses the same input again, and reports the error.
-                self.parser.restart();
-                return;
-            };
-            if !take(&mut self.session, self.parser.args(input)) {
-                return;
-            }
-            self.read_buffer.consume(used);
-        }
     }
 
     /// Executes commands until the input is drained or something has to be awaited. Never waits
@@ -430,10 +395,15 @@ impl Connection {
                 if let Flow::Slow(slow) = flow {
                     // Time spent waiting for other nodes or clients does not belong in the slow
                     // log.
-                    let is_logged =
-                        !slow.waits() && !matches!(slow, Slow::Atomic(_) | Slow::Run(_));
-                    session.goes_on(parser.args(input), is_logged);
-                    Some(BatchEnd::Slow(slow))
+                    session.goes_on(parser.args(input), !slow.waits() && !slow.is_for_leader());
+                    // CLIENT REPLY applies to each command separately, so it rules out batches.
+                    let has_more = advance.used < input.len() && session.wanted == Wanted::All;
+                    Some(if has_more && slow.is_for_leader() {
+                        let run = Run::begin(session, parser.args(input));
+                        BatchEnd::ForLeader(slow, run.map(Box::new))
+                    } else {
+                        BatchEnd::Slow(slow)
+                    })
                 } else {
                     session.ended(parser.args(input), advance.used == input.len());
                     matches!(flow, Flow::Close).then_some(BatchEnd::Close)

@@ -1,0 +1,88 @@
+//! The limit of the time for which clients can keep tables paused. Each pause is limited too, but a
+//! client could renew it without end.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// Longest time without a break between pauses: two pauses of the greatest length.
+const BUDGET: Duration = Duration::from_millis(2 * super::pause::LONGEST as u64);
+
+/// A leaky bucket of the time for which any table of this node was paused by a client.
+#[derive(Clone, Default)]
+pub(crate) struct PauseBudget(Arc<Mutex<Bucket>>);
+
+#[derive(Default)]
+struct Bucket {
+    /// Time that is spent. It grows during pauses, and shrinks at the same rate between them.
+    spent: Duration,
+    /// Time at which `spent` was last brought up to date.
+    updated: Option<Instant>,
+    /// Number of pauses that are in force.
+    pauses: usize,
+}
+
+impl Bucket {
+    fn update(&mut self, now: Instant) {
+        let passed = now - self.updated.replace(now).unwrap_or(now);
+        self.spent = match self.pauses {
+            0 => self.spent.saturating_sub(passed),
+            _ => self.spent + passed,
+        };
+    }
+
+    fn begin(&mut self, now: Instant, time: Duration) -> Result<(), Duration> {
+        self.update(now);
+        let left = BUDGET.saturating_sub(self.spent);
+        if time > left {
+            return Err(left);
+        }
+        self.pauses += 1;
+        Ok(())
+    }
+
+    fn end(&mut self, now: Instant) {
+        self.update(now);
+        self.pauses -= 1;
+    }
+}
+
+/// Guard of one pause, which spends the budget until it is dropped.
+pub(super) struct Charge(PauseBudget);
+
+impl PauseBudget {
+    /// Begins a pause that lasts for `time` at most. The error is the time that is left.
+    pub(super) fn charge(&self, time: Duration) -> Result<Charge, Duration> {
+        self.lock().begin(Instant::now(), time).map(|()| Charge(self.clone()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Bucket> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.0.lock().end(Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Bucket, Duration, Instant};
+
+    #[test]
+    fn overlapping_pauses_end_and_the_budget_returns_between_pauses() {
+        let start = Instant::now();
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        let mut bucket = Bucket::default();
+        bucket.begin(start, minutes(10)).unwrap();
+        bucket.begin(start + minutes(9), minutes(10)).unwrap();
+        bucket.end(start + minutes(10));
+        assert_eq!(bucket.begin(start + minutes(18), minutes(10)), Err(minutes(2)));
+        bucket.end(start + minutes(19));
+        assert_eq!(bucket.begin(start + minutes(20), minutes(10)), Err(minutes(2)));
+        assert_eq!(bucket.begin(start + minutes(28), minutes(10)), Ok(()));
+    }
+}

@@ -1,0 +1,119 @@
+//! Runs: consecutive commands of a pipeline that travel to the leader as one call. Otherwise each
+//! command that needs the leader would cost its own round trip.
+//!
+//! Unlike a [`Group`](super::Group), a run keeps its order. So it can hold several commands on one
+//! key, commands on collections, and the plain commands between them, such as the EXPIRE after each
+//! INCR.
+
+use tombolo::Kind;
+
+use super::{
+    super::{parser::Args, reply::Reply, session::Session},
+    call::{Call, Commands},
+    lookup, refuse,
+    spec::{self, Spec},
+    types,
+};
+
+/// Maximum size of a command in a run, in bytes. A longer one gains little from batching.
+const BYTES: usize = 2 * 1024;
+/// Maximum number of plain commands between two that need the leader.
+const GAP: usize = 16;
+
+/// Answer of a batch to the next command of a pipeline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Taken {
+    /// The command cannot join the batch, which therefore ends before it.
+    No,
+    /// The command joins only if a later one does. On its own it is faster on this node.
+    IfFollowed,
+    Yes,
+}
+
+/// Commands that the leader executes together, in their order.
+#[derive(Default)]
+pub(crate) struct Run {
+    commands: Commands,
+    /// Plain commands that follow the last one that needs the leader.
+    gap: Commands,
+    /// Command-table numbers of `commands`, and then of `gap`.
+    numbers: Vec<u16>,
+}
+
+impl Run {
+    /// Maximum number of commands in a run.
+    pub(crate) const LONGEST: usize = 128;
+
+    /// Begins a run with a command that needs the leader. Returns `None` if the command must be
+    /// sent alone.
+    pub(crate) fn begin(session: &Session, args: Args<'_>) -> Option<Run> {
+        // A call is a transaction. Bags have none, and none spans several fragments.
+        if session.kind == Kind::Bag || session.table.declaration().fragments > 1 {
+            return None;
+        }
+        let mut run = Run::default();
+        (run.take(session, args) == Taken::Yes).then_some(run)
+    }
+
+    /// Offers the client's next command to the run.
+    pub(crate) fn take(&mut self, session: &Session, args: Args<'_>) -> Taken {
+        let Some((number, spec)) = lookup::find(args.at(0)) else { return Taken::No };
+        if self.numbers.len() >= Run::LONGEST || !may_travel(session, spec, args) {
+            return Taken::No;
+        }
+        let is_atomic = spec.atomic.is_some_and(|parse| parse(args).is_ok());
+        let needs_leader = is_atomic || types::needs_leader(spec, args);
+        // Tracking of reads and of the client's own writes is done on this node.
+        let is_barred = !needs_leader && (session.tracking.is_some() || self.gap.len() >= GAP);
+        if is_barred || self.gap.push(args.from(0)).is_err() {
+            return Taken::No;
+        }
+        self.numbers.push(number);
+        if !needs_leader {
+            return Taken::IfFollowed;
+        }
+        self.commands.append(&mut self.gap);
+        Taken::Yes
+    }
+
+    /// Asks the leader, writes a reply for each command, and returns their numbers. Returns `None`
+    /// and changes nothing if the leader refuses the run as a whole, for example because its
+    /// replies are too large together. Each command may still succeed alone.
+    pub(crate) async fn finish(self, session: &mut Session, reply: &mut Reply) -> Option<Vec<u16>> {
+        let Run { commands, mut numbers, .. } = self;
+        numbers.truncate(commands.len());
+        // The call needs no rights and no key: this node has checked the rights, and the table has
+        // one fragment.
+        let call = Call::new(session, reply.protocol, &[], session.number, &[], &commands, &[]);
+        match call.ok()?.offer(session).await {
+            Ok(answers) => {
+                for (number, answer) in numbers.iter().zip(answers?) {
+                    session.counts_for(*number);
+                    session.count_error_in(&answer);
+                    reply.raw(&answer);
+                }
+            }
+            // The client expects one reply for each command, so the error is repeated.
+            Err(failure) => {
+                for number in &numbers {
+                    session.counts_for(*number);
+                    refuse(session, &failure, reply.len(), reply);
+                }
+            }
+        }
+        Some(numbers)
+    }
+}
+
+/// True if the leader would execute a command just as this node would, and its reply is short or
+/// the command writes. Any other command takes the normal path, which also words all refusals.
+fn may_travel(session: &Session, spec: &'static Spec, args: Args<'_>) -> bool {
+    let is_on_records = spec.has(spec::WRITE) || spec.has(spec::READ) && spec.is_short();
+    is_on_records
+        && spec.is_for_scripts()
+        && spec.has_keys()
+        && spec.takes(args.len())
+        && (spec.typed.is_none() || session.table.takes_collections())
+        && args.from(0).map(|word| word.len() + 1).sum::<usize>() <= BYTES
+        && session.may_batch(spec, args)
+}
