@@ -20,6 +20,8 @@ const PEERS_PER_INTERVAL: u64 = 8;
 #[derive(Default, Debug)]
 pub(super) struct Told {
     entries: BTreeMap<Incarnation, Entry>,
+    /// The members at the last comparison, without their links.
+    roster: Roster,
     /// Version of the member list at the last comparison.
     version: u64,
     /// True if changes of links were deferred at the last comparison.
@@ -27,6 +29,9 @@ pub(super) struct Told {
     /// The time until which changes of links are deferred.
     quiet_until: Millis,
 }
+
+/// Each known process, with `left` and `forgotten` of its entry.
+type Roster = Vec<(Incarnation, bool, u32)>;
 
 /// The fields by which two entries of one process can be compared.
 #[derive(Clone, Copy, Debug)]
@@ -86,12 +91,20 @@ impl<T: Tables> Node<T> {
         let pause = self.links.len() as u64 / PEERS_PER_INTERVAL * self.settings.report_interval;
         let members = self.members.to_tell().into_iter();
         let all: Vec<_> = members.map(|member| (member.id.incarnation(), member)).collect();
+        let roster: Roster = all.iter().map(|(id, it)| (*id, it.left, it.forgotten)).collect();
         for (to, link) in self.links.iter_mut().filter(|(_, link)| link.told.is_due(version, now)) {
+            link.told.version = version;
+            // Only links have changed, and they would be deferred. This test is much faster than a
+            // comparison of each entry.
+            if now < link.told.quiet_until && link.told.roster == roster {
+                link.told.lacks_links = true;
+                continue;
+            }
+            link.told.roster.clone_from(&roster);
             let peer = all.iter().find(|(process, _)| process == to);
             let linked = peer.map_or(&[][..], |(_, member)| &member.linked_to);
             let hears = |process| process == *to || process != me && linked.contains(&process);
             let news = link.told.take_news(&all, hears, now);
-            link.told.version = version;
             if news.is_empty() {
                 continue;
             }

@@ -153,6 +153,8 @@ pub struct Node<T> {
     rehearsing: bool,
     /// The last known state of each member, to notice changes.
     states: BTreeMap<NodeId, MemberState>,
+    /// The members that the tables were last told to wait for.
+    awaited: BTreeSet<Incarnation>,
     /// The requests of this node that have no answer yet, by their numbers.
     pending: BTreeMap<u64, Pending>,
     last_request: u64,
@@ -186,6 +188,7 @@ impl<T: Tables> Node<T> {
             last_report: now,
             rehearsing: false,
             states: BTreeMap::new(),
+            awaited: BTreeSet::new(),
             pending: BTreeMap::new(),
             last_request: 0,
             last_lease: 0,
@@ -390,9 +393,13 @@ impl<T: Tables> Node<T> {
         self.wake_all();
         let awaited = self.members.awaited();
         self.clocks.time.keep(&awaited);
-        for (id, state) in &mut self.tables {
-            state.forget_reports(&awaited);
-            self.host.with(*id, |table| table.set_members(awaited.clone()));
+        // While many nodes link, most news concern only their links, which no table depends on.
+        if awaited != self.awaited {
+            for (id, state) in &mut self.tables {
+                state.forget_reports(&awaited);
+                self.host.with(*id, |table| table.set_members(awaited.clone()));
+            }
+            self.awaited = awaited;
         }
         self.states_changed();
     }

@@ -236,7 +236,7 @@ impl<T: Tables> Node<T> {
         // Created in reverse order, so that fragment 0 exists only when all others do.
         for (fragment, id) in (0..declaration.fragments).zip(fragments.iter().copied()).rev() {
             self.host.create(NewTable { id, name, generation, fragment, declaration, epochs });
-            let awaited = self.members.awaited();
+            let awaited = self.awaited.clone();
             let doubted = self.paths.doubted();
             self.host.with(id, |table| {
                 table.set_members(awaited);

@@ -8,6 +8,7 @@ use crate::mesh::security::{self, Connection};
 use std::collections::btree_map::Entry;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -21,6 +22,15 @@ const CONNECT: Duration = Duration::from_secs(3);
 /// Pause between two attempts while the other side refuses this node's name, or is still running
 /// hooks for it.
 const NAME_PAUSE: Duration = Duration::from_millis(250);
+
+/// Number of links that a node dials at a time, not counting addresses that accept no connection.
+///
+/// If many nodes start at once and each dials all others, the handshakes delay each other until
+/// they time out, and most pairs of nodes dial each other.
+pub(super) const HANDSHAKES: usize = 4;
+
+/// Time after which a handshake no longer counts for [`HANDSHAKES`]: the peer may be frozen.
+const STRAGGLING: Duration = Duration::from_secs(1);
 
 /// Result of an attempt: the node that answered, which may be this node itself, or the error.
 type Dialled = Result<NodeId, HandshakeError>;
@@ -155,11 +165,47 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<TcpStream, Hand
     Ok(stream)
 }
 
+/// Dials a link as soon as fewer than [`HANDSHAKES`] are under way.
 async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
+    // Connect first, so that silent addresses never hold up the others.
+    let first = connect(engine, address).await?;
+    let (first, permit) = match engine.handshakes.try_acquire() {
+        Ok(permit) => (first, Some(permit)),
+        Err(_) => {
+            // The other side would close a connection that stays silent during the wait.
+            drop(first);
+            let permit = engine.handshakes.acquire().await.ok();
+            if let Some(peer) = linked_at(engine, address) {
+                return Ok(peer);
+            }
+            (connect(engine, address).await?, permit)
+        }
+    };
+    let mut dialling = pin!(dial_link(engine, address, first));
+    let early = tokio::time::timeout(STRAGGLING, &mut dialling).await;
+    drop(permit);
+    match early {
+        Ok(dialled) => dialled,
+        Err(_) => dialling.await,
+    }
+}
+
+/// Returns the linked peer that advertises `address`.
+fn linked_at(engine: &Engine, address: SocketAddr) -> Option<NodeId> {
+    let address = address.to_string();
+    let node = engine.node.lock();
+    let mut others = node.members().others();
+    let known = others.find(|known| known.linked && known.member.address == address)?;
+    Some(known.member.id.clone())
+}
+
+/// Makes all lanes of a link. `first` is the connection for the data lane.
+async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: TcpStream) -> Dialled {
     // The number tells the other side which lanes make up one link.
     let number: u64 = rand::random();
     let members = |lane| move || Ok(engine.members_for(lane));
-    let (data, peer) = dial_lane(engine, address, Lane::Data, number, members(Lane::Data)).await?;
+    let (data, peer) =
+        security::dial(first, &engine.local, Lane::Data, number, members(Lane::Data)).await?;
     if engine.mesh.link(peer.id.incarnation()).is_some() {
         // The peer is already linked under another address. Returning its id maps this address to
         // it, too.

@@ -86,6 +86,8 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedure: OnceLock<Procedure>,
+    /// Admits the handshakes that this node begins.
+    handshakes: tokio::sync::Semaphore,
     /// Time at which the procedure was first needed.
     first_call: OnceLock<tokio::time::Instant>,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
@@ -162,6 +164,7 @@ impl Engine {
             callers: parts.common.callers,
             requests: Requests::default(),
             procedure: OnceLock::new(),
+            handshakes: tokio::sync::Semaphore::new(dial::HANDSHAKES),
             first_call: OnceLock::new(),
             applied: Latencies::default(),
             events: parts.tasks.events.clone(),

@@ -163,7 +163,7 @@ impl Swim {
         }
     }
 
-    /// Notes a new link to `peer`, and announces this node to it.
+    /// Notes a new link to `peer`, and announces this node to it unless the peer counts as up.
     pub(crate) fn announce_to(&mut self, peer: &NodeId, address: &str) -> Result<(), SwimError> {
         if self.left || peer.name == self.outbox.own_name {
             return Ok(());
@@ -175,6 +175,11 @@ impl Swim {
         if !self.announcing {
             self.announcing = true;
             self.outbox.wake(ANNOUNCE_AGAIN, Wake::AnnounceAgain);
+        }
+        // Each announcement is answered with all members, which is costly while many nodes link. If
+        // the peer misses this node, the peer announces itself.
+        if self.counts_as_up(&peer) {
+            return Ok(());
         }
         let result = self.foca.announce(peer, &mut self.outbox);
         self.finish(result)
@@ -317,10 +322,13 @@ impl Swim {
         self.announce_to_missing()
     }
 
+    fn counts_as_up(&self, peer: &Identity) -> bool {
+        self.told.get(&peer.name) == Some(&Told { started: peer.started, up: true })
+    }
+
     fn announce_to_missing(&mut self) -> Result<(), foca::Error> {
-        for (name, peer) in &self.linked {
-            let up = Told { started: peer.started, up: true };
-            if self.told.get(name) != Some(&up) {
+        for peer in self.linked.values() {
+            if !self.counts_as_up(peer) {
                 self.foca.announce(peer.clone(), &mut self.outbox)?;
             }
         }
