@@ -14,6 +14,9 @@ use tombolo_core::JoinState;
 /// Interval at which memory usage is measured.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// The same while the node joins. A sync can then fill a small container between two usual looks.
+const LOOK_WHILE_JOINING: Duration = Duration::from_millis(10);
+
 /// Percentages of the limit at which a warning is logged.
 const MARKS: [u64; 3] = [80, 90, 100];
 
@@ -36,9 +39,12 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let mut alarm = Alarm::default();
     let mut slack = Slack::default();
     let mut returning = None;
+    let mut is_joining = true;
     loop {
+        let look = if is_joining { LOOK_WHILE_JOINING } else { LOOK };
         // Measure often only while tables change, because they are what makes memory grow.
-        rounds::next(LOOK, rest, engine.lists.unkept.filled()).await;
+        rounds::next(look, rest, engine.lists.unkept.filled()).await;
+        is_joining = is_joining && engine.node.lock().join_state() != JoinState::Joined;
         let memory = engine.memory_status();
         if returning.as_ref().is_none_or(JoinHandle::is_finished) {
             tombolo_store::note_growth();
@@ -50,6 +56,8 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         }
         let Some(percent) = memory.percent() else { continue };
         if let Some(warning) = memory.warning().filter(|_| alarm.rings(percent)) {
+            // Say it early: the system may kill the process before it reaches `GIVES_UP_AT`.
+            let warning = if is_joining { memory.warning_while_joining() } else { warning };
             tracing::warn!("{warning}");
         }
         // Eviction by writes is not keeping up, for example because tables without an eviction

@@ -39,6 +39,16 @@ impl MemoryStatus {
         let limit = mebibytes(self.limit?);
         Some(format!("memory is {percent} % full ({used} of {limit}): {next}"))
     }
+
+    /// Returns the warning of a node that runs short of memory before it has all tables.
+    pub(crate) fn warning_while_joining(&self) -> String {
+        let used = mebibytes(self.used);
+        let limit = mebibytes(self.limit.unwrap_or_default());
+        format!(
+            "{used} of {limit} are used, and this node is still joining. If the tables do not fit, \
+             it ends or is killed: give it as much memory as the other nodes have"
+        )
+    }
 }
 
 /// Formats a number of bytes in MiB.
