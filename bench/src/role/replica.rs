@@ -207,7 +207,8 @@ impl Running {
         result("links", status.links.len() as f64);
         result("bytes-in", sum(|link| link.bytes_in) as f64);
         result("bytes-out", sum(|link| link.bytes_out) as f64);
-        result("linked", status.links.iter().map(|link| link.since).max().unwrap_or(0) as f64);
+        let linked = status.links.iter().map(|link| link.since).max().unwrap_or(UNIX_EPOCH);
+        result("linked", linked.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as f64);
         result("synced", self.synced());
         result("brought", self.told.brought.load(Relaxed) as f64);
         result("cpu", Usage::now().cpu_nanos as f64);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use tombolo::status::CertificateStatus;
 use tombolo_server::resp::acl::AclFile;
@@ -214,7 +214,7 @@ fn certificates(config: &Config) -> anyhow::Result<Vec<String>> {
     let nodes = nodes.zip(config.link_ca.as_deref()).map(|((file, key), authority)| {
         ("nodes", MutualTls::open(file, key, authority).map(|it| it.ends()))
     });
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let now = SystemTime::now();
     let mut weak = Vec::new();
     for (whom, opened) in clients.into_iter().chain(nodes) {
         let all = CertificateStatus::list(whom, opened?);

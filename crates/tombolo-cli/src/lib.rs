@@ -13,6 +13,8 @@ pub mod config;
 pub mod conflicts;
 pub mod data;
 pub mod demo;
+#[cfg(test)]
+mod fixtures;
 pub mod forget;
 pub mod join;
 pub mod manual;

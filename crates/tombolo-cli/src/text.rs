@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Prints a line. Ignores a closed pipe (`tombolo status | head -1`), on which `println!` panics.
 pub fn print_line(line: impl AsRef<str>) {
@@ -60,10 +60,15 @@ impl Tone {
     }
 }
 
+/// The time from `then` until `now`, as a [`span`]; `0 s` if `then` is the later one.
+pub fn age(then: SystemTime, now: SystemTime) -> String {
+    span(now.duration_since(then).unwrap_or_default())
+}
+
 /// A time span in its largest sensible unit: `12 s`, `3 min`, `5 h`, `2 d`.
-pub fn span(millis: u64) -> String {
+pub fn span(time: Duration) -> String {
     // Each unit starts at 2, because `1 min` would be too coarse for times up to 119 s.
-    match millis / 1000 {
+    match time.as_secs() {
         0 => "0 s".to_owned(),
         seconds @ 1..=119 => format!("{seconds} s"),
         seconds @ 120..=7_199 => format!("{} min", seconds / 60),
@@ -207,8 +212,11 @@ mod tests {
     #[test]
     fn numbers_and_times_are_short() {
         assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
-        assert_eq!([0, 1_999, 120_000, 7_200_000].map(span), ["0 s", "1 s", "2 min", "2 h"]);
-        assert_eq!(span(172_800_000), "2 d");
+        assert_eq!(
+            [0, 1_999, 120_000, 7_200_000].map(Duration::from_millis).map(span),
+            ["0 s", "1 s", "2 min", "2 h"]
+        );
+        assert_eq!(span(Duration::from_secs(172_800)), "2 d");
         let micros = |count| measured(Duration::from_micros(count));
         assert_eq!([41, 12_340, 999_900].map(micros), ["0.04 ms", "12.3 ms", "1.00 s"]);
         assert_eq!([96, 1536, 12 << 20].map(bytes), ["96 B", "1.5 KiB", "12 MiB"]);

@@ -60,7 +60,8 @@ fn height() -> Option<usize> {
 
 /// Renders one frame, with the rates since `before` and at most `most` tables.
 fn render(before: &Status, now: &Status, most: usize, colours: bool) -> String {
-    let seconds = now.now.saturating_sub(before.now).max(1) as f64 / 1e3;
+    let passed = now.now.duration_since(before.now).unwrap_or_default();
+    let seconds = passed.max(Duration::from_millis(1)).as_secs_f64();
     let rate = |now: u64, before: u64| (now.saturating_sub(before) as f64 / seconds).round() as u64;
     let mut links = Grid::new(&["LINK", ">BEHIND", ">ROUND TRIP", ">SENT/S", ">RECEIVED/S"]);
     for link in &now.links {

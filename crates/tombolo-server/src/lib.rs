@@ -28,5 +28,6 @@ pub mod http;
 mod password;
 pub mod resp;
 mod socket;
+mod time;
 
 pub use password::Password;

@@ -12,6 +12,7 @@ use crate::world::World;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::time::Duration;
 use tombolo_core::{BTreeStore, Entry, Resolution, Resolver, Sibling};
 
 /// A value as the law checks and the simulator pass it to the conflict function.
@@ -199,7 +200,7 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Res
         .iter()
         .map(|one| Sibling {
             value: &one.value,
-            written: one.stamp,
+            written: Duration::from_millis(one.stamp),
             expires: None,
             outcome: one.outcome,
         })

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tombolo_core::{ClusterClock, Millis};
+use tombolo_core::{ClusterClock, LATEST_START, Millis};
 
 /// Offset of cluster time from the monotonic clock, in milliseconds. All nodes of a process share
 /// it, because they share the machine's clock.
@@ -36,9 +36,26 @@ pub(crate) fn millis_at(at: SystemTime) -> u64 {
     millis(at.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Converts the `expires` of a record to a `SystemTime`.
+/// Converts milliseconds since the Unix epoch, such as a record's `expires`, to a `SystemTime`.
 pub(crate) fn moment(at: Millis) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(at.0)
+    after_epoch(Duration::from_millis(at.0))
+}
+
+/// Returns the time `span` after the Unix epoch; the year 10,000 if the platform cannot hold it.
+pub(crate) fn after_epoch(span: Duration) -> SystemTime {
+    // The span may come from a peer or from JSON, so it must not cause a panic.
+    UNIX_EPOCH.checked_add(span).unwrap_or_else(|| UNIX_EPOCH + Duration::from_micros(LATEST_START))
+}
+
+/// Converts a `SystemTime` to the format of a process's start time. Times before 1970 become 0.
+pub(crate) fn micros_at(at: SystemTime) -> u64 {
+    let span = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Returns the time of [`steady`] for the status.
+pub(crate) fn steady_moment() -> SystemTime {
+    moment(steady())
 }
 
 /// Converts a duration to milliseconds. `u64::MAX` if it is longer.
@@ -73,4 +90,17 @@ pub(crate) fn unix_micros() -> u64 {
 fn since_epoch() -> Duration {
     // A clock that shows a time before 1970 is wrong, but must not stop the node.
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_time_is_too_late_to_convert() {
+        let year_10_000 = UNIX_EPOCH + Duration::from_micros(LATEST_START);
+        assert!(moment(Millis(u64::MAX)) >= year_10_000);
+        assert_eq!(after_epoch(Duration::MAX), year_10_000);
+        assert_eq!(micros_at(year_10_000), LATEST_START);
+    }
 }

@@ -69,6 +69,7 @@ const CRATES: [Crate; 3] = [
     Crate {
         source: "crates/tombolo-server/src/",
         modules: &[
+            "time",
             "password",
             "accept",
             "socket",

@@ -33,7 +33,7 @@ pub fn list(args: &ConflictsArgs) -> ExitCode {
     }
     match api.parsed::<ConflictsView>(&text) {
         Ok(view) => {
-            let now = tombolo::raw::unix_millis();
+            let now = std::time::SystemTime::now();
             print_line(render(&view, now, &args.node.hint(), wants_colours()).trim_end());
             ExitCode::SUCCESS
         }

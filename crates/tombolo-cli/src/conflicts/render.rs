@@ -1,17 +1,18 @@
 use std::fmt::Write;
+use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tombolo::conflict::{Conflict, KeyEvent, Outcome, Undecided};
 use tombolo_server::http::view::ConflictsView;
 
-use crate::text::{Grid, Tone, bytes, cell, grouped, printable, shell_word, shortened, span};
+use crate::text::{Grid, Tone, age, bytes, cell, grouped, printable, shell_word, shortened};
 
 /// Longest part of a key or value that is shown.
 const SHOWN: usize = 32;
 
 /// Renders conflicts as text. Keys that wait for a decision come first, each with the command to
 /// resolve it. `hint` is the option that makes these commands ask the same node.
-pub fn render(view: &ConflictsView, now: u64, hint: &str, colours: bool) -> String {
+pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) -> String {
     let mut text = headline(view, colours) + "\n";
     for waiting in &view.undecided {
         text.push('\n');
@@ -59,12 +60,12 @@ fn headline(view: &ConflictsView, colours: bool) -> String {
 }
 
 /// Renders one undecided key with its values, and the command to resolve it.
-fn undecided(waiting: &Undecided, now: u64, hint: &str, colours: bool) -> String {
+fn undecided(waiting: &Undecided, now: SystemTime, hint: &str, colours: bool) -> String {
     let mut text = format!(
         "table {}, key {}, for {}: {}\n",
         printable(&waiting.table),
         shortened(&waiting.key_text, SHOWN),
-        span(now.saturating_sub(waiting.since)),
+        age(waiting.since, now),
         printable(&waiting.cause)
     );
     let mut grid = Grid::new(&["WRITE", ">WRITTEN", "VALUE"]);
@@ -74,7 +75,7 @@ fn undecided(waiting: &Undecided, now: u64, hint: &str, colours: bool) -> String
         let read = if newest { "  (the newest: it is read)" } else { "" };
         grid.row([
             cell(&sibling.dot),
-            cell(span(now.saturating_sub(sibling.written)) + " ago"),
+            cell(age(sibling.written, now) + " ago"),
             cell(value(sibling) + read),
         ]);
     }
@@ -104,7 +105,7 @@ fn key_words(waiting: &Undecided) -> (String, &'static str) {
     }
 }
 
-fn ledger(conflicts: &[Conflict], now: u64) -> Grid {
+fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid {
     let mut grid = Grid::new(&["ID", ">AGE", "TABLE", "KEY", "POLICY", "OUTCOME", "KEPT", "LOST"]);
     let open = |one: &&Conflict| one.outcome == Outcome::Undecided && one.settled.is_none();
     // Open conflicts come first, whatever their age, because they need a decision.
@@ -119,7 +120,7 @@ fn ledger(conflicts: &[Conflict], now: u64) -> Grid {
         let lost: Vec<String> = one.lost.iter().map(event).collect();
         grid.row([
             cell(&one.id),
-            cell(span(now.saturating_sub(one.at))),
+            cell(age(one.at, now)),
             cell(&one.table),
             cell(shortened(&one.key_text, SHOWN)),
             cell(&one.policy),

@@ -4,11 +4,12 @@ use tombolo::status::LedgerStatus;
 
 use super::*;
 use crate::args::{Cli, Command};
+use crate::fixtures::at;
 
 fn event(dot: &str, value: Option<&str>) -> KeyEvent {
     KeyEvent {
         dot: dot.into(),
-        written: 90_000,
+        written: at(90_000),
         value: value.map(|text| text.as_bytes().to_vec()),
         ..KeyEvent::default()
     }
@@ -17,7 +18,7 @@ fn event(dot: &str, value: Option<&str>) -> KeyEvent {
 fn conflict(id: &str, outcome: Outcome) -> Conflict {
     Conflict {
         id: id.into(),
-        at: 95_000,
+        at: at(95_000),
         table: "carts".into(),
         key: b"ada".to_vec(),
         key_text: "ada".into(),
@@ -34,7 +35,7 @@ fn view() -> ConflictsView {
         table: "carts".into(),
         key: b"it's".to_vec(),
         key_text: "it's".into(),
-        since: 90_000,
+        since: at(90_000),
         cause: "the policy merge_only keeps all values".into(),
         siblings: vec![event("n1:7", Some("a\x1b[2J")), event("n3:2", Some("b"))],
     };
@@ -70,7 +71,7 @@ to put back what was lost: tombolo undo ID --table TABLE --http h:1
 the ledger of table carts dropped its 1,200 oldest entries to stay within 1.0 MiB: raise \
 --ledger-bytes to keep more
 ";
-    assert_eq!(render(&view(), 100_000, " --http h:1", false), golden);
+    assert_eq!(render(&view(), at(100_000), " --http h:1", false), golden);
 }
 
 #[test]
@@ -80,14 +81,14 @@ fn a_key_that_cannot_be_typed_is_given_in_base64() {
     {
         let mut view = view();
         view.undecided[0].key = key.to_vec();
-        let text = render(&view, 0, "", false);
+        let text = render(&view, at(0), "", false);
         assert!(text.contains(&format!("carts {base64} --take n3:2 --base64\n")), "{text}");
     }
 }
 
 #[test]
 fn an_empty_list_is_stated() {
-    let text = render(&ConflictsView::default(), 0, "", false);
+    let text = render(&ConflictsView::default(), at(0), "", false);
     assert_eq!(text, "no conflict was noted, and no key waits for somebody\n");
 }
 

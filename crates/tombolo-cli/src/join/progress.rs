@@ -113,7 +113,7 @@ fn state(table: &TableStatus) -> String {
     };
     let rest = match progress.remaining {
         // `span` would show less than a second as 0 s, as if nothing were left.
-        Some(rest) => format!(", about {} to go", span(rest.as_millis().max(1_000) as u64)),
+        Some(rest) => format!(", about {} to go", span(rest.max(Duration::from_secs(1)))),
         None => String::new(),
     };
     let from = printable(&progress.from.join(", "));

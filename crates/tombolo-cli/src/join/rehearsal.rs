@@ -1,9 +1,10 @@
 use std::fmt::Write;
+use std::time::SystemTime;
 
 use tombolo::status::{HeldStatus, PreviewStatus, TableStatus};
 use tombolo::{Policy, Status};
 
-use crate::text::{Grid, Tone, cell, grouped, printable, shell_word, shortened, span};
+use crate::text::{Grid, Tone, age, cell, grouped, printable, shell_word, shortened};
 
 /// Number of keys that are listed for each kind of change.
 const NAMED: usize = 8;
@@ -49,7 +50,7 @@ fn nothing(view: &Status) -> String {
     text
 }
 
-fn counts(table: &TableStatus, now: u64) -> Grid {
+fn counts(table: &TableStatus, now: SystemTime) -> Grid {
     let mut grid =
         Grid::new(&["PEER", ">FOR", ">LOOKED", ">ADD", ">UPDATE", ">DELETE", ">CONFLICT", "NOTE"]);
     for held in &table.held {
@@ -58,15 +59,15 @@ fn counts(table: &TableStatus, now: u64) -> Grid {
             None => "-".to_owned(),
         };
         // Without a preview the counts are not known yet, which is not the same as 0.
-        let looked = held.preview.as_ref().map(|preview| now.saturating_sub(preview.looked));
+        let looked = held.preview.as_ref().map(|preview| age(preview.looked, now));
         let conflicts = match &held.preview {
             Some(preview) if preview.conflicts > 0 => Tone::Busy,
             _ => Tone::Plain,
         };
         grid.row([
             cell(&held.peer),
-            cell(span(now.saturating_sub(held.since))),
-            cell(looked.map_or_else(|| "-".to_owned(), |millis| span(millis) + " ago")),
+            cell(age(held.since, now)),
+            cell(looked.map_or_else(|| "-".to_owned(), |age| age + " ago")),
             cell(number(|preview| preview.adds)),
             cell(number(|preview| preview.updates)),
             cell(number(|preview| preview.deletes)),

@@ -4,6 +4,7 @@ use tombolo::{Declaration, Merge, Policy, Status};
 
 use super::progress::{is_complete, lines};
 use super::rehearsal::render;
+use crate::fixtures::at;
 
 fn table(name: &str) -> TableStatus {
     TableStatus {
@@ -21,7 +22,7 @@ fn table(name: &str) -> TableStatus {
 }
 
 fn view(tables: Vec<TableStatus>) -> Status {
-    Status { name: "n1".into(), now: 100_000, tables, ..Status::default() }
+    Status { name: "n1".into(), now: at(100_000), tables, ..Status::default() }
 }
 
 #[test]
@@ -36,11 +37,11 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
             vec![],
             vec![b"a\x1bb".to_vec()],
         ],
-        looked: 96_000,
+        looked: at(96_000),
     };
     let apart =
-        HeldStatus { peer: "n2".into(), since: 90_000, apart: true, preview: Some(preview) };
-    let early = HeldStatus { peer: "n3".into(), since: 99_500, apart: false, preview: None };
+        HeldStatus { peer: "n2".into(), since: at(90_000), apart: true, preview: Some(preview) };
+    let early = HeldStatus { peer: "n3".into(), since: at(99_500), apart: false, preview: None };
     let carts = TableStatus { held: vec![apart, early], ..table("carts") };
     let view = view(vec![carts, table("other")]);
     let golden = "\

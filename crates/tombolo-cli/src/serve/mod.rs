@@ -9,7 +9,7 @@ mod signals;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use tokio::task::JoinHandle;
@@ -85,7 +85,7 @@ fn run_node(
         if exit_with_parent {
             signals.add(parent::death());
         }
-        let mut started_after = 0;
+        let mut started_after = UNIX_EPOCH;
         loop {
             let ended = serve(config, connections, &mut signals, started_after).await;
             match ended.as_ref().err().and_then(|error| error.downcast_ref()) {
@@ -104,7 +104,7 @@ async fn serve(
     config: &Config,
     connections: Connections,
     signals: &mut Signals,
-    started_after: u64,
+    started_after: SystemTime,
 ) -> anyhow::Result<()> {
     let listeners = listen::open(config)?;
     check::doors(config).iter().for_each(|door| info!("{door}"));
@@ -157,7 +157,7 @@ fn last_snapshot(node: &Node) -> anyhow::Result<()> {
     }
 }
 
-async fn start(config: &Config, started_after: u64) -> anyhow::Result<Node> {
+async fn start(config: &Config, started_after: SystemTime) -> anyhow::Result<Node> {
     let mut builder = Node::builder()
         .cluster_name(&config.cluster_names[0])
         .listen(config.listen)

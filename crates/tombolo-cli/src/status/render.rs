@@ -1,11 +1,12 @@
 use std::fmt::Write;
+use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{
     LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, SyncStatus, TableStatus, Verdict,
 };
 
-use crate::text::{Grid, Tone, bytes, cell, grouped, measured, span};
+use crate::text::{Grid, Tone, age, bytes, cell, grouped, measured, span};
 
 /// Number of refusals shown. The log has all of them.
 const SHOWN_REFUSALS: usize = 3;
@@ -13,7 +14,7 @@ const SHOWN_REFUSALS: usize = 3;
 /// Renders the status as text, beginning with the verdict.
 pub fn render(view: &Status, colours: bool) -> String {
     let mut text = verdict_line(view, colours) + "\n";
-    let running = span(view.now.saturating_sub(view.started));
+    let running = age(view.started, view.now);
     let seen = format!(
         "cluster {}, as {} at {} sees it, running for {running}, version {}, {}",
         view.cluster,
@@ -86,7 +87,7 @@ fn remarks(view: &Status) -> Vec<String> {
     if let Some(error) = &view.discovery.error {
         let since =
             view.discovery.backends.iter().filter_map(|backend| backend.failing_since).min();
-        let time = since.map(|since| format!(" (for {})", span(view.now.saturating_sub(since))));
+        let time = since.map(|since| format!(" (for {})", age(since, view.now)));
         lines.push(format!("discovery: {error}{}", time.unwrap_or_default()));
     }
     lines.extend(view.certificates.iter().filter_map(|shown| shown.warning(view.now)));
@@ -107,7 +108,7 @@ fn remarks(view: &Status) -> Vec<String> {
     let mut refusals: Vec<_> = view.refusals.iter().collect();
     refusals.sort_by_key(|refusal| std::cmp::Reverse(refusal.at));
     for refusal in refusals.into_iter().take(SHOWN_REFUSALS) {
-        let ago = span(view.now.saturating_sub(refusal.at));
+        let ago = age(refusal.at, view.now);
         lines.push(format!("refused {ago} ago, {}: {}", refusal.peer, refusal.reason));
     }
     // The lines can contain names from other machines; escape sequences must not reach the
@@ -158,7 +159,7 @@ fn life(view: &Status) -> Vec<String> {
     lines.extend(view.paths.iter().map(|path| format!("{}: {}", path.peer, path.problem)));
     for table in &view.tables {
         if let Some(pause) = &table.paused {
-            let since = span(view.now.saturating_sub(pause.since));
+            let since = age(pause.since, view.now);
             let name = &table.name;
             let guards = pause.guards;
             lines
@@ -169,7 +170,7 @@ fn life(view: &Status) -> Vec<String> {
         table.as_ref().map_or_else(String::new, |table| format!(" of table {table}"))
     };
     for task in &view.long_tasks {
-        let age = span(task.age.as_millis() as u64);
+        let age = span(task.age);
         lines.push(format!("the {}{} has been running for {age}", task.what, of(&task.table)));
     }
     for fault in &view.faults {
@@ -235,8 +236,8 @@ fn members(view: &Status) -> Grid {
             cell(name),
             cell(&member.address),
             (member.state.to_string(), tone),
-            cell(span(view.now.saturating_sub(member.since))),
-            cell(span(view.now.saturating_sub(member.started)) + " ago"),
+            cell(age(member.since, view.now)),
+            cell(age(member.started, view.now) + " ago"),
             cell(if member.state == MemberState::Up { hears } else { "-".to_owned() }),
         ]);
     }
@@ -265,7 +266,7 @@ fn links(view: &Status) -> Grid {
             (grouped(link.lag_ops), lag),
             (bytes(link.lag_bytes), lag),
             cell(measured(round_trip)),
-            cell(span(view.now.saturating_sub(link.last_heard)) + " ago"),
+            cell(age(link.last_heard, view.now) + " ago"),
             cell(grouped(link.ops_out)),
             cell(grouped(link.ops_in)),
             cell(grouped(link.overflows)),
@@ -314,7 +315,7 @@ fn declarations(view: &Status) -> Grid {
             None => "-".to_owned(),
             // `span` rounds to seconds, so shorter times are shown in milliseconds.
             Some(millis @ ..1_000) => format!("{millis} ms"),
-            Some(millis) => span(millis),
+            Some(millis) => span(Duration::from_millis(millis)),
         };
         let kind = match declaration.fragments {
             // A count of 0 comes from a node whose version has no fragments.
@@ -347,7 +348,7 @@ fn syncs(view: &Status) -> Option<Grid> {
             grid.row([
                 cell(&table.name),
                 cell(&sync.peer),
-                cell(span(view.now.saturating_sub(sync.at)) + " ago"),
+                cell(age(sync.at, view.now) + " ago"),
                 cell(grouped(sync.brought)),
                 cell(grouped(sync.removed)),
                 cell(grouped(sync.conflicts)),
@@ -389,7 +390,7 @@ fn how_far(progress: &ProgressStatus) -> String {
     let received = grouped(progress.received);
     let expected = grouped(progress.expected);
     let rest = match progress.remaining {
-        Some(rest) => format!(", about {} to go", span(rest.as_millis().max(1_000) as u64)),
+        Some(rest) => format!(", about {} to go", span(rest.max(Duration::from_secs(1)))),
         None => String::new(),
     };
     format!("{received} of {expected} records from {}{rest}", progress.from.join(", "))

@@ -6,6 +6,7 @@ use tombolo::status::{
 };
 
 use super::*;
+use crate::fixtures::at;
 
 fn view() -> Status {
     Status {
@@ -13,8 +14,8 @@ fn view() -> Status {
         cluster: "tombolo".into(),
         version: "0.1.0".into(),
         address: "127.0.0.1:7381".into(),
-        started: 1_000_000,
-        now: 1_125_000,
+        started: at(1_000_000),
+        now: at(1_125_000),
         verdict: Verdict::Split,
         verdict_line: "split: n1 does not hear n3".into(),
         ready: true,
@@ -26,13 +27,13 @@ fn view() -> Status {
         ],
         links: vec![LinkStatus {
             peer: "n2".into(),
-            since: 1_100_000,
+            since: at(1_100_000),
             old_secret: false,
             old_cluster_name: false,
             encrypted: false,
             lag_ops: 12_345,
             lag_bytes: 1_572_864,
-            last_heard: 1_124_000,
+            last_heard: at(1_124_000),
             round_trip: Duration::from_micros(180),
             bytes_in: 1,
             bytes_out: 2,
@@ -52,7 +53,7 @@ fn view() -> Status {
         }],
         discovery: DiscoveryStatus { works: true, ..DiscoveryStatus::default() },
         refusals: vec![Refusal {
-            at: 1_120_000,
+            at: at(1_120_000),
             peer: "10.0.0.9:7381".into(),
             reason: "another cluster name\x1b[2J".into(),
         }],
@@ -67,8 +68,8 @@ fn member(name: &str, state: MemberState, linked_to: &[&str]) -> MemberStatus {
         address: format!("127.0.0.1:{name}"),
         state,
         evidence: Evidence::None,
-        since: 1_113_000,
-        started: 1_000_000,
+        since: at(1_113_000),
+        started: at(1_000_000),
         linked_to: linked_to.iter().map(|name| (*name).to_owned()).collect(),
         is_self: name == "n1",
     }
@@ -113,6 +114,19 @@ fn a_change_of_the_secret_is_reported_with_its_progress() {
 }
 
 #[test]
+fn the_greatest_time_in_json_is_shown_without_a_panic() {
+    let json = serde_json::to_string(&view()).unwrap();
+    let greatest = u64::MAX.to_string();
+    let late_now = json.replace("1125000", &greatest);
+    let late_start = json.replace("1000000", &greatest);
+    for (json, running) in [(late_now, "running for 213503982334 d"), (late_start, "for 0 s")] {
+        let view: Status = serde_json::from_str(&json).unwrap();
+        assert!(render(&view, false).contains(running));
+        assert_eq!(serde_json::to_string(&view).unwrap(), json);
+    }
+}
+
+#[test]
 fn colours_change_nothing_but_colours() {
     let painted = render(&view(), true);
     assert!(painted.starts_with("\x1b[31msplit\x1b[0m: n1 does not hear n3\n"), "{painted:?}");
@@ -135,7 +149,7 @@ fn warnings_are_on_top() {
         answered: None,
         asked: None,
         error: Some("no database".into()),
-        failing_since: Some(view.now - 9_000),
+        failing_since: Some(view.now - Duration::from_secs(9)),
         addresses: vec![],
     }];
     view.tables[0].conflict = Some("here a, on n2 b".into());
@@ -159,13 +173,13 @@ fn the_effects_of_a_split_are_shown() {
     view.rehearsing = true;
     let sync = |peer: &str, brought| SyncStatus {
         peer: peer.into(),
-        at: 1_120_000,
+        at: at(1_120_000),
         brought,
         removed: 2,
         conflicts: 1,
     };
-    let idle = SyncStatus { peer: "n9".into(), at: 1_120_000, ..SyncStatus::default() };
-    let held = HeldStatus { peer: "n2".into(), since: 0, apart: true, preview: None };
+    let idle = SyncStatus { peer: "n9".into(), at: at(1_120_000), ..SyncStatus::default() };
+    let held = HeldStatus { peer: "n2".into(), since: at(0), apart: true, preview: None };
     let table = &mut view.tables[0];
     table.syncs = vec![sync("n3", 1_000), idle];
     table.ledger = LedgerStatus { undecided: 2, dropped: 5, ..LedgerStatus::default() };

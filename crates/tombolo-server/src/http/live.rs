@@ -18,6 +18,7 @@ use super::response::{self, ApiError};
 use super::rights::Caller;
 use super::stream::stream;
 use super::view::{LiveTable, LiveView, Sample, UserView};
+use crate::time::millis;
 
 /// Maximum number of clients of the live status. Each costs one status computation per second.
 pub(super) const VIEWERS: usize = 32;
@@ -78,7 +79,7 @@ impl History {
 
 fn sample(status: &Status) -> Sample {
     Sample {
-        at: status.now,
+        at: millis(status.now),
         changes: status.tables.iter().map(changes).sum(),
         lag_ops: status.links.iter().map(|link| link.lag_ops).max().unwrap_or_default(),
         age_ms: status.freshness.reachable().map(|age| age.as_millis() as u64),

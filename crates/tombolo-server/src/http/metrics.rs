@@ -2,12 +2,15 @@
 //! crates want to own the counters, which here belong to the library.
 
 use std::fmt::{Display, Write};
+use std::time::SystemTime;
 
 use tombolo::status::{
     CertificateStatus, ClockStatus, Latencies, LinkStatus, MemberState, MemoryStatus, TableStatus,
     Verdict,
 };
 use tombolo::{Freshness, Status};
+
+use crate::time::millis;
 
 /// Largest integer up to which a double, the value type of Prometheus, represents every integer.
 const EXACT: u64 = (1 << 53) - 1;
@@ -52,7 +55,7 @@ fn node(text: &mut Text, status: &Status) {
     );
     let started = seconds(status.started);
     text.gauge("tombolo_start_time_seconds", "Unix time at which the node started.", started);
-    let uptime = seconds(status.now.saturating_sub(status.started));
+    let uptime = millis(status.now).saturating_sub(millis(status.started)) as f64 / 1e3;
     text.gauge("tombolo_uptime_seconds", "Seconds since the node started.", uptime);
     let is_ready = u8::from(status.ready);
     text.gauge("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
@@ -90,7 +93,7 @@ fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
     text.family(name, "gauge", "Unix time at which the certificate expires.");
     for certificate in certificates {
         let whom = &certificate.shown_to;
-        let seconds = certificate.expires / 1_000;
+        let seconds = millis(certificate.expires) / 1_000;
         match certificate.authority {
             true => text.sample(name, &[("shown_to", whom), ("authority", &true)], seconds),
             false => text.sample(name, &[("shown_to", whom)], seconds),
@@ -108,8 +111,11 @@ fn members(text: &mut Text, status: &Status) {
     // Several incarnations can share a name; the label `started` keeps their series apart.
     text.family("tombolo_member_up", "gauge", "1 if the member is up, else 0.");
     for member in members {
-        let labels: Labels<'_> =
-            &[("member", &member.name), ("started", &member.started), ("address", &member.address)];
+        let labels: Labels<'_> = &[
+            ("member", &member.name),
+            ("started", &millis(member.started)),
+            ("address", &member.address),
+        ];
         text.sample("tombolo_member_up", labels, u8::from(member.state == MemberState::Up));
     }
     text.family(
@@ -118,7 +124,7 @@ fn members(text: &mut Text, status: &Status) {
         "Unix time at which the state began.",
     );
     for member in members {
-        let labels: Labels<'_> = &[("member", &member.name), ("started", &member.started)];
+        let labels: Labels<'_> = &[("member", &member.name), ("started", &millis(member.started))];
         text.sample("tombolo_member_state_timestamp_seconds", labels, seconds(member.since));
     }
 }
@@ -235,7 +241,7 @@ fn clocks(text: &mut Text, clocks: &[ClockStatus]) {
     let help = "Seconds by which the clock of a node's machine is ahead of the cluster's time.";
     text.family(name, "gauge", help);
     for clock in clocks {
-        text.sample(name, &[("node", &clock.node)], clock.ahead as f64 / 1e3);
+        text.sample(name, &[("node", &clock.node)], clock.offset.as_secs_f64());
     }
 }
 
@@ -251,8 +257,8 @@ fn lags(text: &mut Text, freshness: &Freshness) {
     }
 }
 
-fn seconds(millis: u64) -> f64 {
-    millis as f64 / 1e3
+fn seconds(at: SystemTime) -> f64 {
+    millis(at) as f64 / 1e3
 }
 
 type Labels<'a> = &'a [(&'a str, &'a dyn Display)];

@@ -1,7 +1,7 @@
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tombolo::status::{
-    BackendStatus, CertificateStatus, ClockStatus, DiscoveredStatus, DiscoveryPhase,
+    BackendStatus, CertificateStatus, ClockOffset, ClockStatus, DiscoveredStatus, DiscoveryPhase,
     DiscoveryStatus, DownReason, Evidence, FaultStatus, HeldStatus, Latencies, LedgerStatus,
     LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus, NodeDown,
     PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
@@ -12,6 +12,11 @@ use tombolo::{Declaration, Freshness, Kind, Status};
 use super::metrics;
 use super::view::Json;
 
+/// The time `millis` milliseconds after the Unix epoch.
+fn at(millis: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(millis)
+}
+
 /// A node `n1` that is linked to `n2`, with one complete table.
 fn status() -> Status {
     Status {
@@ -20,9 +25,9 @@ fn status() -> Status {
         cluster_names: vec!["tombolo".into()],
         secrets: 1,
         version: "0.1.0".into(),
-        now: 10_000,
+        now: at(10_000),
         ready: true,
-        started: 1_000,
+        started: at(1_000),
         address: "127.0.0.1:7381".into(),
         verdict: Verdict::Whole,
         verdict_line: "whole: n1 and n2 hear each other".into(),
@@ -30,13 +35,13 @@ fn status() -> Status {
         members: vec![member("n1", true), member("n2", false)],
         links: vec![LinkStatus {
             peer: "n2".into(),
-            since: 2_000,
+            since: at(2_000),
             old_secret: false,
             old_cluster_name: false,
             encrypted: true,
             lag_ops: 3,
             lag_bytes: 96,
-            last_heard: 9_500,
+            last_heard: at(9_500),
             round_trip: Duration::from_micros(250),
             bytes_in: 10,
             bytes_out: 20,
@@ -52,11 +57,15 @@ fn status() -> Status {
             nodes: vec![],
             backends: vec![],
         },
-        refusals: vec![Refusal { at: 5, peer: "n9".into(), reason: "wrong secret".into() }],
+        refusals: vec![Refusal { at: at(5), peer: "n9".into(), reason: "wrong secret".into() }],
         cuts: vec![],
         rehearsing: false,
         leader: "n1".into(),
-        clocks: vec![ClockStatus { node: "n3".into(), ahead: -300, wrong: false }],
+        clocks: vec![ClockStatus {
+            node: "n3".into(),
+            offset: ClockOffset::Behind(Duration::from_millis(300)),
+            wrong: false,
+        }],
         available: vec!["n2".into()],
         unavailable: vec![],
         joined: vec!["n2".into()],
@@ -72,7 +81,7 @@ fn status() -> Status {
             shown_to: "nodes".into(),
             file: "/c.pem".into(),
             authority: false,
-            expires: 11_000,
+            expires: at(11_000),
         }],
     }
 }
@@ -81,10 +90,10 @@ fn member(name: &str, is_self: bool) -> MemberStatus {
     MemberStatus {
         name: name.into(),
         address: format!("{name}:7381"),
-        started: 1_000,
+        started: at(1_000),
         state: MemberState::Up,
         evidence: tombolo::status::Evidence::None,
-        since: 2_000,
+        since: at(2_000),
         linked_to: vec![],
         is_self,
     }
@@ -111,7 +120,13 @@ fn table(name: &str) -> TableStatus {
         siblings: 4,
         ledger: LedgerStatus { noted: 9, dropped: 1, undecided: 2, ..LedgerStatus::default() },
         progress: None,
-        syncs: vec![SyncStatus { peer: "n2".into(), at: 5, brought: 1, removed: 2, conflicts: 3 }],
+        syncs: vec![SyncStatus {
+            peer: "n2".into(),
+            at: at(5),
+            brought: 1,
+            removed: 2,
+            conflicts: 3,
+        }],
         held: vec![held(true), held(false)],
         other_nodes: vec!["n2".into()],
         conflicts_with: vec![],
@@ -121,15 +136,16 @@ fn table(name: &str) -> TableStatus {
 
 fn held(apart: bool) -> HeldStatus {
     let keys = [vec![b"a".to_vec()], vec![vec![0xff]], vec![]];
-    let preview = PreviewStatus { looked: 7, adds: 1, updates: 2, deletes: 1, conflicts: 0, keys };
-    HeldStatus { peer: "n2".into(), since: 7, apart, preview: apart.then_some(preview) }
+    let preview =
+        PreviewStatus { looked: at(7), adds: 1, updates: 2, deletes: 1, conflicts: 0, keys };
+    HeldStatus { peer: "n2".into(), since: at(7), apart, preview: apart.then_some(preview) }
 }
 
 fn progress() -> ProgressStatus {
     ProgressStatus {
         expected: 100_000,
         received: 41_200,
-        since: 1_000,
+        since: at(1_000),
         remaining: Some(Duration::from_millis(2_500)),
         from: vec!["n2".into()],
     }
@@ -147,9 +163,9 @@ fn fill_discovery(status: &mut Status) {
         name: "b".into(),
         phase: DiscoveryPhase::StartUp,
         answered: None,
-        asked: Some(1),
+        asked: Some(at(1)),
         error: Some("e".into()),
-        failing_since: Some(4),
+        failing_since: Some(at(4)),
         addresses: vec!["x".into()],
     }];
 }
@@ -158,7 +174,7 @@ fn fill_discovery(status: &mut Status) {
 fn full_status() -> Status {
     let mut status = status();
     status.tables[0].progress = Some(progress());
-    status.tables[0].paused = Some(PauseStatus { since: 5, guards: 2 });
+    status.tables[0].paused = Some(PauseStatus { since: at(5), guards: 2 });
     status.tables[0].declaration = Declaration {
         policy: "last_version(/v,per=/id)".parse().unwrap(),
         kind: Kind::Bag,
@@ -172,13 +188,13 @@ fn full_status() -> Status {
     status.downs = vec![
         NodeDown {
             node: "a".into(),
-            at: 1,
+            at: at(1),
             reason: DownReason::Left,
             up_for: Duration::from_millis(7),
         },
         NodeDown {
             node: "a".into(),
-            at: 1,
+            at: at(1),
             reason: DownReason::Silent { link: "x".into() },
             up_for: Duration::from_millis(7),
         },
@@ -189,8 +205,8 @@ fn full_status() -> Status {
         what: "w".into(),
         table: Some("t".into()),
         cause: "c".into(),
-        first: 1,
-        last: 2,
+        first: at(1),
+        last: at(2),
         count: 3,
     }];
     status.peer_tables = vec![PeerTables {
@@ -212,7 +228,7 @@ fn full_status() -> Status {
         every: Duration::from_secs(3),
         error: None,
         set_aside: vec!["x".into()],
-        tables: [("T".to_owned(), TableSnapshot { at: 1, bytes: 2 })].into(),
+        tables: [("T".to_owned(), TableSnapshot { at: at(1), bytes: 2 })].into(),
     });
     fill_discovery(&mut status);
     for member in &mut status.members {

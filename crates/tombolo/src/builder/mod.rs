@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tombolo_core::{BeginRule, Limits};
 use tombolo_discovery::Discovery;
 use tombolo_wire::hello::Secret;
@@ -295,13 +295,12 @@ impl NodeBuilder {
         self
     }
 
-    /// Makes the node count as started after `moment`, in microseconds since the Unix epoch,
-    /// whatever the machine's clock shows. Of two processes with the same name, the one that
-    /// started later replaces the other; see
-    /// [`StopReason::Outranked`](crate::StopReason::Outranked). Default: 0.
+    /// Makes the node count as started after `moment`, whatever the machine's clock shows. Of two
+    /// processes with the same name, the one that started later replaces the other; see
+    /// [`StopReason::Outranked`](crate::StopReason::Outranked). Default: the Unix epoch.
     #[must_use]
-    pub fn started_after(mut self, moment: u64) -> Self {
-        self.started_after = moment;
+    pub fn started_after(mut self, moment: SystemTime) -> Self {
+        self.started_after = crate::clock::micros_at(moment);
         self
     }
 
@@ -494,7 +493,7 @@ impl NodeBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use std::time::Duration;
+    /// # use std::time::{Duration, SystemTime};
     /// # use tombolo::Node;
     /// # let dir = tempfile::tempdir()?;
     /// let describe = || {

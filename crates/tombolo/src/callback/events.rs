@@ -2,6 +2,7 @@
 
 use crate::callback::cleaning::Cleaning;
 use crate::callback::tasks::Tasks;
+use crate::model::offset::ClockOffset;
 use futures_core::Stream;
 use std::fmt;
 use std::future::poll_fn;
@@ -102,8 +103,8 @@ pub enum NodeEvent {
     Clock {
         /// Name of the node on that machine. It may be this node.
         node: String,
-        /// Lead of the clock in milliseconds; negative if it is behind.
-        ahead: i64,
+        /// Offset of the clock from the cluster time.
+        offset: ClockOffset,
         /// True if the clock is off by too much, false once it is back within the limit.
         wrong: bool,
     },

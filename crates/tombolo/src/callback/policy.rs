@@ -8,6 +8,7 @@ use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 use tombolo_core::{Declaration, EntryRef, Merged, Millis, PartKey, Policy};
 use tombolo_store::{Shown, View};
 
@@ -237,8 +238,8 @@ pub(crate) fn common_expiry(siblings: &[EntryRef<'_>]) -> Option<Millis> {
 fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
     Sibling {
         value: entry.value.unwrap_or_default(),
-        written: entry.original().stamp.millis().0,
-        expires: entry.expires.map(|at| at.0),
+        written: Duration::from_millis(entry.original().stamp.millis().0),
+        expires: entry.expires.map(|at| Duration::from_millis(at.0)),
         outcome: entry.mark.outcome,
     }
 }

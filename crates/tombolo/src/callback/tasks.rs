@@ -6,7 +6,7 @@
 
 use crate::callback::events::{Events, NodeEvent};
 use crate::callback::resolve::guarded;
-use crate::clock::steady;
+use crate::clock::{steady, steady_moment};
 use crate::model::node::{FaultStatus, LongTask};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -92,7 +92,7 @@ impl Tasks {
     /// Records a fault of the program's function `what`. The first fault of a function and table is
     /// logged and sent as an event; later ones are only counted.
     pub(crate) fn fault(&self, what: &str, table: Option<&str>, cause: &str) {
-        let now = steady().0;
+        let now = steady_moment();
         let mut faults = self.faults.lock();
         let same = |fault: &&mut FaultStatus| fault.what == what && fault.table.as_deref() == table;
         // A function that fails with every call must not flood the log and the listeners.

@@ -1,6 +1,6 @@
 //! Queries to the discovery back-ends, and the results of dialling the addresses that they found.
 
-use crate::clock::steady;
+use crate::clock::steady_moment;
 use crate::engine::Engine;
 use crate::engine::names::{self, Names};
 use crate::mesh::handshake::HandshakeError;
@@ -240,7 +240,7 @@ async fn ask(
     mut backend: Box<dyn Discovery>,
     ready: bool,
 ) -> Option<(Asked, bool, Box<dyn Discovery>)> {
-    engine.discovery.change(index, |state| state.status.asked = Some(steady().0));
+    engine.discovery.change(index, |state| state.status.asked = Some(steady_moment()));
     let tasks = Arc::clone(&engine.tasks);
     let what = format!("discovery by {name}");
     let mut asking = tokio::task::spawn_blocking(move || {
@@ -267,7 +267,7 @@ async fn ask(
             // between the two messages while a slow back-end keeps failing.
             if state.status.error.is_none() {
                 let error = format!("{name} does not answer; it is waited for");
-                state.status.fail(error, steady().0);
+                state.status.fail(error, steady_moment());
             }
         });
         tell(engine);
@@ -293,7 +293,7 @@ fn note(engine: &Arc<Engine>, index: usize, answer: Asked, pause: Duration) {
         let status = &mut state.status;
         let error = match answer {
             Ok(Ok(found)) => {
-                status.answered = Some(steady().0);
+                status.answered = Some(steady_moment());
                 state.problems = found.problems.iter().map(ToString::to_string).collect();
                 status.addresses = found.addresses;
                 None
@@ -306,7 +306,7 @@ fn note(engine: &Arc<Engine>, index: usize, answer: Asked, pause: Duration) {
             }
         };
         match error {
-            Some(error) => status.fail(error, steady().0),
+            Some(error) => status.fail(error, steady_moment()),
             None => status.recover(),
         }
         status.phase = match (&status.error, names_others(engine, &status.addresses)) {

@@ -1,13 +1,13 @@
 //! History of the nodes that went down, with the reasons.
 
 use crate::callback::events::NodeEvent;
-use crate::clock::steady;
+use crate::clock::steady_moment;
 use crate::engine::Engine;
 use crate::model::node::{DownReason, NodeDown};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::SystemTime;
 use tombolo_core::{DownCause, Event, Member, MemberState, NodeId};
 
 /// Number of entries that the history keeps.
@@ -22,7 +22,7 @@ pub(crate) struct DownHistory(Mutex<History>);
 struct History {
     downs: VecDeque<NodeDown>,
     /// The time at which each member came up.
-    up: BTreeMap<String, u64>,
+    up: BTreeMap<String, SystemTime>,
     /// For each node: why its last link ended, and the time up to which this node has its writes.
     links: BTreeMap<String, (String, u64)>,
 }
@@ -73,7 +73,7 @@ impl Engine {
 
     pub(crate) fn node_up(self: &Arc<Self>, node: NodeId) {
         tracing::info!(node = node.name, "the node is up");
-        self.down_history.0.lock().up.insert(node.name.clone(), steady().0);
+        self.down_history.0.lock().up.insert(node.name.clone(), steady_moment());
         self.discovery.recheck();
         self.events.tell(NodeEvent::NodeUp { node: node.name });
     }
@@ -88,7 +88,7 @@ impl Engine {
     }
 
     pub(crate) fn node_down(self: &Arc<Self>, node: NodeId, cause: DownCause) {
-        let at = steady().0;
+        let at = steady_moment();
         let mut history = self.down_history.0.lock();
         let reason = match cause {
             DownCause::Left => DownReason::Left,
@@ -102,7 +102,7 @@ impl Engine {
         tracing::info!(node = node.name, %reason, "the node is down");
         // A member that this node never saw up gets an uptime of zero.
         let since = history.up.remove(&node.name).unwrap_or(at);
-        let up_for = Duration::from_millis(at.saturating_sub(since));
+        let up_for = at.duration_since(since).unwrap_or_default();
         if history.downs.len() == KEPT {
             history.downs.pop_front();
         }

@@ -1,6 +1,6 @@
 //! Tasks that drive a node: ticks, timers of the membership protocol, syncs and upkeep.
 
-use crate::clock::{now, steady, wall};
+use crate::clock::{after_epoch, now, steady, wall};
 use crate::engine::{Engine, rounds};
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
@@ -294,7 +294,7 @@ impl Engine {
                     // The process can start again as a later one, unless that start time would
                     // overflow.
                     Some(_) if !was_linked || is_in_future => {
-                        StopReason::Outranked { started: *by }
+                        StopReason::Outranked { started: after_epoch(Duration::from_micros(*by)) }
                     }
                     _ => StopReason::Superseded { by: refusal.to_string() },
                 });

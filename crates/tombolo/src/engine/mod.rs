@@ -26,7 +26,7 @@ mod trace;
 use crate::callback::cleaning::Cleaning;
 use crate::callback::events::Events;
 use crate::callback::tasks::Tasks;
-use crate::clock::{self, now, steady};
+use crate::clock::{self, moment, now, steady};
 use crate::engine::barred::Barred;
 use crate::engine::calls::Procedure;
 use crate::engine::discovery::DiscoveryState;
@@ -577,7 +577,8 @@ impl Engine {
 
     /// Keeps a refusal for the status, and logs it.
     pub(crate) fn refused(&self, peer: &str, reason: &str) {
-        let refusal = Refusal { at: now().0, peer: peer.to_owned(), reason: reason.to_owned() };
+        let refusal =
+            Refusal { at: moment(now()), peer: peer.to_owned(), reason: reason.to_owned() };
         self.refusals.add(refusal);
     }
 }

@@ -3,9 +3,10 @@
 
 use crate::callback::events::NodeEvent;
 use crate::callback::policy::{Verdict, common_expiry};
-use crate::clock::{now, steady};
+use crate::clock::{now, steady_moment};
 use crate::engine::Engine;
 use crate::model::error::StopReason;
+use crate::model::offset::ClockOffset;
 use crate::model::table::SyncStatus;
 use crate::shared::SharedTable;
 use std::sync::Arc;
@@ -105,7 +106,7 @@ impl Engine {
         } else {
             tracing::info!(node, "the clock of the node's machine is right again");
         }
-        self.events.tell(NodeEvent::Clock { node, ahead, wrong });
+        self.events.tell(NodeEvent::Clock { node, offset: ClockOffset::from_millis(ahead), wrong });
     }
 
     fn synced(self: &Arc<Self>, id: TableId, incarnation: Incarnation, report: SyncReport) {
@@ -136,7 +137,7 @@ impl Engine {
         let peer = link.peer.name.clone();
         let mut syncs = table.syncs.lock();
         if brought + removed + conflicts > 0 || !syncs.contains_key(&peer) {
-            let at = steady().0;
+            let at = steady_moment();
             let status = SyncStatus { peer: peer.clone(), at, brought, removed, conflicts };
             syncs.insert(peer, status);
         }

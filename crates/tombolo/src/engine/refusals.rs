@@ -59,7 +59,7 @@ impl Refusals {
 
 impl Newest {
     fn add(&mut self, refusal: Refusal) -> Line {
-        let at = refusal.at;
+        let at = crate::clock::millis_at(refusal.at);
         let repeated = self.refusals.iter().position(|(known, _)| is_same(known, &refusal));
         // Remove the earlier entry. The refusal is added again below, since the newest must come
         // last.
@@ -97,7 +97,12 @@ mod tests {
     use super::*;
 
     fn refusal(at: u64, reason: &str) -> Refusal {
-        Refusal { at, peer: format!("10.0.0.1:{at}"), reason: reason.to_owned() }
+        let peer = format!("10.0.0.1:{at}");
+        Refusal {
+            at: crate::clock::moment(tombolo_core::Millis(at)),
+            peer,
+            reason: reason.to_owned(),
+        }
     }
 
     #[test]

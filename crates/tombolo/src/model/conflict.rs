@@ -2,6 +2,7 @@
 
 use super::json;
 use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
 use tombolo_core::Outcome;
 
 /// One entry of the conflict ledger: a merge that discarded something, or could not decide.
@@ -9,8 +10,9 @@ use tombolo_core::Outcome;
 pub struct Conflict {
     /// Identifier of the conflict, equal on all nodes that recorded it: 16 hexadecimal digits.
     pub id: String,
-    /// Time at which this node recorded the conflict, in milliseconds since the Unix epoch.
-    pub at: u64,
+    /// Time at which this node recorded the conflict.
+    #[serde(with = "json::time")]
+    pub at: SystemTime,
     /// Name of the table.
     pub table: String,
     /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
@@ -28,7 +30,8 @@ pub struct Conflict {
     /// The writes that were discarded. If the conflict is undecided, all siblings.
     pub lost: Vec<KeyEvent>,
     /// Time at which an undecided conflict was decided.
-    pub settled: Option<u64>,
+    #[serde(default, with = "json::maybe_time")]
+    pub settled: Option<SystemTime>,
 }
 
 /// A key with siblings that no policy decides, so that an operator has to.
@@ -42,7 +45,8 @@ pub struct Undecided {
     /// The key for display. In a bag, this is the key with its object.
     pub key_text: String,
     /// Time at which the conflict was recorded.
-    pub since: u64,
+    #[serde(with = "json::time")]
+    pub since: SystemTime,
     /// Reason why the policy does not decide.
     pub cause: String,
     /// The siblings of the key, newest last.
@@ -50,19 +54,21 @@ pub struct Undecided {
 }
 
 /// One write or delete of a key.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeyEvent {
     /// Name of the write, `NODE:SEQUENCE`. If the writing process is gone, `NODE` is its
     /// hexadecimal id.
     pub dot: String,
-    /// Time of the write, in milliseconds since the Unix epoch, by the hybrid logical clock.
-    pub written: u64,
+    /// Time of the write, by the hybrid logical clock.
+    #[serde(with = "json::time")]
+    pub written: SystemTime,
     /// The value; `None` for a delete. JSON has it twice: as text in `value`, and byte for byte in
     /// `value_base64`.
     #[serde(flatten, with = "json::value")]
     pub value: Option<Vec<u8>>,
     /// Time at which the record expires.
-    pub expires: Option<u64>,
+    #[serde(default, with = "json::maybe_time")]
+    pub expires: Option<SystemTime>,
     /// True if this write is itself the outcome of a conflict.
     pub outcome: bool,
 }

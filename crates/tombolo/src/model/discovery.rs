@@ -2,6 +2,7 @@
 
 use super::json;
 use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
 
 /// State of the discovery of other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -64,22 +65,25 @@ pub struct BackendStatus {
     pub name: String,
     /// Phase of the back-end, which determines the interval between requests.
     pub phase: DiscoveryPhase,
-    /// Time of the back-end's last answer, in milliseconds since the Unix epoch.
-    pub answered: Option<u64>,
+    /// Time of the back-end's last answer.
+    #[serde(default, with = "json::maybe_time")]
+    pub answered: Option<SystemTime>,
     /// Start time of the running request, if there is one. While a request blocks, no other is
     /// made.
-    pub asked: Option<u64>,
+    #[serde(default, with = "json::maybe_time")]
+    pub asked: Option<SystemTime>,
     /// Error of the back-end's last request, if that failed, panicked or hangs.
     pub error: Option<String>,
     /// Time of the first failure in the current series; `None` if the last request succeeded.
-    pub failing_since: Option<u64>,
+    #[serde(default, with = "json::maybe_time")]
+    pub failing_since: Option<SystemTime>,
     /// Addresses in the back-end's last answer.
     pub addresses: Vec<String>,
 }
 
 impl BackendStatus {
     /// Records a failed request. `failing_since` keeps the time of the first failure in a series.
-    pub(crate) fn fail(&mut self, error: String, now: u64) {
+    pub(crate) fn fail(&mut self, error: String, now: SystemTime) {
         self.error = Some(error);
         self.failing_since.get_or_insert(now);
     }

@@ -1,6 +1,7 @@
 //! Errors that several layers return.
 
 use crate::model::memory::mebibytes;
+use std::time::SystemTime;
 use tombolo_core::Kind;
 
 /// Error of a write that was not made. Nothing was changed.
@@ -67,8 +68,8 @@ pub enum StopReason {
          as a later one"
     )]
     Outranked {
-        /// Start time of the earlier process, in microseconds since the Unix epoch.
-        started: u64,
+        /// Start time of the earlier process.
+        started: SystemTime,
     },
     /// The tables of the cluster need more memory than this node may use. The node stopped joining
     /// before it ran out of memory. Give it more memory, and start it again.

@@ -1,13 +1,15 @@
 //! JSON representations of some values, for `#[serde(with = "…")]`.
 
+use super::offset::ClockOffset;
+use crate::clock::{millis_at, moment};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
-use tombolo_core::Incarnation;
+use std::time::{Duration, SystemTime};
+use tombolo_core::{Incarnation, Millis};
 
 /// A value as text: written with `Display`, read with `FromStr`.
 pub(super) mod word {
@@ -90,6 +92,50 @@ pub(super) mod maybe_millis {
         from: D,
     ) -> Result<Option<Duration>, D::Error> {
         Ok(Option::deserialize(from)?.map(Duration::from_millis))
+    }
+}
+
+/// A point in time, in whole milliseconds since the Unix epoch.
+pub(super) mod time {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(at: &SystemTime, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(millis_at(*at))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SystemTime, D::Error> {
+        u64::deserialize(from).map(Millis).map(moment)
+    }
+}
+
+/// A point in time, in whole milliseconds since the Unix epoch, or `null`.
+pub(super) mod maybe_time {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(
+        at: &Option<SystemTime>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        at.map(millis_at).serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<SystemTime>, D::Error> {
+        Ok(Option::deserialize(from)?.map(Millis).map(moment))
+    }
+}
+
+/// The offset of a clock in whole milliseconds; negative if the clock is behind.
+pub(super) mod offset {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(offset: &ClockOffset, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_i64(offset.as_millis())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ClockOffset, D::Error> {
+        i64::deserialize(from).map(ClockOffset::from_millis)
     }
 }
 

@@ -1,11 +1,12 @@
 //! Plain data that the library returns: status, receipts and errors.
 //!
 //! The status types also define the JSON of the HTTP interface, on which clients depend. So JSON
-//! fields are renamed or reshaped only by serde attributes. Timestamps are milliseconds since the
-//! Unix epoch.
+//! fields are renamed or reshaped only by serde attributes. In JSON, a `SystemTime` is a number of
+//! milliseconds since the Unix epoch.
 
 pub(crate) mod atomic;
 pub(crate) mod conflict;
+mod defaults;
 pub(crate) mod discovery;
 pub(crate) mod error;
 pub(crate) mod freshness;
@@ -13,6 +14,7 @@ mod json;
 pub(crate) mod latencies;
 pub(crate) mod memory;
 pub(crate) mod node;
+pub(crate) mod offset;
 pub(crate) mod receipt;
 pub(crate) mod record;
 pub(crate) mod table;

@@ -4,20 +4,21 @@ use super::discovery::DiscoveryStatus;
 use super::freshness::Freshness;
 use super::json;
 use super::memory::MemoryStatus;
+use super::offset::ClockOffset;
 use super::table::TableStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tombolo_core::{Evidence, MemberState};
 
 /// Status of a node: its view of itself, the cluster and the tables at one moment.
 ///
-/// Timestamps are milliseconds since the Unix epoch, by the node's clock. The HTTP interface
-/// answers `/api/v1/status` with this type as JSON.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+/// Times are by the node's clock: compare them with `now`. The HTTP interface answers
+/// `/api/v1/status` with this type as JSON, where a time is in milliseconds since the Unix epoch.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Status {
     /// Name of the node.
     pub name: String,
@@ -33,9 +34,11 @@ pub struct Status {
     /// Address that the node advertises to other nodes.
     pub address: String,
     /// Start time of the process.
-    pub started: u64,
+    #[serde(with = "json::time")]
+    pub started: SystemTime,
     /// Time of this status, by the clock that `since` and `last_heard` are read from.
-    pub now: u64,
+    #[serde(with = "json::time")]
+    pub now: SystemTime,
     /// State of the cluster, as this node sees it.
     pub verdict: Verdict,
     /// The verdict as readable text, with the nodes and tables that it concerns.
@@ -133,9 +136,11 @@ pub struct MemberStatus {
     #[serde(with = "json::word")]
     pub state: MemberState,
     /// Time at which the member entered its current state.
-    pub since: u64,
+    #[serde(with = "json::time")]
+    pub since: SystemTime,
     /// Start time of the member's process.
-    pub started: u64,
+    #[serde(with = "json::time")]
+    pub started: SystemTime,
     /// Evidence on whether the member's process is alive, if it is not linked with this node.
     #[serde(with = "json::word")]
     pub evidence: Evidence,
@@ -146,12 +151,13 @@ pub struct MemberStatus {
 }
 
 /// A link that is up.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LinkStatus {
     /// Name of the peer.
     pub peer: String,
     /// Time at which the link came up.
-    pub since: u64,
+    #[serde(with = "json::time")]
+    pub since: SystemTime,
     /// True while the peer does not know this node's preferred secret: the link uses another one
     /// that both accept.
     pub old_secret: bool,
@@ -164,7 +170,8 @@ pub struct LinkStatus {
     /// Bytes queued for the peer.
     pub lag_bytes: u64,
     /// Time at which the last bytes from the peer arrived.
-    pub last_heard: u64,
+    #[serde(with = "json::time")]
+    pub last_heard: SystemTime,
     /// Round-trip time of the last ping.
     #[serde(rename = "round_trip_micros", with = "json::micros")]
     pub round_trip: Duration,
@@ -191,7 +198,8 @@ pub struct CertificateStatus {
     /// True if this is the certificate of the authority.
     pub authority: bool,
     /// Earliest expiry time among the certificates in the file.
-    pub expires: u64,
+    #[serde(with = "json::time")]
+    pub expires: SystemTime,
 }
 
 #[cfg(feature = "tls")]
@@ -203,15 +211,15 @@ impl CertificateStatus {
             shown_to: shown_to.to_owned(),
             file: end.file,
             authority: end.is_authority,
-            expires: end.expires * 1_000,
+            expires: crate::clock::moment(tombolo_core::Millis(end.expires.saturating_mul(1_000))),
         };
         ends.into_iter().map(status).collect()
     }
 
-    /// Returns a warning to replace the certificate, starting 14 days before its expiry. `now` is
-    /// in milliseconds since the Unix epoch.
-    pub fn warning(&self, now: u64) -> Option<String> {
-        let ending = tombolo_tls::ending(self.expires / 1_000, now / 1_000)?;
+    /// Returns a warning to replace the certificate, starting 14 days before its expiry.
+    pub fn warning(&self, now: SystemTime) -> Option<String> {
+        let seconds = |at| crate::clock::millis_at(at) / 1_000;
+        let ending = tombolo_tls::ending(seconds(self.expires), seconds(now))?;
         let whom = &self.shown_to;
         let what = if self.authority { "authority" } else { "certificate" };
         Some(format!("the {what} for {whom} {ending}: replace {}", self.file.display()))
@@ -222,7 +230,8 @@ impl CertificateStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Refusal {
     /// Time of the refusal.
-    pub at: u64,
+    #[serde(with = "json::time")]
+    pub at: SystemTime,
     /// Address of the other side.
     pub peer: String,
     /// Reason for the refusal, and the remedy.
@@ -234,9 +243,9 @@ pub struct Refusal {
 pub struct ClockStatus {
     /// Name of the node.
     pub node: String,
-    /// Milliseconds by which the node's clock is ahead; negative if it is behind.
-    #[serde(rename = "ahead_ms")]
-    pub ahead: i64,
+    /// Offset of the node's clock from the cluster time.
+    #[serde(rename = "ahead_ms", with = "json::offset")]
+    pub offset: ClockOffset,
     /// True if the clock is off by more than `max_drift`.
     pub wrong: bool,
 }
@@ -269,8 +278,9 @@ pub struct PathStatus {
 pub struct NodeDown {
     /// Name of the member that went down.
     pub node: String,
-    /// Time at which the member went down, in milliseconds since the Unix epoch.
-    pub at: u64,
+    /// Time at which the member went down.
+    #[serde(with = "json::time")]
+    pub at: SystemTime,
     /// Reason why the member went down.
     #[serde(with = "json::word")]
     pub reason: DownReason,
@@ -343,10 +353,12 @@ pub struct FaultStatus {
     pub table: Option<String>,
     /// Text of the last error.
     pub cause: String,
-    /// Time of the first error, in milliseconds since the Unix epoch.
-    pub first: u64,
+    /// Time of the first error.
+    #[serde(with = "json::time")]
+    pub first: SystemTime,
     /// Time of the last error.
-    pub last: u64,
+    #[serde(with = "json::time")]
+    pub last: SystemTime,
     /// Number of errors.
     pub count: u64,
 }
@@ -373,8 +385,9 @@ pub struct SnapshotStatus {
 /// Newest snapshot of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableSnapshot {
-    /// Time at which the snapshot was written, in milliseconds since the Unix epoch.
-    pub at: u64,
+    /// Time at which the snapshot was written.
+    #[serde(with = "json::time")]
+    pub at: SystemTime,
     /// Size of the snapshot, in bytes.
     pub bytes: u64,
 }

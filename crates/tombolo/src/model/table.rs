@@ -2,7 +2,7 @@
 
 use super::json;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tombolo_core::{Declaration, Evict, Kind, Merge, OwnerDown, Policy};
 
 /// Declaration and state of one table.
@@ -87,21 +87,23 @@ struct DeclarationFields {
 /// Pause of a table on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PauseStatus {
-    /// Time at which the pause began, in milliseconds since the Unix epoch.
-    pub since: u64,
+    /// Time at which the pause began.
+    #[serde(with = "json::time")]
+    pub since: SystemTime,
     /// Number of guards that hold the pause. It ends when the last one is dropped.
     pub guards: usize,
 }
 
 /// Progress of the syncs that are bringing records to a table.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProgressStatus {
     /// Records announced by all peers that are sending.
     pub expected: u64,
     /// Records received so far.
     pub received: u64,
     /// Time at which the first of these syncs began.
-    pub since: u64,
+    #[serde(with = "json::time")]
+    pub since: SystemTime,
     /// Estimated time until all records are here; unknown at the beginning.
     #[serde(rename = "remaining_ms", with = "json::maybe_millis")]
     pub remaining: Option<Duration>,
@@ -110,12 +112,13 @@ pub struct ProgressStatus {
 }
 
 /// Result of the last sync of a table with one node.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SyncStatus {
     /// Name of the node.
     pub peer: String,
     /// Time at which the sync was complete.
-    pub at: u64,
+    #[serde(with = "json::time")]
+    pub at: SystemTime,
     /// Records that the node sent.
     pub brought: u64,
     /// Values that were removed here because the node had seen that they were deleted or replaced.
@@ -131,7 +134,8 @@ pub struct HeldStatus {
     /// Name of the node.
     pub peer: String,
     /// Time since which the table is held apart from that node's copy.
-    pub since: u64,
+    #[serde(with = "json::time")]
+    pub since: SystemTime,
     /// True once it is certain that the two sides were separate islands.
     pub apart: bool,
     /// Preview of the merge, once it has been computed.
@@ -139,11 +143,12 @@ pub struct HeldStatus {
 }
 
 /// Changes that a merge would make to a table of this node.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PreviewStatus {
     /// Time at which the preview was computed. It is refreshed every ten seconds, unless the
     /// differences are very large.
-    pub looked: u64,
+    #[serde(with = "json::time")]
+    pub looked: SystemTime,
     /// Keys that the merge would add.
     pub adds: u64,
     /// Keys that the merge would give a newer value.

@@ -1,10 +1,11 @@
 //! Queue of the writers that wait for a paused table.
 
-use crate::clock::steady;
+use crate::clock::{moment, steady};
 use crate::model::table::PauseStatus;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use tokio::sync::{Notify, Semaphore};
+use tombolo_core::Millis;
 
 /// The writers that wait for a paused table, in the order in which they came.
 pub(crate) struct Turnstile {
@@ -60,7 +61,7 @@ impl Turnstile {
 
     /// Returns the pause of the table, if there is one.
     pub(crate) fn status(&self) -> Option<PauseStatus> {
-        self.guards().map(|(guards, since)| PauseStatus { since, guards })
+        self.guards().map(|(guards, since)| PauseStatus { since: moment(Millis(since)), guards })
     }
 
     /// Returns true if a writer need not wait.

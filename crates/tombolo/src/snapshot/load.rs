@@ -2,13 +2,13 @@
 
 use super::file::{Checked, ENDING, Piece, Unusable, check, walk};
 use super::{Keeper, TableSnapshot, dropped, names};
-use crate::clock::{now, steady};
+use crate::clock::{moment, now, steady};
 use crate::engine::Engine;
 use crate::shared::SharedTable;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tombolo_core::{DeclareError, Dropped, Replayed};
+use tombolo_core::{DeclareError, Dropped, Millis, Replayed};
 
 /// The snapshots that passed the check.
 pub(crate) struct Found {
@@ -59,7 +59,7 @@ impl Keeper {
                 Ok((table, records)) => {
                     let age = now().0.saturating_sub(at) / 1_000;
                     tracing::info!(table = table.name, records, age, "restored from a snapshot");
-                    self.note(&table, TableSnapshot { at, bytes });
+                    self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes });
                 }
                 Err(Unusable::Declaration(DeclareError::Dropped(table))) => {
                     tracing::info!(table, "not restored: the table was dropped later");

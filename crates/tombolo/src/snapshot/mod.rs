@@ -14,7 +14,7 @@ pub(crate) use container::{Content, Reader, Writer};
 pub(crate) use file::{content, message};
 pub(crate) use load::Found;
 
-use crate::clock::now;
+use crate::clock::{moment, now};
 use crate::engine::Engine;
 use crate::model::node::{SnapshotStatus, TableSnapshot};
 use crate::shared::SharedTable;
@@ -149,7 +149,7 @@ impl Keeper {
                 Ok(None) => {}
                 Ok(Some((state, bytes))) => {
                     saved.insert(table.id, state);
-                    let snapshot = TableSnapshot { at: now().0, bytes };
+                    let snapshot = TableSnapshot { at: moment(now()), bytes };
                     self.note(&table, snapshot);
                 }
                 Err(error) => failed = Some(format!("table {:?}: {error}", table.name)),

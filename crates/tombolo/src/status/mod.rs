@@ -17,13 +17,14 @@ pub use crate::model::node::{
     CertificateStatus, ClockStatus, DownReason, FaultStatus, LinkStatus, LongTask, MemberStatus,
     NodeDown, PathStatus, PeerTables, Refusal, SnapshotStatus, TableSnapshot, Verdict,
 };
+pub use crate::model::offset::ClockOffset;
 pub use crate::model::table::{
     Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus, Standing,
     SyncStatus, TableStatus,
 };
 pub use tombolo_core::{Evidence, MemberState};
 
-use crate::clock::steady;
+use crate::clock::{moment, steady, steady_moment};
 use crate::engine::{Engine, freshness};
 use crate::mesh::link::Link;
 use crate::mesh::security;
@@ -33,8 +34,10 @@ use crate::table::conflict::ledger_status;
 use members::Summary;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
-use tombolo_core::{HeldView, Incarnation, JoinState, Known, LinkView, Store, Table, TableView};
+use std::time::{Duration, SystemTime};
+use tombolo_core::{
+    HeldView, Incarnation, JoinState, Known, LinkView, Millis, NodeId, Store, Table, TableView,
+};
 
 /// Names of incarnations.
 struct Names(BTreeMap<Incarnation, String>);
@@ -73,7 +76,7 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
     let tables = fragments::grouped(table_views.iter().filter_map(&mut table).collect());
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
-    let judged = joined.then(|| verdict::of(&members, &tables, steady().0));
+    let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
     let (verdict, mut verdict_line) = judged.unwrap_or_else(|| joining(&engine.me.name));
     verdict_line += &(wrong_clocks(&clocks, &engine.me.name) + &engine.memory_status().remark());
     let Summary { available, unavailable, joined, peer_tables } =
@@ -84,9 +87,9 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
         cluster_names: engine.local.clusters.clone(),
         secrets: engine.local.secrets.len(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        started: engine.me.started / 1_000,
+        started: started(&engine.me),
         address: engine.local.address.clone(),
-        now: steady().0,
+        now: steady_moment(),
         verdict,
         verdict_line,
         ready: missing.is_empty(),
@@ -115,6 +118,11 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
     }
 }
 
+/// Returns the start time of a process, in whole milliseconds like every time of the status.
+fn started(process: &NodeId) -> SystemTime {
+    moment(Millis(process.started / 1_000))
+}
+
 fn joining(name: &str) -> (Verdict, String) {
     (Verdict::Joining, format!("joining: {name} serves nobody until it is in a cluster"))
 }
@@ -125,7 +133,7 @@ fn clocks(engine: &Engine) -> Vec<ClockStatus> {
     let errors = node.clock_errors().into_iter();
     let clocks = errors.map(|(id, ahead)| ClockStatus {
         node: id.name,
-        ahead,
+        offset: ClockOffset::from_millis(ahead),
         wrong: node.clock().is_wrong(ahead),
     });
     clocks.collect()
@@ -136,8 +144,9 @@ fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
     let wrong = clocks.iter().filter(|clock| clock.wrong);
     let texts = wrong.map(|clock| {
         let whose = if clock.node == me { "this machine" } else { &clock.node };
-        let side = if clock.ahead > 0 { "ahead of" } else { "behind" };
-        let seconds = clock.ahead.unsigned_abs() as f64 / 1_000.0;
+        let ahead = clock.offset.as_secs_f64();
+        let side = if ahead > 0.0 { "ahead of" } else { "behind" };
+        let seconds = ahead.abs();
         format!("; the clock of {whose} is {seconds:.1} s {side} the others: set it right")
     });
     texts.collect()
@@ -149,29 +158,29 @@ fn links(
     views: &[LinkView],
     lags: &BTreeMap<Incarnation, u64>,
 ) -> Vec<LinkStatus> {
-    let since = views.iter().map(|view| (view.peer.incarnation(), view.since.0));
-    let since: BTreeMap<Incarnation, u64> = since.collect();
+    let since = views.iter().map(|view| (view.peer.incarnation(), view.since));
+    let since: BTreeMap<Incarnation, Millis> = since.collect();
     let links = engine.mesh.links();
     let links = links.iter().map(|link| {
         // The core may not know of a connection yet that came up a moment ago.
         let since = since.get(&link.incarnation).copied();
         let lag_ops = lags.get(&link.incarnation).copied();
-        link_status(link, since.unwrap_or_else(|| steady().0), lag_ops.unwrap_or(0))
+        link_status(link, since.unwrap_or_else(steady), lag_ops.unwrap_or(0))
     });
     links.collect()
 }
 
-fn link_status(link: &Link, since: u64, lag_ops: u64) -> LinkStatus {
+fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
     let ops = link.data.tally();
     LinkStatus {
         peer: link.peer.name.clone(),
-        since,
+        since: moment(since),
         old_secret: link.outdated.secret,
         old_cluster_name: link.outdated.cluster_name,
         encrypted: link.encrypted,
         lag_ops,
         lag_bytes: link.data.waiting() + link.control.waiting(),
-        last_heard: steady().0 - link.silent_millis(),
+        last_heard: moment(Millis(steady().0.saturating_sub(link.silent_millis()))),
         round_trip: Duration::from_micros(link.counters.round_trip_micros.load(Relaxed)),
         bytes_in: link.counters.bytes_in.load(Relaxed),
         bytes_out: link.bytes_out(),
@@ -185,9 +194,9 @@ fn member(known: &Known, names: &Names, is_self: bool) -> MemberStatus {
     MemberStatus {
         name: known.member.id.name.clone(),
         address: known.member.address.clone(),
-        started: known.member.id.started / 1_000,
+        started: started(&known.member.id),
         state: known.state,
-        since: known.since.0,
+        since: moment(known.since),
         evidence: known.evidence,
         linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
         is_self,
@@ -263,17 +272,17 @@ pub(crate) fn progress<S: Store>(
         .then(|| (took as u128 * u128::from(expected - received) / u128::from(received)) as u64)
         .map(Duration::from_millis);
     let from = open.iter().map(|(peer, _)| name(*peer)).collect();
-    Some(ProgressStatus { expected, received, since: since.0, remaining, from })
+    Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
 }
 
 fn held_status(held: &HeldView, names: &Names) -> HeldStatus {
     let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
     HeldStatus {
         peer: names.name(held.peer),
-        since: held.since.0,
+        since: moment(held.since),
         apart: held.apart,
         preview: held.preview.as_ref().map(|(preview, looked)| PreviewStatus {
-            looked: looked.0,
+            looked: moment(*looked),
             adds: preview.adds,
             updates: preview.updates,
             deletes: preview.deletes,

@@ -132,7 +132,7 @@ mod tests {
         let progress = ProgressStatus {
             expected: 100_000,
             received: 41_200,
-            since: 0,
+            since: std::time::UNIX_EPOCH,
             remaining: Some(Duration::from_millis(2_500)),
             from: vec![],
         };

@@ -3,9 +3,14 @@
 use crate::model::node::{MemberStatus, Verdict};
 use crate::model::some_of;
 use crate::model::table::TableStatus;
+use std::time::SystemTime;
 use tombolo_core::{Evidence, MemberState};
 
-pub(crate) fn of(members: &[MemberStatus], tables: &[TableStatus], now: u64) -> (Verdict, String) {
+pub(crate) fn of(
+    members: &[MemberStatus],
+    tables: &[TableStatus],
+    now: SystemTime,
+) -> (Verdict, String) {
     let here: Vec<&MemberStatus> =
         members.iter().filter(|member| member.state != MemberState::Left).collect();
     if let [one] = here[..] {
@@ -113,7 +118,7 @@ fn unlinked(one: &MemberStatus, other: &MemberStatus) -> String {
 }
 
 /// Describes the members that are down and may be alive on the other side of a split.
-fn silent(here: &[&MemberStatus], now: u64) -> Vec<String> {
+fn silent(here: &[&MemberStatus], now: SystemTime) -> Vec<String> {
     let mut found = Vec::new();
     for evidence in [Evidence::Silence, Evidence::Answered] {
         let is_one = |member: &&MemberStatus| {
@@ -135,8 +140,8 @@ fn has_ended(member: &MemberStatus) -> bool {
     member.state == MemberState::Down && !alive
 }
 
-fn seconds(member: &MemberStatus, now: u64) -> u64 {
-    now.saturating_sub(member.since) / 1_000
+fn seconds(member: &MemberStatus, now: SystemTime) -> u64 {
+    now.duration_since(member.since).unwrap_or_default().as_secs()
 }
 
 #[deny(clippy::wildcard_enum_match_arm)]
@@ -155,14 +160,18 @@ fn reason(evidence: Evidence) -> &'static str {
 mod tests {
     use super::*;
 
+    fn at(millis: u64) -> SystemTime {
+        crate::clock::moment(tombolo_core::Millis(millis))
+    }
+
     fn member(name: &str, state: MemberState, evidence: Evidence) -> MemberStatus {
         let all = ["n1", "n2", "n3"].map(str::to_owned);
         MemberStatus {
             name: name.to_owned(),
             address: String::new(),
-            started: 0,
+            started: at(0),
             state,
-            since: 1_000,
+            since: at(1_000),
             evidence,
             linked_to: if state == MemberState::Up { all.to_vec() } else { Vec::new() },
             is_self: name == "n1",
@@ -177,7 +186,7 @@ mod tests {
                 member("n2", MemberState::Up, Evidence::None),
                 member("n3", MemberState::Down, evidence),
             ];
-            of(&members, &[], 13_000)
+            of(&members, &[], at(13_000))
         };
         for evidence in [Evidence::None, Evidence::Closed, Evidence::Refused] {
             let (verdict, line) = told(evidence);
@@ -196,7 +205,7 @@ mod tests {
                 let member = member(name, MemberState::Up, Evidence::None);
                 MemberStatus { address: address.to_owned(), linked_to: Vec::new(), ..member }
             });
-            of(&members.collect::<Vec<_>>(), &[], 13_000).1
+            of(&members.collect::<Vec<_>>(), &[], at(13_000)).1
         };
         let line = told(["10.0.0.1:7381", "10.0.0.2:7381"]);
         assert!(line.ends_with("hear each other (10.0.0.1:7381, 10.0.0.2:7381)"), "{line}");
@@ -211,7 +220,7 @@ mod tests {
             let linked_to = island.iter().map(|&name| name.to_owned()).collect();
             MemberStatus { linked_to, ..member(name, MemberState::Up, Evidence::None) }
         });
-        assert_eq!(of(&members, &[], 13_000).1, "split: n1, n2 cannot hear n3, n4");
+        assert_eq!(of(&members, &[], at(13_000)).1, "split: n1, n2 cannot hear n3, n4");
     }
 
     #[test]
@@ -219,7 +228,7 @@ mod tests {
         let mut members = vec![member("n1", MemberState::Up, Evidence::None)];
         let pod = |number| member(&format!("pod-{number}"), MemberState::Down, Evidence::Refused);
         members.extend((0..900).map(pod));
-        let (_, line) = of(&members, &[], 13_000);
+        let (_, line) = of(&members, &[], at(13_000));
         assert!(line.len() < 500 && line.ends_with(", and 895 more"), "{line}");
     }
 }

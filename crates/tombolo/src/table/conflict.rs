@@ -1,5 +1,6 @@
 //! The conflict ledger, and the operations that resolve a conflict or undo a merge.
 
+use crate::clock::moment;
 use crate::model::conflict::{Conflict, KeyEvent, Undecided};
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
@@ -73,9 +74,9 @@ impl Writers {
         let node = self.0.get(&origin).cloned().unwrap_or_else(|| format!("{:016x}", origin.0));
         KeyEvent {
             dot: format!("{node}:{}", entry.dot.seq),
-            written: entry.as_ref().original().stamp.millis().0,
+            written: moment(entry.as_ref().original().stamp.millis()),
             value: entry.value.as_deref().map(<[u8]>::to_vec),
-            expires: entry.expires.map(|at| at.0),
+            expires: entry.expires.map(moment),
             outcome: entry.mark.outcome,
         }
     }
@@ -114,7 +115,7 @@ impl RawTable {
                     Undecided {
                         table: self.name().to_owned(),
                         key_text: self.key_text(&open.key),
-                        since: open.since.0,
+                        since: moment(open.since),
                         cause: open.cause.into(),
                         siblings: machine
                             .visible(&open.key, now)
@@ -245,7 +246,7 @@ impl RawTable {
             // Ids derive from dots, and every fragment counts its dots from 1. The fragment's id
             // makes them unique within the table.
             id: format!("{:016x}", conflict.id ^ part.id.0),
-            at: conflict.at.0,
+            at: moment(conflict.at),
             table: part.name.clone(),
             key: conflict.key.to_vec(),
             key_text: self.key_text(&conflict.key),
@@ -253,7 +254,7 @@ impl RawTable {
             outcome: conflict.outcome,
             kept: conflict.kept.as_ref().map(|entry| writers.event(entry)),
             lost: conflict.lost.iter().map(|entry| writers.event(entry)).collect(),
-            settled: conflict.settled.map(|at| at.0),
+            settled: conflict.settled.map(moment),
         }
     }
 

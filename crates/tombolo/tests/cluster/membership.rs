@@ -1,6 +1,6 @@
 use crate::common::{PATIENCE, builder, cluster, start, tables, until, whole};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo::discovery::File;
-use tombolo::raw::unix_millis;
 use tombolo::status::{MemberState, Verdict};
 use tombolo::{StartError, StopReason};
 
@@ -160,11 +160,11 @@ async fn a_start_time_in_the_future_bars_no_later_process() {
     let first = start("n1", &[]).await;
     let address = first.status().address;
     let start = |after| builder("n2").join([address.clone()]).started_after(after).start();
-    let ten_days = 10 * 24 * 3_600_000_000;
-    let ahead = start(unix_millis() * 1_000 + ten_days).await.unwrap();
+    let ten_days = Duration::from_secs(10 * 24 * 3_600);
+    let ahead = start(SystemTime::now() + ten_days).await.unwrap();
     whole(&[first.clone(), ahead.clone()]).await;
     ahead.leave().await;
-    let next = match start(0).await {
+    let next = match start(UNIX_EPOCH).await {
         // The daemon starts again in the same way.
         Err(StartError::Stopped(StopReason::Outranked { started })) => start(started).await,
         other => other,
@@ -176,9 +176,9 @@ async fn a_start_time_in_the_future_bars_no_later_process() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_linked_node_that_meets_a_start_time_in_the_future_may_start_again() {
     let first = start("n1", &[]).await;
-    let ten_days = 10 * 24 * 3_600_000_000;
+    let ten_days = Duration::from_secs(10 * 24 * 3_600);
     let ahead = builder("n2").join([first.status().address]);
-    let ahead = ahead.started_after(unix_millis() * 1_000 + ten_days).start().await.unwrap();
+    let ahead = ahead.started_after(SystemTime::now() + ten_days).start().await.unwrap();
     whole(&[first.clone(), ahead.clone()]).await;
     drop(ahead);
     let other = start("n3", &[]).await;

@@ -23,7 +23,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
         views.iter().all(noted)
     })?;
     let view: ConflictsView = ask(tour, 0)?;
-    let text = render(&view, tombolo::raw::unix_millis(), "", wants_colours());
+    let text = render(&view, std::time::SystemTime::now(), "", wants_colours());
     tell(format!("tombolo conflicts, asked on {}:\n", tour.name(0)));
     text.lines().for_each(|line| print_line(format!("     {line}").trim_end()));
     resolve(tour, &view)?;

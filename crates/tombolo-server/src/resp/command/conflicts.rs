@@ -14,6 +14,7 @@ use super::{
     tables::{number_field, text_field},
 };
 use crate::operate::{self, LISTED, MOST_LISTED};
+use crate::time::millis;
 
 pub(crate) fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let wanted = Wanted::parse(args)?;
@@ -66,7 +67,7 @@ impl Wanted {
 fn conflict(conflict: &Conflict, reply: &mut Reply) {
     reply.map(10);
     text_field("id", &conflict.id, reply);
-    number_field("at", conflict.at, reply);
+    number_field("at", millis(conflict.at), reply);
     text_field("table", &conflict.table, reply);
     // RESOLVE needs the exact key, and `key_text` may have lost bytes that are not UTF-8.
     reply.text("key");
@@ -81,7 +82,7 @@ fn conflict(conflict: &Conflict, reply: &mut Reply) {
     }
     reply.text("lost");
     events(&conflict.lost, reply);
-    optional_field("settled", conflict.settled, reply);
+    optional_field("settled", conflict.settled.map(millis), reply);
 }
 
 fn undecided(undecided: &Undecided, reply: &mut Reply) {
@@ -90,7 +91,7 @@ fn undecided(undecided: &Undecided, reply: &mut Reply) {
     reply.text("key");
     reply.bulk(&undecided.key);
     text_field("key_text", &undecided.key_text, reply);
-    number_field("since", undecided.since, reply);
+    number_field("since", millis(undecided.since), reply);
     text_field("cause", &undecided.cause, reply);
     reply.text("siblings");
     events(&undecided.siblings, reply);
@@ -104,13 +105,13 @@ fn events(events: &[KeyEvent], reply: &mut Reply) {
 fn event(event: &KeyEvent, reply: &mut Reply) {
     reply.map(5);
     text_field("dot", &event.dot, reply);
-    number_field("written", event.written, reply);
+    number_field("written", millis(event.written), reply);
     reply.text("value");
     match &event.value {
         Some(value) => reply.bulk(value),
         None => reply.null(),
     }
-    optional_field("expires", event.expires, reply);
+    optional_field("expires", event.expires.map(millis), reply);
     reply.text("outcome");
     reply.boolean(event.outcome);
 }

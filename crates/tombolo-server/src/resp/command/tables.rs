@@ -17,6 +17,7 @@ use super::{
     conflicts, introspection, ordered, pause, receipts,
     spec::{ADMIN, READ, Spec, sub},
 };
+use crate::time::millis;
 use crate::{
     declare::{self, DeclarationChanges, Field, PATIENCE},
     operate,
@@ -114,7 +115,7 @@ fn member(member: &MemberStatus, reply: &mut Reply) {
     text_field("name", &member.name, reply);
     text_field("address", &member.address, reply);
     text_field("state", &member.state.to_string(), reply);
-    number_field("since", member.since, reply);
+    number_field("since", millis(member.since), reply);
     reply.text("self");
     reply.boolean(member.is_self);
 }
@@ -151,7 +152,7 @@ fn table(table: &TableStatus, reply: &mut Reply) {
 fn held(held: &HeldStatus, reply: &mut Reply) {
     reply.map(4);
     text_field("peer", &held.peer, reply);
-    number_field("since", held.since, reply);
+    number_field("since", millis(held.since), reply);
     reply.text("apart");
     reply.boolean(held.apart);
     reply.text("preview");
@@ -163,7 +164,7 @@ fn held(held: &HeldStatus, reply: &mut Reply) {
 
 fn preview(preview: &PreviewStatus, reply: &mut Reply) {
     reply.map(8);
-    number_field("looked", preview.looked, reply);
+    number_field("looked", millis(preview.looked), reply);
     number_field("adds", preview.adds, reply);
     number_field("updates", preview.updates, reply);
     number_field("deletes", preview.deletes, reply);

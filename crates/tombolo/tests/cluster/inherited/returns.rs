@@ -6,7 +6,7 @@ use crate::common::{PATIENCE, cluster, equal, heal_all, start, tables, until, wh
 use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Node};
 
-fn started(node: &Node, name: &str) -> u64 {
+fn started(node: &Node, name: &str) -> std::time::SystemTime {
     let status = node.status();
     status.members.iter().find(|member| member.name == name).unwrap().started
 }
