@@ -63,7 +63,18 @@ pub(crate) fn write_declare(
     write::varint(out, declaration.quorum.unwrap_or(0).into());
     // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
     write::varint(out, declaration.max_memory.unwrap_or(0));
-    out.push(match declaration.evict {
+    out.push(evict_code(declaration.evict));
+    write::count(out, epochs.past().len());
+    for past in epochs.past() {
+        write::u64(out, past.declaration);
+        write::flag(out, past.last_writer_wins);
+    }
+    write::flag(out, epochs.is_settled());
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn evict_code(evict: Evict) -> u8 {
+    match evict {
         Evict::NoEviction => NO_EVICTION,
         Evict::AllKeysLru => EVICT_ALL_KEYS_LRU,
         Evict::AllKeysLfu => EVICT_ALL_KEYS_LFU,
@@ -72,13 +83,8 @@ pub(crate) fn write_declare(
         Evict::VolatileLfu => EVICT_VOLATILE_LFU,
         Evict::VolatileRandom => EVICT_VOLATILE_RANDOM,
         Evict::VolatileTtl => EVICT_VOLATILE_TTL,
-    });
-    write::count(out, epochs.past().len());
-    for past in epochs.past() {
-        write::u64(out, past.declaration);
-        write::flag(out, past.last_writer_wins);
+        _ => unreachable!("clippy refuses an eviction policy without an arm"),
     }
-    write::flag(out, epochs.is_settled());
 }
 
 pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {

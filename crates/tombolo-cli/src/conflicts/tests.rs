@@ -4,19 +4,18 @@ use tombolo::status::LedgerStatus;
 
 use super::*;
 use crate::args::{Cli, Command};
-use crate::fixtures::at;
+use crate::fixtures::{at, build};
 
 fn event(dot: &str, value: Option<&str>) -> KeyEvent {
-    KeyEvent {
+    build!(KeyEvent {
         dot: dot.into(),
         written: at(90_000),
-        value: value.map(|text| text.as_bytes().to_vec()),
-        ..KeyEvent::default()
-    }
+        value: value.map(|text| text.as_bytes().to_vec())
+    })
 }
 
 fn conflict(id: &str, outcome: Outcome) -> Conflict {
-    Conflict {
+    build!(Conflict {
         id: id.into(),
         at: at(95_000),
         table: "carts".into(),
@@ -27,20 +26,20 @@ fn conflict(id: &str, outcome: Outcome) -> Conflict {
         kept: Some(event("n2:9", Some("two"))),
         lost: vec![event("n1:4", Some("one")), event("n1:5", None)],
         settled: None,
-    }
+    })
 }
 
 fn view() -> ConflictsView {
-    let waiting = Undecided {
+    let waiting = build!(Undecided {
         table: "carts".into(),
         key: b"it's".to_vec(),
         key_text: "it's".into(),
         since: at(90_000),
         cause: "the policy merge_only keeps all values".into(),
         siblings: vec![event("n1:7", Some("a\x1b[2J")), event("n3:2", Some("b"))],
-    };
-    let open = Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Undecided) };
-    let ledger = LedgerStatus { dropped: 1_200, limit: 1 << 20, ..LedgerStatus::default() };
+    });
+    let open = build!(Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Undecided) });
+    let ledger = build!(LedgerStatus { dropped: 1_200, limit: 1 << 20 });
     ConflictsView {
         conflicts: vec![conflict("00000000000000aa", Outcome::Discarded), open],
         undecided: vec![waiting],

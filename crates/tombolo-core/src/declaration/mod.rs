@@ -100,6 +100,7 @@ pub enum Merge {
 /// The eviction policy: selects the records to delete when a node's memory is full. The names are
 /// those of Redis's `maxmemory-policy`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+#[non_exhaustive]
 pub enum Evict {
     /// Evicts nothing: writes that need more memory are refused.
     #[default]

@@ -76,7 +76,7 @@ fn node(text: &mut Text, status: &Status) {
         let fails = u8::from(snapshots.error.is_some());
         text.gauge("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
     }
-    let MemoryStatus { used, limit, evicted } = status.memory;
+    let MemoryStatus { used, limit, evicted, .. } = status.memory;
     let help = "Allocated bytes of the process, records included.";
     text.gauge("tombolo_memory_used_bytes", help, used);
     let help = "Bytes from which on writes that grow are refused; +Inf without a limit.";

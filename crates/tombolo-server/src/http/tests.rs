@@ -12,6 +12,17 @@ use tombolo::{Declaration, Freshness, Kind, Status};
 use super::metrics;
 use super::view::Json;
 
+/// Builds a `#[non_exhaustive]` struct from its default and the fields of a struct literal.
+macro_rules! build {
+    ($name:ident { $($field:ident $(: $value:expr)?),+ $(,)? }) => {{
+        let mut built = $name::default();
+        $(built.$field = build!(@value $field $($value)?);)+
+        built
+    }};
+    (@value $field:ident) => { $field };
+    (@value $field:ident $value:expr) => { $value };
+}
+
 /// The time `millis` milliseconds after the Unix epoch.
 fn at(millis: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(millis)
@@ -19,7 +30,7 @@ fn at(millis: u64) -> SystemTime {
 
 /// A node `n1` that is linked to `n2`, with one complete table.
 fn status() -> Status {
-    Status {
+    build!(Status {
         name: "n1".into(),
         cluster: "tombolo".into(),
         cluster_names: vec!["tombolo".into()],
@@ -33,39 +44,28 @@ fn status() -> Status {
         verdict_line: "whole: n1 and n2 hear each other".into(),
         missing: vec![],
         members: vec![member("n1", true), member("n2", false)],
-        links: vec![LinkStatus {
-            peer: "n2".into(),
-            since: at(2_000),
-            old_secret: false,
-            old_cluster_name: false,
-            encrypted: true,
-            lag_ops: 3,
-            lag_bytes: 96,
-            last_heard: at(9_500),
-            round_trip: Duration::from_micros(250),
-            bytes_in: 10,
-            bytes_out: 20,
-            ops_in: 1,
-            ops_out: 2,
-            overflows: 0,
-        }],
+        links: vec![link()],
         tables: vec![table("default")],
-        discovery: DiscoveryStatus {
+        discovery: build!(DiscoveryStatus {
             works: true,
             addresses: vec![],
             error: None,
             nodes: vec![],
             backends: vec![],
-        },
-        refusals: vec![Refusal { at: at(5), peer: "n9".into(), reason: "wrong secret".into() }],
+        }),
+        refusals: vec![build!(Refusal {
+            at: at(5),
+            peer: "n9".into(),
+            reason: "wrong secret".into()
+        })],
         cuts: vec![],
         rehearsing: false,
         leader: "n1".into(),
-        clocks: vec![ClockStatus {
+        clocks: vec![build!(ClockStatus {
             node: "n3".into(),
             offset: ClockOffset::Behind(Duration::from_millis(300)),
             wrong: false,
-        }],
+        })],
         available: vec!["n2".into()],
         unavailable: vec![],
         joined: vec!["n2".into()],
@@ -76,18 +76,37 @@ fn status() -> Status {
         long_tasks: vec![],
         faults: vec![],
         snapshots: None,
-        memory: MemoryStatus { used: 12, limit: Some(34), evicted: 5 },
-        certificates: vec![CertificateStatus {
+        memory: build!(MemoryStatus { used: 12, limit: Some(34), evicted: 5 }),
+        certificates: vec![build!(CertificateStatus {
             shown_to: "nodes".into(),
             file: "/c.pem".into(),
             authority: false,
             expires: at(11_000),
-        }],
-    }
+        })],
+    })
+}
+
+fn link() -> LinkStatus {
+    build!(LinkStatus {
+        peer: "n2".into(),
+        since: at(2_000),
+        old_secret: false,
+        old_cluster_name: false,
+        encrypted: true,
+        lag_ops: 3,
+        lag_bytes: 96,
+        last_heard: at(9_500),
+        round_trip: Duration::from_micros(250),
+        bytes_in: 10,
+        bytes_out: 20,
+        ops_in: 1,
+        ops_out: 2,
+        overflows: 0,
+    })
 }
 
 fn member(name: &str, is_self: bool) -> MemberStatus {
-    MemberStatus {
+    build!(MemberStatus {
         name: name.into(),
         address: format!("{name}:7381"),
         started: at(1_000),
@@ -96,11 +115,11 @@ fn member(name: &str, is_self: bool) -> MemberStatus {
         since: at(2_000),
         linked_to: vec![],
         is_self,
-    }
+    })
 }
 
 fn table(name: &str) -> TableStatus {
-    TableStatus {
+    build!(TableStatus {
         name: name.into(),
         declaration: Declaration::default(),
         records: 7,
@@ -118,48 +137,55 @@ fn table(name: &str) -> TableStatus {
         epoch: 2,
         hidden: 3,
         siblings: 4,
-        ledger: LedgerStatus { noted: 9, dropped: 1, undecided: 2, ..LedgerStatus::default() },
+        ledger: build!(LedgerStatus { noted: 9, dropped: 1, undecided: 2 }),
         progress: None,
-        syncs: vec![SyncStatus {
+        syncs: vec![build!(SyncStatus {
             peer: "n2".into(),
             at: at(5),
             brought: 1,
             removed: 2,
             conflicts: 3,
-        }],
+        })],
         held: vec![held(true), held(false)],
         other_nodes: vec!["n2".into()],
         conflicts_with: vec![],
         paused: None,
-    }
+    })
 }
 
 fn held(apart: bool) -> HeldStatus {
     let keys = [vec![b"a".to_vec()], vec![vec![0xff]], vec![]];
-    let preview =
-        PreviewStatus { looked: at(7), adds: 1, updates: 2, deletes: 1, conflicts: 0, keys };
-    HeldStatus { peer: "n2".into(), since: at(7), apart, preview: apart.then_some(preview) }
+    let preview = build!(PreviewStatus {
+        looked: at(7),
+        adds: 1,
+        updates: 2,
+        deletes: 1,
+        conflicts: 0,
+        keys
+    });
+    build!(HeldStatus { peer: "n2".into(), since: at(7), apart, preview: apart.then_some(preview) })
 }
 
 fn progress() -> ProgressStatus {
-    ProgressStatus {
+    build!(ProgressStatus {
         expected: 100_000,
         received: 41_200,
         since: at(1_000),
         remaining: Some(Duration::from_millis(2_500)),
         from: vec!["n2".into()],
-    }
+    })
 }
 
 fn fill_discovery(status: &mut Status) {
-    let reach =
-        |reach| DiscoveredStatus { address: "a:1".into(), resolved: Some("b".into()), reach };
+    let reach = |reach| {
+        build!(DiscoveredStatus { address: "a:1".into(), resolved: Some("b".into()), reach })
+    };
     status.discovery.nodes = vec![
         reach(Reach::Unknown),
         reach(Reach::Linked("n".into())),
         reach(Reach::NotTombolo("x".into())),
     ];
-    status.discovery.backends = vec![BackendStatus {
+    status.discovery.backends = vec![build!(BackendStatus {
         name: "b".into(),
         phase: DiscoveryPhase::StartUp,
         answered: None,
@@ -167,14 +193,14 @@ fn fill_discovery(status: &mut Status) {
         error: Some("e".into()),
         failing_since: Some(at(4)),
         addresses: vec!["x".into()],
-    }];
+    })];
 }
 
 /// A status in which every field has a value.
 fn full_status() -> Status {
     let mut status = status();
     status.tables[0].progress = Some(progress());
-    status.tables[0].paused = Some(PauseStatus { since: at(5), guards: 2 });
+    status.tables[0].paused = Some(build!(PauseStatus { since: at(5), guards: 2 }));
     status.tables[0].declaration = Declaration {
         policy: "last_version(/v,per=/id)".parse().unwrap(),
         kind: Kind::Bag,
@@ -184,52 +210,52 @@ fn full_status() -> Status {
         fragments: 3,
         ..Declaration::default()
     };
-    status.paths = vec![PathStatus { peer: "a".into(), problem: "b".into() }];
+    status.paths = vec![build!(PathStatus { peer: "a".into(), problem: "b".into() })];
     status.downs = vec![
-        NodeDown {
+        build!(NodeDown {
             node: "a".into(),
             at: at(1),
             reason: DownReason::Left,
             up_for: Duration::from_millis(7),
-        },
-        NodeDown {
+        }),
+        build!(NodeDown {
             node: "a".into(),
             at: at(1),
             reason: DownReason::Silent { link: "x".into() },
             up_for: Duration::from_millis(7),
-        },
+        }),
     ];
     status.long_tasks =
-        vec![LongTask { what: "w".into(), table: None, age: Duration::from_millis(4) }];
-    status.faults = vec![FaultStatus {
+        vec![build!(LongTask { what: "w".into(), table: None, age: Duration::from_millis(4) })];
+    status.faults = vec![build!(FaultStatus {
         what: "w".into(),
         table: Some("t".into()),
         cause: "c".into(),
         first: at(1),
         last: at(2),
         count: 3,
-    }];
-    status.peer_tables = vec![PeerTables {
+    })];
+    status.peer_tables = vec![build!(PeerTables {
         node: "n".into(),
         missing: vec!["a".into()],
         unknown: vec![],
         conflicts: vec![],
-    }];
+    })];
     status.freshness.members = vec![
-        MemberFreshness {
+        build!(MemberFreshness {
             node: "n2".into(),
             reachable: true,
             age: Some(Duration::from_millis(40)),
-        },
-        MemberFreshness { node: "n3".into(), reachable: false, age: None },
+        }),
+        build!(MemberFreshness { node: "n3".into(), reachable: false, age: None }),
     ];
-    status.snapshots = Some(SnapshotStatus {
+    status.snapshots = Some(build!(SnapshotStatus {
         dir: "/a".into(),
         every: Duration::from_secs(3),
         error: None,
         set_aside: vec!["x".into()],
-        tables: [("T".to_owned(), TableSnapshot { at: at(1), bytes: 2 })].into(),
-    });
+        tables: [("T".to_owned(), build!(TableSnapshot { at: at(1), bytes: 2 }))].into(),
+    }));
     fill_discovery(&mut status);
     for member in &mut status.members {
         member.evidence = Evidence::Silence;

@@ -7,6 +7,7 @@ use tombolo_core::Outcome;
 
 /// One entry of the conflict ledger: a merge that discarded something, or could not decide.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Conflict {
     /// Identifier of the conflict, equal on all nodes that recorded it: 16 hexadecimal digits.
     pub id: String,
@@ -36,6 +37,7 @@ pub struct Conflict {
 
 /// A key with siblings that no policy decides, so that an operator has to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Undecided {
     /// Name of the table.
     pub table: String,
@@ -55,6 +57,7 @@ pub struct Undecided {
 
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct KeyEvent {
     /// Name of the write, `NODE:SEQUENCE`. If the writing process is gone, `NODE` is its
     /// hexadecimal id.

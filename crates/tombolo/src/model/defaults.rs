@@ -1,9 +1,17 @@
-//! `Default` for the types that hold a `SystemTime`, which has none.
+//! `Default` for the types that cannot derive it, mostly because they hold a `SystemTime`.
+//!
+//! The structs of the status are `#[non_exhaustive]`. So a test of another crate builds one from
+//! its default, and assigns the fields that it needs.
 
-use super::conflict::KeyEvent;
-use super::node::{LinkStatus, Status};
-use super::table::{PreviewStatus, ProgressStatus, SyncStatus};
+use super::conflict::{Conflict, KeyEvent, Undecided};
+use super::discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, Reach};
+use super::node::{
+    CertificateStatus, DownReason, FaultStatus, LinkStatus, MemberStatus, NodeDown, Refusal,
+    Status, TableSnapshot,
+};
+use super::table::{HeldStatus, PauseStatus, PreviewStatus, ProgressStatus, SyncStatus};
 use std::time::UNIX_EPOCH;
+use tombolo_core::{Evidence, MemberState, Outcome};
 
 /// Implements `Default`. The fields after the semicolon get the defaults of their types.
 macro_rules! default {
@@ -48,4 +56,64 @@ default!(PreviewStatus {
 default!(KeyEvent {
     written: UNIX_EPOCH;
     dot, value, expires, outcome
+});
+
+default!(Conflict {
+    at: UNIX_EPOCH, outcome: Outcome::Undecided;
+    id, table, key, key_text, policy, kept, lost, settled
+});
+
+default!(Undecided {
+    since: UNIX_EPOCH;
+    table, key, key_text, cause, siblings
+});
+
+default!(DiscoveredStatus {
+    reach: Reach::Unknown;
+    address, resolved
+});
+
+default!(BackendStatus {
+    phase: DiscoveryPhase::StartUp;
+    name, answered, asked, error, failing_since, addresses
+});
+
+default!(MemberStatus {
+    state: MemberState::Down, since: UNIX_EPOCH, started: UNIX_EPOCH, evidence: Evidence::None;
+    name, address, linked_to, is_self
+});
+
+default!(CertificateStatus {
+    expires: UNIX_EPOCH;
+    shown_to, file, authority
+});
+
+default!(Refusal {
+    at: UNIX_EPOCH;
+    peer, reason
+});
+
+default!(NodeDown {
+    at: UNIX_EPOCH, reason: DownReason::Left;
+    node, up_for
+});
+
+default!(FaultStatus {
+    first: UNIX_EPOCH, last: UNIX_EPOCH;
+    what, table, cause, count
+});
+
+default!(TableSnapshot {
+    at: UNIX_EPOCH;
+    bytes
+});
+
+default!(PauseStatus {
+    since: UNIX_EPOCH;
+    guards
+});
+
+default!(HeldStatus {
+    since: UNIX_EPOCH;
+    peer, apart, preview
 });

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 /// State of the discovery of other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct DiscoveryStatus {
     /// True if every back-end answered its last request without an error.
     pub works: bool,
@@ -21,6 +22,7 @@ pub struct DiscoveryStatus {
 
 /// An address that discovery found, with the result of dialling it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct DiscoveredStatus {
     /// The address, `HOST:PORT`.
     pub address: String,
@@ -60,6 +62,7 @@ pub enum Reach {
 
 /// State of a discovery back-end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct BackendStatus {
     /// Name of the back-end: [`Discovery::name`](tombolo_discovery::Discovery::name).
     pub name: String,

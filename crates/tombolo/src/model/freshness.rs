@@ -15,13 +15,15 @@ use std::time::Duration;
 /// cluster of more than nine nodes, the very first query can find it at many seconds. As text it
 /// reads like `every reachable member heard within 140 ms; n7 silent for 12 s`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[non_exhaustive]
 pub struct Freshness {
     /// Bound for every other member that has not said goodbye.
     pub members: Vec<MemberFreshness>,
 }
 
 /// Upper bound on the age of the data that this node has from one member.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct MemberFreshness {
     /// Name of the member.
     pub node: String,

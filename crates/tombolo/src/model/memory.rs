@@ -7,6 +7,7 @@ const WARNS_AT: u64 = 80;
 
 /// Memory of a node, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct MemoryStatus {
     /// Allocated bytes: the records of all tables, and the rest of the process if its allocator is
     /// [`CountedSystem`](crate::CountedSystem).

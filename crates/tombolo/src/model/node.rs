@@ -19,6 +19,7 @@ use tombolo_core::{Evidence, MemberState};
 /// Times are by the node's clock: compare them with `now`. The HTTP interface answers
 /// `/api/v1/status` with this type as JSON, where a time is in milliseconds since the Unix epoch.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Status {
     /// Name of the node.
     pub name: String,
@@ -127,6 +128,7 @@ impl fmt::Display for Verdict {
 
 /// A member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct MemberStatus {
     /// Name of the member.
     pub name: String,
@@ -152,6 +154,7 @@ pub struct MemberStatus {
 
 /// A link that is up.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct LinkStatus {
     /// Name of the peer.
     pub peer: String,
@@ -189,6 +192,7 @@ pub struct LinkStatus {
 
 /// A certificate that a node presents, or the authority against which it verifies those of others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct CertificateStatus {
     /// Audience of the certificate: `nodes` or `clients`.
     pub shown_to: String,
@@ -228,6 +232,7 @@ impl CertificateStatus {
 
 /// A link that was refused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Refusal {
     /// Time of the refusal.
     #[serde(with = "json::time")]
@@ -239,7 +244,8 @@ pub struct Refusal {
 }
 
 /// The clock of a node's machine, compared with the time that the cluster agrees on.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct ClockStatus {
     /// Name of the node.
     pub node: String,
@@ -251,7 +257,8 @@ pub struct ClockStatus {
 }
 
 /// Differences between the tables of a linked node and those of this node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PeerTables {
     /// Name of the linked node.
     pub node: String,
@@ -265,7 +272,8 @@ pub struct PeerTables {
 }
 
 /// A peer that is slow, or whose links keep breaking.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PathStatus {
     /// Name of the peer.
     pub peer: String,
@@ -275,6 +283,7 @@ pub struct PathStatus {
 
 /// An entry of the down history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct NodeDown {
     /// Name of the member that went down.
     pub node: String,
@@ -333,7 +342,8 @@ impl FromStr for DownReason {
 }
 
 /// A call of a user callback that has run for over a second.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct LongTask {
     /// Name of the function: a hook, a resolver or a discovery back-end.
     pub what: String,
@@ -346,6 +356,7 @@ pub struct LongTask {
 
 /// A user callback that failed: it panicked, or does not return.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct FaultStatus {
     /// Name of the function.
     pub what: String,
@@ -364,7 +375,8 @@ pub struct FaultStatus {
 }
 
 /// Snapshots that a node keeps on disk.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SnapshotStatus {
     /// Directory of the snapshots.
     #[serde(with = "json::path")]
@@ -384,6 +396,7 @@ pub struct SnapshotStatus {
 
 /// Newest snapshot of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct TableSnapshot {
     /// Time at which the snapshot was written.
     #[serde(with = "json::time")]

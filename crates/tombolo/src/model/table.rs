@@ -7,6 +7,7 @@ use tombolo_core::{Declaration, Evict, Kind, Merge, OwnerDown, Policy};
 
 /// Declaration and state of one table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct TableStatus {
     /// Name of the table.
     pub name: String,
@@ -86,6 +87,7 @@ struct DeclarationFields {
 
 /// Pause of a table on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PauseStatus {
     /// Time at which the pause began.
     #[serde(with = "json::time")]
@@ -96,6 +98,7 @@ pub struct PauseStatus {
 
 /// Progress of the syncs that are bringing records to a table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct ProgressStatus {
     /// Records announced by all peers that are sending.
     pub expected: u64,
@@ -113,6 +116,7 @@ pub struct ProgressStatus {
 
 /// Result of the last sync of a table with one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SyncStatus {
     /// Name of the node.
     pub peer: String,
@@ -130,6 +134,7 @@ pub struct SyncStatus {
 /// A linked node with which a table is not merged yet, because both sides may have written it
 /// during a network split.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct HeldStatus {
     /// Name of the node.
     pub peer: String,
@@ -144,6 +149,7 @@ pub struct HeldStatus {
 
 /// Changes that a merge would make to a table of this node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PreviewStatus {
     /// Time at which the preview was computed. It is refreshed every ten seconds, unless the
     /// differences are very large.
@@ -165,6 +171,7 @@ pub struct PreviewStatus {
 
 /// Size of a table's conflict ledger.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct LedgerStatus {
     /// Conflicts recorded since the node started.
     pub noted: u64,
@@ -193,7 +200,8 @@ impl LedgerStatus {
 }
 
 /// Comparison of a table between all members.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Convergence {
     /// True if every other member has reported the same version vector and fingerprint as this node
     /// has.
@@ -204,7 +212,8 @@ pub struct Convergence {
 }
 
 /// Comparison of one member's table with this node's.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Standing {
     /// Name of the member.
     pub node: String,

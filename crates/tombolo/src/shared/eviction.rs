@@ -109,6 +109,7 @@ impl Evictor {
     /// Samples the next records, and returns the quarter that is best to evict. The search cycles
     /// through the table, and each visit lowers a record's usage level. So "unused" means not used
     /// since the last cycle.
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn choose(&mut self, records: &Reader, policy: Evict, now: Millis) -> Vec<Candidate> {
         // For LFU a visit lowers the usage level by one, which halves the count. Otherwise it
         // clears the level.
@@ -122,13 +123,16 @@ impl Evictor {
             self.hand = records.review(self.hand, now, fade, |key, entry, used| {
                 looked_at += 1;
                 let Some(mut candidate) = Candidate::of(records, key, entry, now) else { return };
+                if policy.only_expiring() && candidate.expires.is_none() {
+                    return;
+                }
                 candidate.rank = match policy {
                     Evict::NoEviction => return,
-                    _ if policy.only_expiring() && candidate.expires.is_none() => return,
                     Evict::AllKeysLru | Evict::VolatileLru => u64::from(used > 0),
                     Evict::AllKeysLfu | Evict::VolatileLfu => used.into(),
                     Evict::AllKeysRandom | Evict::VolatileRandom => 0,
                     Evict::VolatileTtl => candidate.expires.map_or(u64::MAX, |at| at.0),
+                    _ => unreachable!("clippy refuses an eviction policy without an arm"),
                 };
                 found.push(candidate);
             });
