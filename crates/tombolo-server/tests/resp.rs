@@ -495,7 +495,7 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     let server = Server::start(settings);
     let mut client = server.connect();
     let refusal = "-NOACK applied here, but acknowledged only by [] within 1000 ms, missing []; \
-                   replication continues\r\n";
+                   3 nodes are wanted and 1 is there, counting this one; replication continues\r\n";
     client.send("set a 1\r\nget a\r\nset b 2\r\ndel nothing\r\nmset c 3 d 4\r\nget d\r\n");
     client.expect(refusal);
     client.expect("$1\r\n1\r\n");

@@ -78,9 +78,10 @@ impl PendingReplies {
 
 /// The error reply to a write that too few nodes acknowledged within `waited`.
 pub(crate) fn refusal(lacking: &AckTimeout, waited: Duration) -> String {
+    let shortfall = lacking.shortfall().map(|text| text + "; ").unwrap_or_default();
     format!(
         "NOACK applied here, but acknowledged only by [{}] within {} ms, missing [{}]; \
-         replication continues",
+         {shortfall}replication continues",
         lacking.by.join(", "),
         waited.as_millis(),
         lacking.missing.join(", "),

@@ -3,6 +3,7 @@
 use super::json;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
+use std::fmt;
 use std::sync::Arc;
 use tombolo_core::{Dot, Incarnation};
 
@@ -81,19 +82,11 @@ pub struct Acked {
 
 /// Error of a write that not every awaited node acknowledged in time, or before this node ended.
 /// The write stays applied here and, while the node runs, goes on replicating.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "applied here, but acknowledged only by {by:?} {} and not by {}; {}",
-    if *.ended { "before the node ended" } else { "in time" },
-    if .missing.is_empty() { "others: none is linked".to_owned() } else { format!("{missing:?}") },
-    if *.ended {
-        "those who have it pass it on, and if nobody does it is gone with this node"
-    } else {
-        "it goes on replicating, so do not write it again for that"
-    }
-)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct AckTimeout {
+    /// Nodes that were waited for. For the quorum of a table, this is an [`Ack::Count`].
+    pub wanted: Ack,
     /// Peers that have the write.
     pub by: Vec<String>,
     /// Linked peers that are not known to have the write.
@@ -102,4 +95,81 @@ pub struct AckTimeout {
     pub ended: bool,
     /// Receipt of the write, to wait longer. `None` if an atomic operation had nothing to write.
     pub receipt: Option<Receipt>,
+}
+
+impl AckTimeout {
+    /// Explains what the write waited for, if `missing` does not tell it. `None` for [`Ack::All`].
+    pub fn shortfall(&self) -> Option<String> {
+        // The 1 stands for this node.
+        let have = 1 + self.by.len();
+        let there = have + self.missing.len();
+        match self.wanted {
+            Ack::All | Ack::Local => None,
+            Ack::Count(wanted) if there < wanted => {
+                let verb = if there == 1 { "is" } else { "are" };
+                Some(format!(
+                    "{wanted} nodes are wanted and {there} {verb} there, counting this one"
+                ))
+            }
+            Ack::Count(wanted) => {
+                let verb = if have == 1 { "has" } else { "have" };
+                Some(format!("{wanted} nodes are wanted and {have} {verb} it, counting this one"))
+            }
+            Ack::Stable => {
+                Some("every member must report it, also those that are down or cut off".to_owned())
+            }
+        }
+    }
+}
+
+impl fmt::Display for AckTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let when = if self.ended { "before the node ended" } else { "in time" };
+        match self.by.as_slice() {
+            [] => write!(f, "applied here, but acknowledged by no peer {when}")?,
+            by => write!(f, "applied here, but acknowledged only by {by:?} {when}")?,
+        }
+        if !self.missing.is_empty() {
+            write!(f, ", missing {:?}", self.missing)?;
+        }
+        if let Some(shortfall) = self.shortfall() {
+            write!(f, "; {shortfall}")?;
+        }
+        f.write_str(if self.ended {
+            "; those who have it pass it on, and if nobody does it is gone with this node"
+        } else {
+            "; it goes on replicating, so do not write it again for that"
+        })
+    }
+}
+
+impl std::error::Error for AckTimeout {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(wanted: Ack, by: &[&str], missing: &[&str]) -> String {
+        let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+        AckTimeout { wanted, by: names(by), missing: names(missing), ended: false, receipt: None }
+            .to_string()
+    }
+
+    #[test]
+    fn a_timeout_tells_too_few_nodes_from_slow_ones() {
+        let few = text(Ack::Count(3), &["n2"], &[]);
+        assert!(few.contains("in time; 3 nodes are wanted and 2 are there"), "{few}");
+        let slow = text(Ack::Count(3), &["n2"], &["n3"]);
+        assert!(slow.contains(r#"missing ["n3"]; 3 nodes are wanted and 2 have it"#), "{slow}");
+    }
+
+    #[test]
+    fn a_write_that_every_linked_peer_has_may_wait_for_other_members() {
+        assert_eq!(
+            text(Ack::Stable, &["n2"], &[]),
+            "applied here, but acknowledged only by [\"n2\"] in time; every member must report it, \
+             also those that are down or cut off; it goes on replicating, so do not write it again \
+             for that"
+        );
+    }
 }

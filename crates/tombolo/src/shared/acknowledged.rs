@@ -37,6 +37,7 @@ pub(crate) async fn acknowledged(
         table.copies(receipt).into_iter().partition(|(_, has)| *has);
     let names = |peers: Vec<(String, bool)>| peers.into_iter().map(|(name, _)| name).collect();
     Err(AckTimeout {
+        wanted: ack,
         by: names(by),
         missing: names(missing),
         ended: table.mesh.has_ended(),

@@ -130,9 +130,14 @@ impl RawTable {
             return Err(AtomicError::Lost);
         }
         let receipt = dot.map(|dot| Receipt { origin: dot.origin, fragment, seq: dot.seq });
+        let count = if let Ack::Count(count) = ack { count } else { 0 };
+        let quorum = self.shared.declaration().quorum;
+        let needed = count.max(quorum.unwrap_or(0).into());
         if !missing.is_empty() {
+            let counts = matches!(ack, Ack::Local | Ack::Count(_));
+            let wanted = if counts { Ack::Count(needed) } else { ack };
             let by = by.to_vec();
-            return Err(AckTimeout { by, missing, ended: false, receipt }.into());
+            return Err(AckTimeout { wanted, by, missing, ended: false, receipt }.into());
         }
         let Some(receipt) = receipt else {
             return Ok((Acked::default(), AtomicResult::Done(told)));
@@ -145,8 +150,6 @@ impl RawTable {
         }
         // A leader that timed out lists only linked nodes as missing. With too few linked nodes
         // that list is empty, so count the acknowledgements.
-        let count = if let Ack::Count(count) = ack { count } else { 0 };
-        let needed = count.max(part.declaration().quorum.unwrap_or(0).into());
         if 1 + by.len() < needed {
             let acked = atomic_acknowledged(part, receipt, ack, left).await?;
             return Ok((acked, AtomicResult::Done(told)));

@@ -266,3 +266,16 @@ async fn a_table_declared_on_one_node_appears_on_all() {
     let acked = late[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(acked.by.len(), 2);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_node_says_how_many_nodes_are_wanted_and_how_many_there_are() {
+    let (_nodes, tables) = cluster(1).await;
+    let receipt = tables[0].put(b"key", b"value", None).unwrap();
+    let error = tables[0].acknowledged(receipt, Ack::Count(3), Duration::ZERO).await.unwrap_err();
+    assert_eq!(error.wanted, Ack::Count(3));
+    assert_eq!(
+        error.to_string(),
+        "applied here, but acknowledged by no peer in time; 3 nodes are wanted and 1 is there, \
+         counting this one; it goes on replicating, so do not write it again for that"
+    );
+}
