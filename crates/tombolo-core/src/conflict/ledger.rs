@@ -13,9 +13,9 @@ use alloc::vec::Vec;
 /// The way in which a conflict ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Outcome {
-    /// The later of two concurrent events won, and the other was discarded (rule 7).
+    /// The later of two concurrent events won, and the other was discarded.
     Discarded,
-    /// The policy's outcome, or the value of the winning island, replaced the siblings (rule 8).
+    /// The policy's outcome, or the value of the winning island, replaced the siblings.
     Collapsed,
     /// The policy leaves the decision to a person, so all siblings are kept.
     Undecided,

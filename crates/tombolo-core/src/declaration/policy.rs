@@ -17,7 +17,8 @@ pub enum Policy {
     /// way.
     #[default]
     LastWriterWins,
-    /// The value with the highest stamp is read and stays; a delete removes what its writer saw.
+    /// The value that was written last, by the writer's clock, is read and stays. A delete removes
+    /// only what its writer saw.
     Newest,
     /// Differing values are all kept and the newest is read, with an alarm until a client writes
     /// the key.
@@ -129,7 +130,7 @@ impl Policy {
         }
     }
 
-    /// Returns true if a key holds one event, and older ones are removed (rule 7).
+    /// Returns true if a key holds one event, and older ones are removed.
     pub fn is_last_writer_wins(&self) -> bool {
         *self == Policy::LastWriterWins
     }
