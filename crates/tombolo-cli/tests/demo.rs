@@ -44,6 +44,7 @@ fn all_steps_of_the_tour_succeed() {
     ] {
         assert!(output.contains(text), "no `{text}` in\n{output}");
     }
+    assert!(!output.contains("set greeting hello"), "the nodes end with the tour");
     assert!(nobody_listens(base_port));
 }
 

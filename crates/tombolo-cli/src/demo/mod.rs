@@ -59,6 +59,8 @@ fn play(args: &DemoArgs) -> Result<ExitCode, String> {
     if args.tour {
         return Ok(tour::play(&mut cluster, &interrupt));
     }
+    // Not before a tour: its nodes end with it.
+    suggest_commands(&cluster);
     Ok(watch(&mut cluster, &interrupt))
 }
 
@@ -96,6 +98,9 @@ fn introduce(cluster: &Cluster, took: Duration) {
             node.pid()
         ));
     }
+}
+
+fn suggest_commands(cluster: &Cluster) {
     let port = |index: usize| {
         // A demo of one node has no second one to read from.
         let node = &cluster.nodes()[index.min(cluster.nodes().len() - 1)];
