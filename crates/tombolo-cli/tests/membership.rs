@@ -165,3 +165,78 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     assert!(error.contains("no node answers at") && error.contains("--http"), "{error}");
     assert!(request(&nowhere, "GET", "/", PATIENCE).is_err());
 }
+
+const MERGING: &str = "two clusters that never met are merging";
+
+/// Starts a node that begins a cluster of its own, and later dials the addresses in `file`.
+fn lone(name: &str, file: &std::path::Path) -> Node {
+    std::fs::write(file, "").unwrap();
+    let spec = format!("file:{}", file.display());
+    let node = Node::start(name, &["--begin", "--drills", "--discovery", &spec]);
+    node.wait_until_ready();
+    node
+}
+
+fn warnings(nodes: &[Node]) -> Vec<usize> {
+    nodes.iter().map(|node| node.process.output().matches(MERGING).count()).collect()
+}
+
+#[test]
+fn two_clusters_with_data_that_never_met_warn_once_when_they_merge() {
+    let folder = tempfile::tempdir().unwrap();
+    let nodes = ["a", "b"].map(|name| lone(name, &folder.path().join(name)));
+    for (node, key) in nodes.iter().zip(["a", "b"]) {
+        assert_eq!(node.call(&["SET", key, "1"]), Reply::Simple("OK".into()));
+    }
+    std::fs::write(folder.path().join("a"), nodes[1].cluster()).unwrap();
+    common::wait_until_whole(&nodes);
+    for (node, peer) in nodes.iter().zip(["b", "a"]) {
+        node.process.wait_for_output(MERGING);
+        let log = node.process.output();
+        let line = log.lines().find(|line| line.contains(MERGING)).unwrap();
+        assert!(
+            line.contains(&format!("peer=\"{peer}\"")) && line.contains("cluster-name"),
+            "{line}"
+        );
+    }
+    wait_until_equal(&nodes);
+    assert_eq!(warnings(&nodes), [1, 1]);
+}
+
+#[test]
+fn new_nodes_restarts_and_healed_splits_are_no_other_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let set =
+        |node: &Node, key| assert_eq!(node.call(&["SET", key, "1"]), Reply::Simple("OK".into()));
+    let mut nodes = Vec::from(["a", "b"].map(|name| lone(name, &folder.path().join(name))));
+    // `b` has begun a cluster too, but has no data.
+    set(&nodes[0], "first");
+    std::fs::write(folder.path().join("b"), nodes[0].cluster()).unwrap();
+    common::wait_until_whole(&nodes);
+    nodes.push(Node::start("c", &["--join", &nodes[0].cluster()]));
+    common::wait_until_whole(&nodes);
+    assert_eq!(warnings(&nodes), [0, 0, 0]);
+
+    // The next process of `c` knows no member, and both sides write before they meet again.
+    drop(nodes.pop());
+    nodes.push(lone("c", &folder.path().join("c")));
+    set(&nodes[0], "here");
+    set(&nodes[2], "there");
+    std::fs::write(folder.path().join("c"), nodes[0].cluster()).unwrap();
+    common::wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    assert_eq!(warnings(&nodes), [0, 0, 0]);
+
+    // A split, in which both sides write.
+    for peer in ["a", "b"] {
+        let path = format!("/api/v1/drills/cut?peer={peer}");
+        assert_eq!(nodes[2].request("POST", &path).code, 200);
+    }
+    wait_until("the split", || nodes[2].status().is_some_and(|view| view.links.is_empty()));
+    set(&nodes[0], "left");
+    set(&nodes[2], "right");
+    assert_eq!(nodes[2].request("POST", "/api/v1/drills/heal").code, 200);
+    common::wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    assert_eq!(warnings(&nodes), [0, 0, 0]);
+}

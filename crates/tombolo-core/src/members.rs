@@ -230,6 +230,12 @@ impl Members {
         member || self.former.find(&id.name).as_ref() == Some(id)
     }
 
+    /// Returns true if this node, a member or a former member is called `name`.
+    pub(crate) fn knows_name(&self, name: &str) -> bool {
+        let is_member = self.me.member.id.name == name || self.others.contains_key(name);
+        is_member || self.former.find(name).is_some()
+    }
+
     /// The newer process that superseded `id`, if one is known.
     pub fn successor(&self, id: &NodeId) -> Option<NodeId> {
         let member = self.others.get(&id.name).map(|known| known.member.id.clone());

@@ -218,6 +218,11 @@ pub enum Notice {
         /// True if the node has begun the cluster, since it found none.
         begun: bool,
     },
+    /// This node's cluster and the peer's shared no member, both have data, and they are merging.
+    OtherCluster {
+        /// The first node of the other cluster that was linked with this node.
+        peer: NodeId,
+    },
     /// A table was created here because a peer declared it.
     Adopted {
         /// The table.

@@ -15,6 +15,7 @@ mod hold;
 mod join;
 mod leader;
 mod leaving;
+mod meeting;
 mod pause;
 mod reports;
 mod restore;
@@ -136,6 +137,7 @@ pub struct Node<T> {
     finishing: BTreeSet<(Incarnation, TableId)>,
     dials: Dials,
     paths: Paths,
+    meetings: Vec<meeting::Meeting>,
     clocks: Clocks,
     /// Every address that was known at the start was tried, or the time for that is over.
     started: bool,
@@ -169,6 +171,7 @@ impl<T: Tables> Node<T> {
         Node {
             dials: Dials::new(settings.id.clone(), settings.address.clone(), settings.redial),
             paths: Paths::new(settings.redial.0, settings.steady_after),
+            meetings: Vec::new(),
             members,
             clocks: Clocks::new(settings.max_drift, now),
             settings,
@@ -259,6 +262,7 @@ impl<T: Tables> Node<T> {
 
     fn on_linked(&mut self, now: Millis, peer: NodeId, members: &[Member]) {
         let incarnation = peer.incarnation();
+        self.begin_meeting(now, &peer, members);
         self.learn(now, incarnation, members);
         self.members.linked(&itself(&peer, members), now);
         self.members_changed();
@@ -349,6 +353,7 @@ impl<T: Tables> Node<T> {
                 if let Some(link) = self.links.get_mut(&from) {
                     link.join = Some(state);
                 }
+                self.meet_joining(from, state);
                 // From now on tables may be filled from the peer, or need not wait for it.
                 self.wake_all();
             }
@@ -372,6 +377,7 @@ impl<T: Tables> Node<T> {
     fn on_tick(&mut self, now: Millis, wall: Millis) {
         self.judge_members(now);
         self.trust_paths(now);
+        self.end_meetings(now);
         // Before the probes: a write is a reason to probe every peer.
         self.wake_stirred();
         self.tend_clocks(now, wall);

@@ -154,6 +154,9 @@ impl<T: Tables> Node<T> {
                     t.on_begin(from, session, &begin, now);
                     t.aim(from, session) == Some(Aim::Join)
                 });
+                if begin.lacking > 0 {
+                    self.meet_records(from, table);
+                }
                 if joins {
                     let notice = Notice::Syncing { table, peer: from };
                     self.effects.push(Effect::Notice(notice));

@@ -23,6 +23,14 @@ const RESOLVABLE: usize = 256;
 const BRACKET: &str = "resolver, around a sync";
 const BRACKETS: usize = 8;
 
+fn warn_of_other_cluster(peer: &str) {
+    tracing::warn!(
+        peer,
+        "two clusters that never met are merging: the peer's and this node's share no member, and \
+         both have data. If they should stay apart, give each its own cluster-name and secret"
+    );
+}
+
 impl Engine {
     pub(crate) fn notice(self: &Arc<Self>, notice: Notice) {
         match notice {
@@ -30,6 +38,7 @@ impl Engine {
                 tracing::info!("began a cluster: there is none at any address that is known");
             }
             Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
+            Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
             Notice::Adopted { table, peer } => tracing::info!(table, peer, "a table appeared"),
             Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),
             Notice::Overruled(DeclarationMismatch { table, peer, ours, theirs }) => {
