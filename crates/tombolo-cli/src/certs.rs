@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -47,7 +47,8 @@ pub fn run(args: &CertsArgs) -> ExitCode {
 fn init(dir: &Path) -> anyhow::Result<String> {
     let key = KeyPair::generate()?;
     let authority = authority()?.self_signed(&key)?;
-    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
+    made.with_context(|| format!("cannot make {}", dir.display()))?;
     write_pair(&dir.join("ca-key.pem"), &key, &dir.join("ca.pem"), &authority.pem())?;
     Ok(format!(
         "{dir}/ca.pem is for clients, which check nodes by it. Keep {dir}/ca-key.pem to yourself: \

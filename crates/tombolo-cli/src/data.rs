@@ -39,7 +39,7 @@ fn for_output(value: Vec<u8>, is_terminal: bool) -> Vec<u8> {
     if !is_terminal {
         return value;
     }
-    let is_harmful = |c: char| c.is_control() && !"\n\t".contains(c);
+    let is_harmful = |c: char| crate::text::is_harmful(c) && !"\n\t".contains(c);
     String::from_utf8_lossy(&value).replace(is_harmful, "?").into_bytes()
 }
 

@@ -124,8 +124,12 @@ pub fn bytes(count: u64) -> String {
 /// Replaces control characters, so that text from other machines cannot send escape sequences to
 /// the terminal, or reverse the direction of what follows.
 pub fn printable(text: &str) -> String {
-    let turns = |letter| matches!(letter, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
-    text.replace(|letter: char| letter.is_control() || turns(letter), "?")
+    text.replace(is_harmful, "?")
+}
+
+/// True for a control character, or one that changes the direction of text.
+pub fn is_harmful(letter: char) -> bool {
+    letter.is_control() || matches!(letter, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Like [`printable`], and cut to at most `most` characters.

@@ -151,6 +151,11 @@ pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
         let text = "the table has the users of the cluster; delete them with ACL DELUSER";
         return Err(OperationError::Conflict(text.to_owned()));
     }
+    if name.starts_with(OWN_TABLES) {
+        // Without the database numbers, for example, clients would silently get other tables.
+        let text = format!("the table {name} belongs to the server, which needs it");
+        return Err(OperationError::Conflict(text));
+    }
     let table = table(node, name)?;
     node.admin().drop_table(table.name()).map_err(|error| match error {
         DropError::Unknown(_) => OperationError::Missing(error.to_string()),

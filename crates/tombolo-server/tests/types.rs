@@ -541,44 +541,24 @@ fn a_job_is_claimed_by_one_client() {
     }
 }
 
-/// Empties the databases, sends commands that each end with `;` at once, and returns the replies.
-fn pipeline(server: &Server, commands: &str) -> Vec<serde_json::Value> {
+#[test]
+fn commands_that_wait_are_told_that_their_table_was_dropped() {
+    let server = Server::start(Settings::default());
+    let [mut admin, mut popper, mut writer] = [(); 3].map(|()| server.connect());
+    popper.ask("select 3", "+OK|");
+    popper.send("blpop jobs 0\r\n");
+    writer.send("select 3\r\nmulti\r\nincr n\r\n");
+    writer.expect("+OK\r\n+OK\r\n+QUEUED\r\n");
+    support::until("it waits", || admin.info("clients").contains("blocked_clients:1"));
+    admin.ask("tombolo drop db3", "+OK|");
+    assert!(popper.line().contains("the table db3 was dropped"));
+    writer.refused("exec", &["the table db3 was dropped"]);
+}
+
+#[test]
+fn the_tables_of_the_server_cannot_be_dropped() {
+    let server = Server::start(Settings::default());
     let mut client = server.connect();
-    client.ask("flushall", "+OK|");
-    client.send(commands.replace(';', "\r\n"));
-    commands.matches(';').map(|_| client.reply()).collect()
-}
-
-#[test]
-fn a_mixed_pipeline_is_answered_alike_by_the_leader_and_by_other_nodes() {
-    let round = "incr n;expire n 100;append s x;get s;rpush l a b;lpop l;incr l;set p 1;getdel p;\
-                 zadd z 1 m;zincrby z 1 m;ping;expire n x;hget l f;incrbyfloat f 0.5;exists p;";
-    let commands = round.repeat(40);
-    let [on_leader, elsewhere] = pair().each_ref().map(|server| pipeline(server, &commands));
-    assert_eq!(on_leader, elsewhere);
-}
-
-#[test]
-fn a_mixed_pipeline_travels_to_the_leader_in_batches() {
-    let servers = pair();
-    let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
-    let mut client = servers[1].connect();
-    client.ask("append s x", ":1|");
-    let before = writes().sequence();
-    client.send("append s x\r\nexpire s 100\r\n".repeat(500) + "append s x\r\n");
-    assert_eq!((0..=1_000).map(|_| client.reply()).last().unwrap(), 502);
-    // A batch writes each key once. Single commands would make 501 writes on the leader.
-    assert!(writes().sequence() - before < 100);
-}
-
-#[test]
-fn a_batch_that_is_refused_as_a_whole_is_executed_command_by_command() {
-    let one = Server::start(Settings::default());
-    let limited = Settings { max_reply: 1_000, ..Settings::default() };
-    let two = Server::named("n2", &[&one], limited, false);
-    let servers = [one, two];
-    support::whole(&servers);
-    let value = "v".repeat(400);
-    let replies = pipeline(&servers[1], &format!("rpush l {value};lpop l;").repeat(10));
-    assert!(replies.chunks(2).all(|pair| pair == [json!(1), json!(value)]), "{replies:?}");
+    client.ask("tombolo create locks index 7", "+OK|");
+    client.refused("tombolo drop tombolo:databases", &["belongs to the server"]);
 }

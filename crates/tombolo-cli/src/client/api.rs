@@ -44,7 +44,7 @@ impl fmt::Display for ApiError {
         let (ApiError::NoNode(error) | ApiError::Refused(error)) = self;
         // The message may contain names from other machines, and escape sequences could disturb the
         // terminal.
-        f.write_str(&error.replace(char::is_control, "?"))
+        f.write_str(&crate::text::printable(error))
     }
 }
 

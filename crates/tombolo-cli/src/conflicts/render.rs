@@ -97,7 +97,7 @@ fn undecided(waiting: &Undecided, now: SystemTime, hint: &str, colours: bool) ->
 fn key_words(waiting: &Undecided) -> (String, &'static str) {
     let typed = str::from_utf8(&waiting.key).ok().filter(|key| {
         // clap would read a key that begins with a dash as an option.
-        !key.contains(char::is_control) && !key.starts_with('-') && !key.is_empty()
+        !key.contains(crate::text::is_harmful) && !key.starts_with('-') && !key.is_empty()
     });
     match typed {
         Some(key) => (shell_word(key), ""),

@@ -113,7 +113,7 @@ fn remarks(view: &Status) -> Vec<String> {
     }
     // The lines can contain names from other machines; escape sequences must not reach the
     // terminal.
-    lines.iter().map(|line| line.replace(char::is_control, "?")).collect()
+    lines.iter().map(|line| crate::text::printable(line)).collect()
 }
 
 /// Progress of a change of the secret or the cluster name.

@@ -166,13 +166,16 @@ impl Session {
     /// table of that name.
     pub(crate) fn open_again(&mut self) -> Result<(), Failure> {
         if self.table.is_withdrawn() {
-            let name = self.table.name();
-            let dropped =
-                || Failure::Other(format!("ERR the table {name} was dropped; SELECT another"));
-            let table = self.shared.node.raw_table(name).ok_or_else(dropped)?;
+            let table = self.shared.node.raw_table(self.table.name());
+            let table = table.ok_or_else(|| self.dropped())?;
             self.select(Selected { table, number: self.number });
         }
         if self.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
+    }
+
+    /// Returns the error for a command on the selected table after it was dropped.
+    pub(crate) fn dropped(&self) -> Failure {
+        Failure::Other(format!("ERR the table {} was dropped; SELECT another", self.table.name()))
     }
 
     /// Records a write to the selected table, if there was one. Its reply is held back until the

@@ -158,25 +158,42 @@ pub(crate) struct Call {
     key: Vec<u8>,
 }
 
+/// The conditions under which the commands of a call are executed.
+pub(crate) struct Header<'a> {
+    pub(crate) protocol: Protocol,
+    /// Rights of the client. Empty if they need no check on the leader.
+    pub(crate) rights: &'a [u8],
+    /// Number of the database that the client has selected.
+    pub(crate) selected: Option<u8>,
+    pub(crate) watched: &'a [Watched],
+    /// Maximum size of the replies, in bytes.
+    pub(crate) limit: usize,
+}
+
+impl Header<'_> {
+    /// Returns the header for commands whose rights this node has checked.
+    pub(crate) fn of(session: &Session, protocol: Protocol) -> Header<'static> {
+        let limit = session.shared.settings.max_reply;
+        Header { protocol, rights: &[], selected: session.number, watched: &[], limit }
+    }
+}
+
 impl Call {
-    /// Prepares a call in the session's table. `selected` is the number of the database that the
-    /// client has selected.
+    /// Prepares a call in the session's table, in the fragment of `key`.
     pub(crate) fn new(
         session: &Session,
-        protocol: Protocol,
-        rights: &[u8],
-        selected: Option<u8>,
-        watched: &[Watched],
+        header: Header<'_>,
         commands: &Commands,
         key: &[u8],
     ) -> Result<Call, Failure> {
+        let Header { protocol, rights, selected, watched, limit } = header;
         let mut call = Commands::default();
         let protocol = protocol.number().to_string();
         let numbers = [session.number, selected];
         // An empty word stands for a table without a number.
         let [here, home] = numbers.map(|it| it.map_or_else(String::new, |it| it.to_string()));
         let shown = session.shared.monitors.shown_of_script().to_string();
-        let limit = session.shared.settings.max_reply.min(BYTES).to_string();
+        let limit = limit.min(BYTES).to_string();
         let watched = watched.iter().flat_map(|it| [&it.key[..], it.version.as_bytes()]);
         let words = [protocol.as_bytes(), rights, here.as_bytes(), home.as_bytes()];
         call.push(words.into_iter().chain([shown.as_bytes(), limit.as_bytes()]).chain(watched))?;

@@ -15,7 +15,7 @@ use super::{
         session::{Selected, Session},
     },
     CommandResult, Flow, Slow,
-    call::{Call, Commands, Replies, Watched},
+    call::{Call, Commands, Header, Replies, Watched},
     execute, finish, greeting, pause, refuse, scripts,
     spec::{self, Spec},
 };
@@ -204,6 +204,8 @@ async fn ask(
     key: &[u8],
     writes: bool,
 ) -> Result<Replies, Failure> {
+    // The table may have been dropped since the commands were queued.
+    session.open_again()?;
     if writes {
         pause::wait_for_end(session).await?;
         // The client may have lost its rights while it waited.
@@ -212,7 +214,8 @@ async fn ask(
         }
     }
     let rights = session.rights();
-    let call = Call::new(session, protocol, &rights, session.number, watched, commands, key)?;
+    let header = Header { rights: &rights, watched, ..Header::of(session, protocol) };
+    let call = Call::new(session, header, commands, key)?;
     // Only a transaction that writes needs the leader. A read-only one uses this node's copy.
     if writes { call.ask_leader(session).await } else { call.look(session).await }
 }

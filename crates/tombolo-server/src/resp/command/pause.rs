@@ -15,7 +15,7 @@ use super::{
         session::Session,
     },
     CommandResult, Flow, Slow, attempt,
-    pause_budget::Charge,
+    pause_budget::{Charge, REFILL},
 };
 use crate::operate;
 
@@ -65,7 +65,7 @@ pub(crate) fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     let charge = session.shared.pause_budget.charge(time).map_err(|left| {
         Failure::Other(format!(
             "ERR tables of this node were paused for too long, and {} milliseconds of pause are \
-             left; each millisecond without a pause gives one back",
+             left; each {REFILL} milliseconds without a pause give one back",
             left.as_millis()
         ))
     })?;

@@ -9,13 +9,17 @@ use std::{
 /// Longest time without a break between pauses: two pauses of the greatest length.
 const BUDGET: Duration = Duration::from_millis(2 * super::pause::LONGEST as u64);
 
+/// Factor by which the budget returns more slowly than pauses spend it. A pause on any node holds
+/// up the writers of all nodes, so a client must gain little by pausing the nodes in turn.
+pub(super) const REFILL: u32 = 100;
+
 /// A leaky bucket of the time for which any table of this node was paused by a client.
 #[derive(Clone, Default)]
 pub(crate) struct PauseBudget(Arc<Mutex<Bucket>>);
 
 #[derive(Default)]
 struct Bucket {
-    /// Time that is spent. It grows during pauses, and shrinks at the same rate between them.
+    /// Time that is spent. It grows during pauses, and shrinks slowly between them.
     spent: Duration,
     /// Time at which `spent` was last brought up to date.
     updated: Option<Instant>,
@@ -27,7 +31,7 @@ impl Bucket {
     fn update(&mut self, now: Instant) {
         let passed = now - self.updated.replace(now).unwrap_or(now);
         self.spent = match self.pauses {
-            0 => self.spent.saturating_sub(passed),
+            0 => self.spent.saturating_sub(passed / REFILL),
             _ => self.spent + passed,
         };
     }
@@ -82,7 +86,7 @@ mod tests {
         bucket.end(start + minutes(10));
         assert_eq!(bucket.begin(start + minutes(18), minutes(10)), Err(minutes(2)));
         bucket.end(start + minutes(19));
-        assert_eq!(bucket.begin(start + minutes(20), minutes(10)), Err(minutes(2)));
-        assert_eq!(bucket.begin(start + minutes(28), minutes(10)), Ok(()));
+        assert_eq!(bucket.begin(start + minutes(119), minutes(10)), Err(minutes(2)));
+        assert_eq!(bucket.begin(start + minutes(919), minutes(10)), Ok(()));
     }
 }

@@ -2,23 +2,27 @@
 //! command that needs the leader would cost its own round trip.
 //!
 //! Unlike a [`Group`](super::Group), a run keeps its order. So it can hold several commands on one
-//! key, commands on collections, and the plain commands between them, such as the EXPIRE after each
-//! INCR.
+//! key, commands on collections, and the EXPIRE after each INCR.
+
+use std::collections::HashMap;
 
 use tombolo::Kind;
 
 use super::{
-    super::{parser::Args, reply::Reply, session::Session},
-    call::{Call, Commands},
+    super::{acl::key_positions, parser::Args, reply::Reply, session::Session},
+    call::{Call, Commands, Header},
     lookup, refuse,
-    spec::{self, Spec},
+    spec::Spec,
     types,
 };
 
 /// Maximum size of a command in a run, in bytes. A longer one gains little from batching.
 const BYTES: usize = 2 * 1024;
-/// Maximum number of plain commands between two that need the leader.
-const GAP: usize = 16;
+/// Maximum size of all replies of a run, in bytes. A client that does not read holds this memory.
+const REPLIES: usize = 256 * 1024;
+/// Commands that need no leader, but may join a run. They need no memory, and reply with a number.
+const COMPANIONS: [&str; 8] =
+    ["expire", "pexpire", "expireat", "pexpireat", "persist", "ttl", "pttl", "del"];
 
 /// Answer of a batch to the next command of a pipeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,10 +38,12 @@ pub(crate) enum Taken {
 #[derive(Default)]
 pub(crate) struct Run {
     commands: Commands,
-    /// Plain commands that follow the last one that needs the leader.
+    /// Companions that follow the last one that needs the leader.
     gap: Commands,
     /// Command-table numbers of `commands`, and then of `gap`.
     numbers: Vec<u16>,
+    /// Number of the command on each key. Empty unless keyspace notifications are on.
+    notified: HashMap<Vec<u8>, u16>,
 }
 
 impl Run {
@@ -64,8 +70,11 @@ impl Run {
         let is_atomic = spec.atomic.is_some_and(|parse| parse(args).is_ok());
         let needs_leader = is_atomic || types::needs_leader(spec, args);
         // Tracking of reads and of the client's own writes is done on this node.
-        let is_barred = !needs_leader && (session.tracking.is_some() || self.gap.len() >= GAP);
-        if is_barred || self.gap.push(args.from(0)).is_err() {
+        let is_companion = COMPANIONS.contains(&spec.name) && session.tracking.is_none();
+        let is_taken = (needs_leader || is_companion)
+            && !self.hides_event(session, number, spec, args)
+            && self.gap.push(args.from(0)).is_ok();
+        if !is_taken {
             return Taken::No;
         }
         self.numbers.push(number);
@@ -76,15 +85,24 @@ impl Run {
         Taken::Yes
     }
 
+    /// Notes the keys of a command. Returns true if another kind of command in the run has one of
+    /// them: notifications would then tell only the result of both.
+    fn hides_event(&mut self, session: &Session, number: u16, spec: &Spec, args: Args<'_>) -> bool {
+        let mut keys = key_positions(spec, args).map(|at| args.at(at).to_vec());
+        session.shared.changes.notices.classes().any()
+            && keys.any(|key| *self.notified.entry(key).or_insert(number) != number)
+    }
+
     /// Asks the leader, writes a reply for each command, and returns their numbers. Returns `None`
     /// and changes nothing if the leader refuses the run as a whole, for example because its
     /// replies are too large together. Each command may still succeed alone.
     pub(crate) async fn finish(self, session: &mut Session, reply: &mut Reply) -> Option<Vec<u16>> {
         let Run { commands, mut numbers, .. } = self;
         numbers.truncate(commands.len());
-        // The call needs no rights and no key: this node has checked the rights, and the table has
-        // one fragment.
-        let call = Call::new(session, reply.protocol, &[], session.number, &[], &commands, &[]);
+        let limit = REPLIES.min(session.shared.settings.max_reply);
+        let header = Header { limit, ..Header::of(session, reply.protocol) };
+        // The call needs no key, because the table has one fragment.
+        let call = Call::new(session, header, &commands, &[]);
         match call.ok()?.offer(session).await {
             Ok(answers) => {
                 for (number, answer) in numbers.iter().zip(answers?) {
@@ -105,13 +123,10 @@ impl Run {
     }
 }
 
-/// True if the leader would execute a command just as this node would, and its reply is short or
-/// the command writes. Any other command takes the normal path, which also words all refusals.
+/// True if the leader would execute a command just as this node would. Any other command takes the
+/// normal path, which also words all refusals.
 fn may_travel(session: &Session, spec: &'static Spec, args: Args<'_>) -> bool {
-    let is_on_records = spec.has(spec::WRITE) || spec.has(spec::READ) && spec.is_short();
-    is_on_records
-        && spec.is_for_scripts()
-        && spec.has_keys()
+    spec.is_for_scripts()
         && spec.takes(args.len())
         && (spec.typed.is_none() || session.table.takes_collections())
         && args.from(0).map(|word| word.len() + 1).sum::<usize>() <= BYTES

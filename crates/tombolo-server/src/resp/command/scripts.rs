@@ -18,7 +18,7 @@ use super::{
         shared::Shared,
     },
     CommandResult, Flow, Slow,
-    call::{BYTES, Call, Commands, Replies},
+    call::{BYTES, Call, Commands, Header, Replies},
     functions,
     inside::{self, Caller},
     spec::Spec,
@@ -49,7 +49,8 @@ impl Eval {
     async fn run(&self, session: &mut Session, selected: Option<u8>) -> Result<Replies, Failure> {
         let protocol = session.client.details().protocol;
         let rights = session.rights();
-        let call = Call::new(session, protocol, &rights, selected, &[], &self.command, &self.key)?;
+        let header = Header { rights: &rights, selected, ..Header::of(session, protocol) };
+        let call = Call::new(session, header, &self.command, &self.key)?;
         if self.only_reads { call.look(session).await } else { call.ask_leader(session).await }
     }
 }

@@ -12,6 +12,10 @@ use super::{
     Connection,
 };
 
+/// Number of commands by which a run must be longer than a group to be chosen. A run is a
+/// transaction, which waits behind the scripts of other clients; a group does not.
+const LEAD: usize = 8;
+
 /// Commands at the beginning of the unread input.
 #[derive(Clone, Copy, Default)]
 struct Ahead {
@@ -30,11 +34,11 @@ impl Connection {
         let in_group = group.as_mut().map(|group| self.look_ahead(|at, args| group.take(at, args)));
         let in_group = in_group.unwrap_or_default();
         self.without_run = self.without_run.saturating_sub(1);
-        // A group is cheaper than a run of the same length, and does not queue behind scripts.
-        let may_gain = self.without_run == 0 && in_group.commands + 1 < Run::LONGEST;
+        let least = if group.is_some() { in_group.commands + LEAD } else { 1 };
+        let may_gain = self.without_run == 0 && least < Run::LONGEST;
         if let Some(mut run) = run.filter(|_| may_gain) {
             let in_run = self.look_ahead(|at, args| run.take(at, args));
-            if in_run.commands > in_group.commands {
+            if in_run.commands >= least {
                 if let Some(numbers) = run.finish(&mut self.session, &mut self.reply).await {
                     self.ended_together(in_run, numbers);
                     return true;

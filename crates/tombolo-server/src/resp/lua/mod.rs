@@ -398,6 +398,8 @@ fn sha1hex(lua: &Lua, text: Value) -> mlua::Result<String> {
 
 /// Writes a line of a script into the log. The levels are those of Redis, from 0 to 3.
 fn log(level: i64, line: &str) {
+    // Escaped, so that a script cannot forge further lines.
+    let line = line.escape_debug();
     match level {
         0 | 1 => tracing::debug!("script: {line}"),
         2 => tracing::info!("script: {line}"),

@@ -15,7 +15,7 @@ use super::super::{
         session::Session,
     },
     CommandResult, Flow, Slow,
-    call::{Call, Commands},
+    call::{Call, Commands, Header},
     inside, lookup, pause,
     spec::{self, Spec},
 };
@@ -130,6 +130,9 @@ pub(crate) async fn finish(
             session.shared.large.ended().await;
             continue;
         }
+        if session.table.is_withdrawn() {
+            return Err(session.dropped());
+        }
         // The client may have lost its rights during any of the waits.
         session.authorize_again(spec, command.args())?;
         let done = match execute_here(session, spec, command.args(), reply) {
@@ -178,9 +181,7 @@ async fn ask_leader(
 ) -> Result<bool, Failure> {
     let mut commands = Commands::default();
     commands.push(args.from(0))?;
-    // The call carries no rights, because this node has already checked them.
-    let selected = session.number;
-    let call = Call::new(session, reply.protocol, &[], selected, &[], &commands, args.at(1))?;
+    let call = Call::new(session, Header::of(session, reply.protocol), &commands, args.at(1))?;
     let answer = call.ask_leader(session).await?.unwrap_or_default();
     let answer = answer.first().map_or(&[][..], |answer| answer);
     // These are the forms of `reply_nothing` in both versions of the protocol.
