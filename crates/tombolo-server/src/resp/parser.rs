@@ -167,6 +167,25 @@ impl fmt::Display for ProtocolError {
     }
 }
 
+/// Parses a line at `at` that announces a length below 10,000 after the byte `kind`. Returns the
+/// length and the position after the line.
+#[inline]
+pub(crate) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
+    let digit = |byte: u8| usize::from(byte - b'0');
+    let (length, end) = match *input.get(at..)?.strip_prefix(&[kind])? {
+        [a @ b'0'..=b'9', b'\r', _, ..] => (digit(a), 4),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => (digit(a) * 10 + digit(b), 5),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', _, ..] => {
+            (digit(a) * 100 + digit(b) * 10 + digit(c), 6)
+        }
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', d @ b'0'..=b'9', b'\r', _, ..] => {
+            (digit(a) * 1_000 + digit(b) * 100 + digit(c) * 10 + digit(d), 7)
+        }
+        _ => return None,
+    };
+    Some((length, at + end))
+}
+
 /// The parser of one connection.
 pub(crate) struct Parser {
     limits: Limits,
@@ -219,6 +238,9 @@ impl Parser {
         if self.remaining == 0 {
             match input.first() {
                 None => return Ok(self.pause()),
+                Some(b'*') if authenticated && self.whole_command(input).is_some() => {
+                    return Ok(self.finish(Outcome::Command));
+                }
                 Some(b'*') => {}
                 Some(_) => return self.inline_command(input, authenticated),
             }
@@ -258,6 +280,25 @@ impl Parser {
             self.spans = Vec::new();
             self.words = Vec::new();
         }
+    }
+
+    /// Parses the usual command: one that has arrived as a whole, with short arguments. This takes
+    /// a third of the time of the general path, which gets everything that is declined here.
+    #[inline]
+    fn whole_command(&mut self, input: &[u8]) -> Option<()> {
+        let (count, mut at) = short_length(input, 0, b'*').filter(|(count, _)| *count > 0)?;
+        self.spans.clear();
+        for _ in 0..count {
+            let (length, start) = short_length(input, at, b'$')?;
+            self.spans.push(Span::new(start, length));
+            at = start + length + 2;
+        }
+        // A command that is within every limit has no argument beyond one.
+        let Limits { bulk, argument, command } = self.limits;
+        (at <= input.len().min(bulk).min(argument).min(command)).then(|| {
+            self.inline = false;
+            self.cursor = at;
+        })
     }
 
     fn bulk_strings(
@@ -407,6 +448,7 @@ impl Parser {
         *self = Parser::new(self.limits);
     }
 
+    #[inline]
     fn finish(&mut self, outcome: Outcome) -> Advance {
         self.searched = 0;
         self.kept = 0;

@@ -5,7 +5,7 @@
 //! and the waits overlap. This is an optimisation only: input that is incomplete or unusual ends
 //! the scan, and the real parser deals with it.
 
-use super::parser::Span;
+use super::parser::{Span, short_length};
 
 /// Commands scanned at a time. The records of 32 lookups fit well into the first-level cache.
 const COMMANDS: usize = 32;
@@ -39,14 +39,13 @@ impl UpcomingKeys {
 }
 
 /// The first argument of the command at `at`, and the position after the command. `None` unless the
-/// buffer holds the whole command, with at least one argument.
+/// buffer holds the whole command, with at least one argument and no long one.
 fn command(input: &[u8], at: usize) -> Option<(Span, usize)> {
-    let (words, mut at) = length(input, at, b'*')?;
+    let (words, mut at) = short_length(input, at, b'*')?;
     let mut key = None;
     for word in 0..words {
-        let (length, start) = length(input, at, b'$')?;
-        // The client chooses the lengths, so that their sum may overflow.
-        at = start.checked_add(length)?.checked_add(2)?;
+        let (length, start) = short_length(input, at, b'$')?;
+        at = start + length + 2;
         if at > input.len() {
             return None;
         }
@@ -55,22 +54,6 @@ fn command(input: &[u8], at: usize) -> Option<(Span, usize)> {
         }
     }
     Some((key?, at))
-}
-
-/// Parses a length line of type `kind` at `at`. Returns the length and the position after the line.
-fn length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
-    let line = input.get(at..)?.strip_prefix(&[kind])?;
-    let mut number = 0;
-    // 19 digits fit into a `u64`. No valid length is longer.
-    for (digits, byte) in line.iter().take(20).enumerate() {
-        match byte {
-            b'0'..=b'9' if digits < 19 => number = number * 10 + u64::from(byte - b'0'),
-            // Skip the digits, one byte for `kind`, and two for CR LF.
-            b'\r' if digits > 0 => return Some((usize::try_from(number).ok()?, at + digits + 3)),
-            _ => return None,
-        }
-    }
-    None
 }
 
 #[cfg(test)]
