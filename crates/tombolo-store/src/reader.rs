@@ -10,7 +10,8 @@ use crate::walk;
 use std::mem::replace;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
+use std::sync::atomic::fence;
 use tombolo_core::{EntryRef, Incarnation, Millis, PartKey, Sum};
 
 /// Number of keys of a range that are looked up in parallel.
@@ -159,6 +160,15 @@ impl Reader {
     #[inline]
     pub fn bytes(&self) -> usize {
         self.records.bytes.load(Relaxed)
+    }
+
+    /// Returns the number of batches that have become visible, or `None` while one does. Reads
+    /// between two equal numbers have seen each batch whole, or not at all.
+    pub fn batches(&self) -> Option<u64> {
+        // The fence keeps the caller's earlier reads before this load.
+        fence(Acquire);
+        let commits = self.records.commits.load(Acquire);
+        commits.is_multiple_of(2).then_some(commits / 2)
     }
 
     /// Turns the tracking of record accesses on or off, for [`Reader::review`].

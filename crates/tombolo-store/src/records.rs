@@ -6,7 +6,7 @@ use crate::map::Map;
 use crate::record::Record;
 use crate::view::Lens;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 /// The memory of one table, shared by both ends.
 pub struct Records {
@@ -22,6 +22,8 @@ pub struct Records {
     pub(crate) lens: Lens,
     /// Number of bytes of all values, with their keys. Only the writer changes it.
     pub(crate) bytes: AtomicUsize,
+    /// Sequence lock of batches: increased before and after each becomes visible.
+    pub(crate) commits: AtomicU64,
     /// True if reads note which records they use.
     pub(crate) notes_use: AtomicBool,
 }

@@ -57,6 +57,7 @@ impl Records {
         let (pages_writer, pages) = Map::open(SHARD_BITS, seed, PAGES_STEP);
         let index = (order == Order::Ordered).then(Index::default);
         let records = Arc::new(Records {
+            commits: 0.into(),
             map,
             collections: Collections::new(Arc::clone(&pages)),
             pages,
@@ -364,8 +365,10 @@ impl Store for ConcurrentStore {
                 collections.set(part, *had, self.writer.get(key).as_deref());
             }
         }
+        records.commits.fetch_add(1, Ordering::Release);
         // This one atomic store makes all changes of the batch visible at once.
         committed.store(true, Ordering::Release);
+        records.commits.fetch_add(1, Ordering::Release);
         for (key, _) in keys {
             self.change(&key, |record| record.and_then(Record::settled));
         }

@@ -48,6 +48,15 @@ impl RawTable {
         self.shared.glance(look)
     }
 
+    /// Returns the number of batches that this node shows in the fragment of `key`, or `None` while
+    /// one becomes visible. It takes no lock.
+    ///
+    /// A reader that gets the same number before and after reading several keys has seen each batch
+    /// whole or not at all. Otherwise it can read again with [`RawTable::look`].
+    pub fn batches_shown(&self, key: &[u8]) -> Option<u64> {
+        self.part_of_key(key).records.batches()
+    }
+
     /// Does the same as [`RawTable::transact`] if this node is the leader (see
     /// [`RawTable::execute`]). Returns `None` if it is not, or if the table requires a quorum,
     /// which must be waited for: [`RawTable::call`] works in both cases. Each transaction on an

@@ -58,6 +58,7 @@ mod run;
 mod scan;
 mod scripts;
 mod set;
+mod snapshot;
 mod spec;
 mod strings;
 mod tables;
@@ -325,8 +326,8 @@ fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     if spec.keys_of(args).any(|key| key.starts_with(&RESERVED)) {
         return Err(Failure::Reserved);
     }
-    let is_typed = !spec.has(spec::ANY_TYPE) && types::concerns(session, spec, args);
-    let run = if is_typed { types::execute } else { spec.run };
+    let is_snapshot = snapshot::is_needed(spec, args);
+    let run = if is_snapshot { snapshot::read } else { function_for(session, spec, args) };
     let done = match session.tracking {
         None => run(session, args, reply),
         Some(_) => tracking::run(session, &spec.run_by(run), args, reply),
@@ -337,6 +338,13 @@ fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
         Err(Failure::WrongPassword) => Ok(Flow::Slow(Slow::WrongPassword)),
         done => done,
     }
+}
+
+/// Returns the function that executes a command, given the types of its keys.
+#[inline]
+fn function_for(session: &Session, spec: &Spec, args: Args<'_>) -> spec::Run {
+    let is_typed = !spec.has(spec::ANY_TYPE) && types::concerns(session, spec, args);
+    if is_typed { types::execute } else { spec.run }
 }
 
 /// Checks if this connection can execute a command now.

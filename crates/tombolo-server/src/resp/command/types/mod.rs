@@ -112,7 +112,7 @@ pub(super) fn needs_leader(spec: &Spec, args: Args<'_>) -> bool {
 }
 
 /// True for a command that only writes with an option, and was sent without it.
-fn only_reads(spec: &Spec, args: Args<'_>) -> bool {
+pub(super) fn only_reads(spec: &Spec, args: Args<'_>) -> bool {
     let stores = |word: &[u8]| {
         word.eq_ignore_ascii_case(b"store") || word.eq_ignore_ascii_case(b"storedist")
     };

@@ -1,4 +1,4 @@
-//! Pipelines whose commands travel to the leader in batches.
+//! Batches: pipelines that travel to the leader together, and writes that are seen together.
 
 mod support;
 
@@ -60,4 +60,28 @@ fn a_batch_hides_no_notification() {
     client.send("spop none\r\nsetnx lock 1\r\ndel lock\r\nspop none\r\n");
     assert_eq!(listener.reply()[2], "set");
     assert_eq!(listener.reply()[2], "del");
+}
+
+#[test]
+fn a_read_of_several_keys_sees_no_part_of_a_transaction() {
+    let server = Server::start(Settings::default());
+    let [mut writer, mut reader] = [(); 2].map(|()| server.connect());
+    writer.ask("sadd here coin", ":1|");
+    // Many keys between the first and the last give a commit the time to come in between.
+    let between = "none ".repeat(500);
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(move || {
+            for moves in ["here there", "there here"].repeat(100) {
+                writer.send(format!("multi\r\ndecr a\r\nincr b\r\nsmove {moves} coin\r\nexec\r\n"));
+                (0..5).for_each(|_| drop(writer.reply()));
+            }
+        });
+        while !writes.is_finished() {
+            let values = reader.call(&format!("mget a {between}b"));
+            let number = |at: usize| values[at].as_str().map_or(0, |it| it.parse::<i64>().unwrap());
+            assert_eq!(number(0) + number(501), 0);
+            assert_eq!(reader.call(&format!("exists here {between}there")), 1);
+            assert_eq!(reader.call(&format!("sunion here {between}there")), json!(["coin"]));
+        }
+    });
 }
