@@ -238,8 +238,9 @@ class Island:
         """Records which of several simultaneous values the nodes show."""
         others = [entry for entry, value in self.candidates(key, type, member).items()
                   if str(value) != shown]
-        # The others return if the string that is shown expires soon. So they only become older.
-        if any(entry.expires and entry.expires < self.now + 60 for entry in self.entries(key, type)):
+        # Sibling strings stay until `resolve`, and return if the one that is shown expires, or was
+        # deleted on another island. So they only become older.
+        if type == "string":
             for entry in filter(None, others):
                 entry.time -= 2 * CLOSE
             return
