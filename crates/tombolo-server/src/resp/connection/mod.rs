@@ -281,17 +281,18 @@ impl Connection {
             self.send().await?;
         }
         let start = self.reply.len();
-        let shared = Arc::clone(&self.session.shared);
+        // A blocking pop counts itself, once its first attempt has found nothing.
+        let shared = (!matches!(slow, Slow::Typed(_))).then(|| Arc::clone(&self.session.shared));
         // Boxed, because this future is large and most connections never need it.
         let finished = Box::pin(command::finish(slow, &mut self.session, &mut self.reply));
         let flow = if waits {
             let blocked = async {
-                let _blocked = shared.blocked.enter();
+                let _blocked = shared.map(|shared| shared.blocked.enter());
                 hung_up(self.stream.tcp()).await;
             };
             tokio::select! {
-                // The command is polled first, so that it counts as blocked only once it has made
-                // its first attempt and has its place in line.
+                // The command is polled first, so that it counts as blocked only once it has its
+                // place in line.
                 biased;
                 flow = finished => flow,
                 () = blocked => return Err(io::ErrorKind::ConnectionAborted.into()),

@@ -122,6 +122,7 @@ pub(crate) async fn finish(
     // Register as a waiter before the first attempt, so that no new member is missed.
     let waiting = (!keys.is_empty()).then(|| session.table.wait_for_members(keys));
     let mut unblocked = session.client.expect_unblock();
+    let mut blocked = None;
     loop {
         pause::wait_for_end(session).await?;
         // A large command's first members wake this client early, so wait until that command is
@@ -145,6 +146,8 @@ pub(crate) async fn finish(
             None => ask_leader(session, spec, command.args(), reply).await?,
         };
         let Some(waiting) = waiting.as_ref().filter(|_| !done) else { return Ok(()) };
+        // The client counts as blocked only now, when no attempt of it is on its way to the leader.
+        blocked.get_or_insert_with(|| session.shared.blocked.enter());
         let woken = async {
             match deadline {
                 None => {
