@@ -10,7 +10,7 @@ use super::{
     super::{Settings, number::parse_i64, parser::Args, reply::Reply, session::Session},
     atomic::{self, AtomicOperation},
     lookup, refuse,
-    run::Taken,
+    sequence::Admission,
 };
 
 /// Maximum number of operations in a group: half of those that a node may have in flight.
@@ -50,10 +50,12 @@ impl Group {
     }
 
     /// Offers the client's next command to the group, which takes only atomic operations.
-    pub(crate) fn take(&mut self, session: &Session, args: Args<'_>) -> Taken {
+    pub(crate) fn take(&mut self, session: &Session, args: Args<'_>) -> Admission {
         let is_full = self.operations.len() >= OPERATIONS || self.commands.len() >= COMMANDS;
-        let Some((number, spec)) = lookup::find(args.at(0)) else { return Taken::No };
-        let Some(parse) = spec.atomic.filter(|_| spec.takes(args.len())) else { return Taken::No };
+        let Some((number, spec)) = lookup::find(args.at(0)) else { return Admission::Refused };
+        let Some(parse) = spec.atomic.filter(|_| spec.takes(args.len())) else {
+            return Admission::Refused;
+        };
         let key = args.at(1);
         let is_large = session.table.read(key, |it| it.is_some_and(|it| it.value.len() > LARGE));
         // Commands on collections take a different execution path.
@@ -62,7 +64,7 @@ impl Group {
         let is_taken = fits
             && session.may_batch(spec, args)
             && parse(args).is_ok_and(|operation| self.add(number, operation));
-        if is_taken { Taken::Yes } else { Taken::No }
+        if is_taken { Admission::Admitted } else { Admission::Refused }
     }
 
     fn add(&mut self, command: u16, operation: AtomicOperation) -> bool {

@@ -28,6 +28,7 @@ mod client_pause;
 mod clients;
 mod config;
 mod conflicts;
+mod consistent;
 mod diagnostics;
 mod dump;
 mod expiry;
@@ -54,11 +55,10 @@ mod receipts;
 mod records;
 mod rename;
 mod rows;
-mod run;
 mod scan;
 mod scripts;
+mod sequence;
 mod set;
-mod snapshot;
 mod spec;
 mod strings;
 mod tables;
@@ -79,7 +79,7 @@ pub(crate) use multi::{Queue, Watch};
 pub(crate) use pause::TimedPause;
 pub(crate) use pause_budget::PauseBudget;
 pub(crate) use rows::COMMANDS;
-pub(crate) use run::{Run, Taken};
+pub(crate) use sequence::{Admission, Sequence};
 pub(crate) use spec::{ADMIN, NO_AUTH, READ, Spec, WRITE};
 pub(crate) use tracking::Tracking;
 pub(crate) use types::cleaning::run as clean;
@@ -326,8 +326,8 @@ fn attempt(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     if spec.keys_of(args).any(|key| key.starts_with(&RESERVED)) {
         return Err(Failure::Reserved);
     }
-    let is_snapshot = snapshot::is_needed(spec, args);
-    let run = if is_snapshot { snapshot::read } else { function_for(session, spec, args) };
+    let reads_several = consistent::reads_several_keys(spec, args);
+    let run = if reads_several { consistent::read } else { function_for(session, spec, args) };
     let done = match session.tracking {
         None => run(session, args, reply),
         Some(_) => tracking::run(session, &spec.run_by(run), args, reply),

@@ -5,16 +5,16 @@
 
 use super::{
     super::{
-        command::{self, Group, Run, Slow, Taken},
+        command::{self, Admission, Group, Sequence, Slow},
         parser::{Advance, Args, Outcome},
         session::Session,
     },
     Connection,
 };
 
-/// Number of commands by which a run must be longer than a group to be chosen. A run is a
+/// Number of commands by which a sequence must be longer than a group to be chosen. A sequence is a
 /// transaction, which waits behind the scripts of other clients; a group does not.
-const LEAD: usize = 8;
+const MIN_GAIN: usize = 8;
 
 /// Commands at the beginning of the unread input.
 #[derive(Clone, Copy, Default)]
@@ -26,24 +26,28 @@ struct Ahead {
 impl Connection {
     /// Sends `first` to the leader together with the commands that follow it, and writes their
     /// replies. Returns false and changes nothing if `first` has to travel alone.
-    pub(super) async fn batch_for_leader(&mut self, first: &Slow, run: Option<Box<Run>>) -> bool {
+    pub(super) async fn batch_for_leader(
+        &mut self,
+        first: &Slow,
+        sequence: Option<Box<Sequence>>,
+    ) -> bool {
         let mut group = match first {
             Slow::Atomic(first) => Some(Group::new(self.session.command, (**first).clone())),
             _ => None,
         };
         let in_group = group.as_mut().map(|group| self.look_ahead(|at, args| group.take(at, args)));
         let in_group = in_group.unwrap_or_default();
-        self.without_run = self.without_run.saturating_sub(1);
-        let least = if group.is_some() { in_group.commands + LEAD } else { 1 };
-        let may_gain = self.without_run == 0 && least < Run::LONGEST;
-        if let Some(mut run) = run.filter(|_| may_gain) {
-            let in_run = self.look_ahead(|at, args| run.take(at, args));
-            if in_run.commands >= least {
-                if let Some(numbers) = run.finish(&mut self.session, &mut self.reply).await {
-                    self.ended_together(in_run, numbers);
+        self.without_sequence = self.without_sequence.saturating_sub(1);
+        let least = if group.is_some() { in_group.commands + MIN_GAIN } else { 1 };
+        let may_gain = self.without_sequence == 0 && least < Sequence::LONGEST;
+        if let Some(mut sequence) = sequence.filter(|_| may_gain) {
+            let in_sequence = self.look_ahead(|at, args| sequence.take(at, args));
+            if in_sequence.commands >= least {
+                if let Some(numbers) = sequence.finish(&mut self.session, &mut self.reply).await {
+                    self.ended_together(in_sequence, numbers);
                     return true;
                 }
-                self.without_run = in_run.commands;
+                self.without_sequence = in_sequence.commands;
             }
         }
         let Some(group) = group.filter(|_| in_group.commands > 0) else { return false };
@@ -54,7 +58,7 @@ impl Connection {
 
     /// Offers the complete commands of the input to `take`, and returns those that it has taken.
     /// Consumes nothing.
-    fn look_ahead(&mut self, mut take: impl FnMut(&Session, Args<'_>) -> Taken) -> Ahead {
+    fn look_ahead(&mut self, mut take: impl FnMut(&Session, Args<'_>) -> Admission) -> Ahead {
         let mut seen = Ahead::default();
         let mut taken = seen;
         loop {
@@ -68,9 +72,9 @@ impl Connection {
             };
             seen = Ahead { commands: seen.commands + 1, bytes: seen.bytes + used };
             match take(&self.session, self.parser.args(input)) {
-                Taken::No => return taken,
-                Taken::IfFollowed => {}
-                Taken::Yes => taken = seen,
+                Admission::Refused => return taken,
+                Admission::IfFollowed => {}
+                Admission::Admitted => taken = seen,
             }
         }
     }
@@ -82,7 +86,7 @@ impl Connection {
             self.look_ahead(|session, args| {
                 command::show_batched(session, args);
                 left -= 1;
-                if left > 0 { Taken::Yes } else { Taken::No }
+                if left > 0 { Admission::Admitted } else { Admission::Refused }
             });
         }
         self.read_buffer.consume(batch.bytes);

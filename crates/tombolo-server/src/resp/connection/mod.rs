@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::socket::Socket;
 
 use super::{
-    command::{self, Flow, Run, Slow},
+    command::{self, Flow, Sequence, Slow},
     failure::Failure,
     parser::{Limits, Outcome, Parser},
     pending::PendingReplies,
@@ -60,8 +60,9 @@ pub(crate) struct Connection {
     unfinished: Stall,
     /// Deadline for the authentication.
     login: Option<Instant>,
-    /// Number of further commands for the leader that begin no run, because a run was refused.
-    without_run: usize,
+    /// Number of further commands for the leader that begin no sequence, because a sequence was
+    /// refused.
+    without_sequence: usize,
 }
 
 /// Event that wakes a waiting connection.
@@ -102,9 +103,9 @@ enum BatchEnd {
     Yield,
     /// The last command has to wait.
     Slow(Slow),
-    /// The last command has to travel to the leader, and more input follows. Has the run that the
-    /// command begins, if it can begin one.
-    ForLeader(Slow, Option<Box<Run>>),
+    /// The last command has to travel to the leader, and more input follows. Has the sequence that
+    /// the command begins, if it can begin one.
+    ForLeader(Slow, Option<Box<Sequence>>),
     /// The connection closes once the replies are sent.
     Close,
 }
@@ -126,7 +127,7 @@ impl Connection {
             pending: PendingReplies::default(),
             unfinished: Stall::default(),
             login: None,
-            without_run: 0,
+            without_sequence: 0,
         }
     }
 
@@ -243,9 +244,9 @@ impl Connection {
                     tokio::task::yield_now().await;
                     continue;
                 }
-                BatchEnd::ForLeader(slow, run) => {
+                BatchEnd::ForLeader(slow, sequence) => {
                     // Boxed, because this future is large and the leader's clients never need it.
-                    if !Box::pin(self.batch_for_leader(&slow, run)).await {
+                    if !Box::pin(self.batch_for_leader(&slow, sequence)).await {
                         left = self.finish(slow).await?;
                     }
                     continue;
@@ -400,8 +401,8 @@ impl Connection {
                     // CLIENT REPLY applies to each command separately, so it rules out batches.
                     let has_more = advance.used < input.len() && session.wanted == Wanted::All;
                     Some(if has_more && slow.is_for_leader() {
-                        let run = Run::begin(session, parser.args(input));
-                        BatchEnd::ForLeader(slow, run.map(Box::new))
+                        let sequence = Sequence::begin(session, parser.args(input));
+                        BatchEnd::ForLeader(slow, sequence.map(Box::new))
                     } else {
                         BatchEnd::Slow(slow)
                     })

@@ -1,8 +1,8 @@
-//! Runs: consecutive commands of a pipeline that travel to the leader as one call. Otherwise each
-//! command that needs the leader would cost its own round trip.
+//! Sequences: consecutive commands of a pipeline that travel to the leader as one call. Otherwise
+//! each command that needs the leader would cost its own round trip.
 //!
-//! Unlike a [`Group`](super::Group), a run keeps its order. So it can hold several commands on one
-//! key, commands on collections, and the EXPIRE after each INCR.
+//! Unlike a [`Group`](super::Group), a sequence keeps its order. So it can hold several commands on
+//! one key, commands on collections, and the EXPIRE after each INCR.
 
 use std::collections::HashMap;
 
@@ -16,56 +16,59 @@ use super::{
     types,
 };
 
-/// Maximum size of a command in a run, in bytes. A longer one gains little from batching.
+/// Maximum size of a command in a sequence, in bytes. A longer one gains little from batching.
 const BYTES: usize = 2 * 1024;
-/// Maximum size of all replies of a run, in bytes. A client that does not read holds this memory.
+/// Maximum size of all replies of a sequence, in bytes. A client that does not read holds this
+/// memory.
 const REPLIES: usize = 256 * 1024;
-/// Commands that need no leader, but may join a run. They need no memory, and reply with a number.
+/// Commands that need no leader, but may join a sequence. They need no memory, and reply with a
+/// number.
 const COMPANIONS: [&str; 8] =
     ["expire", "pexpire", "expireat", "pexpireat", "persist", "ttl", "pttl", "del"];
 
 /// Answer of a batch to the next command of a pipeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum Admission {
     /// The command cannot join the batch, which therefore ends before it.
-    No,
+    Refused,
     /// The command joins only if a later one does. On its own it is faster on this node.
     IfFollowed,
-    Yes,
+    /// The command joins, and so do those before it.
+    Admitted,
 }
 
 /// Commands that the leader executes together, in their order.
 #[derive(Default)]
-pub(crate) struct Run {
+pub(crate) struct Sequence {
     commands: Commands,
-    /// Companions that follow the last one that needs the leader.
-    gap: Commands,
-    /// Command-table numbers of `commands`, and then of `gap`.
+    /// Companions that follow the last command that needs the leader.
+    trailing: Commands,
+    /// Command-table numbers of `commands`, and then of `trailing`.
     numbers: Vec<u16>,
     /// Number of the command on each key. Empty unless keyspace notifications are on.
     notified: HashMap<Vec<u8>, u16>,
 }
 
-impl Run {
-    /// Maximum number of commands in a run.
+impl Sequence {
+    /// Maximum number of commands in a sequence.
     pub(crate) const LONGEST: usize = 128;
 
-    /// Begins a run with a command that needs the leader. Returns `None` if the command must be
-    /// sent alone.
-    pub(crate) fn begin(session: &Session, args: Args<'_>) -> Option<Run> {
+    /// Begins a sequence with a command that needs the leader. Returns `None` if the command must
+    /// be sent alone.
+    pub(crate) fn begin(session: &Session, args: Args<'_>) -> Option<Sequence> {
         // A call is a transaction. Bags have none, and none spans several fragments.
         if session.kind == Kind::Bag || session.table.declaration().fragments > 1 {
             return None;
         }
-        let mut run = Run::default();
-        (run.take(session, args) == Taken::Yes).then_some(run)
+        let mut sequence = Sequence::default();
+        (sequence.take(session, args) == Admission::Admitted).then_some(sequence)
     }
 
-    /// Offers the client's next command to the run.
-    pub(crate) fn take(&mut self, session: &Session, args: Args<'_>) -> Taken {
-        let Some((number, spec)) = lookup::find(args.at(0)) else { return Taken::No };
-        if self.numbers.len() >= Run::LONGEST || !may_travel(session, spec, args) {
-            return Taken::No;
+    /// Offers the client's next command to the sequence.
+    pub(crate) fn take(&mut self, session: &Session, args: Args<'_>) -> Admission {
+        let Some((number, spec)) = lookup::find(args.at(0)) else { return Admission::Refused };
+        if self.numbers.len() >= Sequence::LONGEST || !may_travel(session, spec, args) {
+            return Admission::Refused;
         }
         let is_atomic = spec.atomic.is_some_and(|parse| parse(args).is_ok());
         let needs_leader = is_atomic || types::needs_leader(spec, args);
@@ -73,20 +76,20 @@ impl Run {
         let is_companion = COMPANIONS.contains(&spec.name) && session.tracking.is_none();
         let is_taken = (needs_leader || is_companion)
             && !self.hides_event(session, number, spec, args)
-            && self.gap.push(args.from(0)).is_ok();
+            && self.trailing.push(args.from(0)).is_ok();
         if !is_taken {
-            return Taken::No;
+            return Admission::Refused;
         }
         self.numbers.push(number);
         if !needs_leader {
-            return Taken::IfFollowed;
+            return Admission::IfFollowed;
         }
-        self.commands.append(&mut self.gap);
-        Taken::Yes
+        self.commands.append(&mut self.trailing);
+        Admission::Admitted
     }
 
-    /// Notes the keys of a command. Returns true if another kind of command in the run has one of
-    /// them: notifications would then tell only the result of both.
+    /// Notes the keys of a command. Returns true if another kind of command in the sequence has one
+    /// of them: notifications would then tell only the result of both.
     fn hides_event(&mut self, session: &Session, number: u16, spec: &Spec, args: Args<'_>) -> bool {
         let mut keys = key_positions(spec, args).map(|at| args.at(at).to_vec());
         session.shared.changes.notices.classes().any()
@@ -94,10 +97,10 @@ impl Run {
     }
 
     /// Asks the leader, writes a reply for each command, and returns their numbers. Returns `None`
-    /// and changes nothing if the leader refuses the run as a whole, for example because its
+    /// and changes nothing if the leader refuses the sequence as a whole, for example because its
     /// replies are too large together. Each command may still succeed alone.
     pub(crate) async fn finish(self, session: &mut Session, reply: &mut Reply) -> Option<Vec<u16>> {
-        let Run { commands, mut numbers, .. } = self;
+        let Sequence { commands, mut numbers, .. } = self;
         numbers.truncate(commands.len());
         let limit = REPLIES.min(session.shared.settings.max_reply);
         let header = Header { limit, ..Header::of(session, reply.protocol) };

@@ -14,7 +14,7 @@ use super::{
 
 /// True if a command only reads, and may read more than one key.
 #[inline]
-pub(super) fn is_needed(spec: &Spec, args: Args<'_>) -> bool {
+pub(super) fn reads_several_keys(spec: &Spec, args: Args<'_>) -> bool {
     if spec.keys == ONE {
         // The options BY and GET name further keys.
         return spec.name == "sort_ro" || spec.name == "sort" && types::only_reads(spec, args);
@@ -45,7 +45,8 @@ pub(super) fn read(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
             reply.raw(own.bytes());
             Ok(flow)
         }
-        // No transaction can read these keys: they are too many, or in a bag or several fragments.
+        // Fall back to the first reply if no transaction can read these keys: they are too many, in
+        // a bag or in several fragments, or writers kept changing them until the timeout.
         Err(_) | Ok(Err(Failure::Transaction(_))) => first,
         Ok(Err(failure)) => Err(failure),
     }
