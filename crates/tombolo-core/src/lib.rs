@@ -36,7 +36,6 @@ mod node;
 mod progress;
 mod renewals;
 mod replica;
-mod resolver;
 mod stability;
 mod store;
 mod sync;
@@ -79,7 +78,6 @@ pub use atomic::{
 };
 pub use progress::Progress;
 pub use replica::Written;
-pub use resolver::{Resolution, Resolver, Sibling};
 pub use store::{BTreeStore, Store};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, Preview, SyncProgress, SyncReport,

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tombolo::UnknownWord;
 use tombolo::raw::RawTable;
-use tombolo::raw::unix_millis;
 use tombolo::{CreateError, Declaration, Evict, Kind, Merge, Node, OwnerDown, Policy};
+
+use crate::time::unix_millis;
 
 /// Longest wait for a new table whose content has to come from peers first.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);

@@ -1,9 +1,22 @@
-//! Times as clients get them.
+//! Times as clients send and get them: milliseconds since the Unix epoch.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Converts a time to the unit of replies: milliseconds since the Unix epoch.
+use tombolo::raw::cluster_time;
+
+/// Converts a time to milliseconds since the Unix epoch.
 pub(crate) fn millis(at: SystemTime) -> u64 {
     let span = at.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Converts milliseconds since the Unix epoch to a time.
+pub(crate) fn moment(millis: u64) -> SystemTime {
+    // On Unix a `SystemTime` has 63 bits of seconds, so no client can make this overflow.
+    UNIX_EPOCH + Duration::from_millis(millis)
+}
+
+/// Returns the cluster time in milliseconds since the Unix epoch.
+pub(crate) fn unix_millis() -> u64 {
+    millis(cluster_time())
 }

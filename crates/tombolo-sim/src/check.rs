@@ -12,8 +12,9 @@ use crate::world::World;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
-use std::time::Duration;
-use tombolo_core::{BTreeStore, Entry, Resolution, Resolver, Sibling};
+use tombolo_core::{BTreeStore, Entry, Millis};
+use tombolo_store::time::moment;
+use tombolo_store::{Resolution, Resolver, Sibling};
 
 /// A value as the law checks and the simulator pass it to the conflict function.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -200,7 +201,7 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Res
         .iter()
         .map(|one| Sibling {
             value: &one.value,
-            written: Duration::from_millis(one.stamp),
+            written: moment(Millis(one.stamp)),
             expires: None,
             outcome: one.outcome,
         })

@@ -57,7 +57,7 @@ pub use rng::Rng;
 pub use run::{Failure, Outcome, run_seed};
 pub use script::play;
 pub use sight::{SIGHTS, Sight, SightCounts};
-pub use tombolo_core::{Resolution, Resolver, Sibling};
+pub use tombolo_store::{Resolution, Resolver, Sibling};
 pub use trace::{Line, Trace};
 pub use violation::Violation;
 pub use watcher::{Wanted, Watcher};

@@ -9,6 +9,9 @@
 //! opened with [`Order::Ordered`] also has an index of its keys, which only changes when a key is
 //! added or removed. Members of [`Collections`] are records too. Those of a small collection lie
 //! together in one allocation.
+//!
+//! Types that show a record to users, such as [`Sibling`], are here and not in the core, because
+//! their times are `SystemTime` and the core is `no_std`.
 
 mod block;
 mod collections;
@@ -21,8 +24,10 @@ mod page;
 mod reader;
 mod record;
 mod records;
+mod resolver;
 mod store;
 mod sync;
+pub mod time;
 mod view;
 mod walk;
 
@@ -33,5 +38,6 @@ pub use heap::{
 pub use kept::Kept;
 pub use reader::{Ordered, Reader, Spot};
 pub use records::Records;
+pub use resolver::{Resolution, Resolver, Sibling};
 pub use store::{ConcurrentStore, Order, SHARDS};
 pub use view::{Newest, Shown, View};

@@ -6,7 +6,7 @@
 
 pub use crate::snapshot::Damage;
 
-use crate::clock::now;
+use crate::clock::{cluster_time, millis_at, moment, now};
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
@@ -17,7 +17,7 @@ use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tombolo_core::{Change as CoreChange, Declaration, Epochs, Message, Millis};
 use tombolo_wire::MAX_RECORD;
 
@@ -113,7 +113,7 @@ impl Backup {
 fn write_record(out: &mut Vec<u8>, key: &[u8], RawRecord { value, expires }: RawRecord<'_>) {
     out.push(RECORD);
     // 0 stands for no expiry: a record that expired in 1970 is not saved.
-    out.extend_from_slice(&expires.unwrap_or(0).to_le_bytes());
+    out.extend_from_slice(&expires.map_or(0, |at| millis_at(at).0).to_le_bytes());
     out.extend_from_slice(&(key.len() as u32).to_le_bytes());
     out.extend_from_slice(&(value.len() as u32).to_le_bytes());
     out.extend_from_slice(key);
@@ -124,7 +124,7 @@ fn write_record(out: &mut Vec<u8>, key: &[u8], RawRecord { value, expires }: Raw
 struct Saved<'a> {
     key: &'a [u8],
     value: &'a [u8],
-    expires: Option<u64>,
+    expires: Option<SystemTime>,
 }
 
 /// Decodes the record after a tag. Returns it with the remaining bytes.
@@ -134,7 +134,7 @@ fn read_record(bytes: &[u8]) -> Option<(Saved<'_>, &[u8])> {
     let (value, rest) = rest.split_first_chunk()?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key) as usize)?;
     let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value) as usize)?;
-    let expires = Some(u64::from_le_bytes(*expires)).filter(|at| *at > 0);
+    let expires = Some(u64::from_le_bytes(*expires)).filter(|at| *at > 0).map(Millis).map(moment);
     Some((Saved { key, value, expires }, rest))
 }
 
@@ -298,7 +298,7 @@ impl Restore {
         let Some(report) = self.report.last_mut() else {
             return Err(content("a record is of no table").into());
         };
-        if saved.expires.is_some_and(|at| at <= now().0) {
+        if saved.expires.is_some_and(|at| at <= cluster_time()) {
             report.expired += 1;
             return Ok(());
         }
@@ -364,7 +364,7 @@ fn merge(table: &RawTable, saved: &Saved<'_>, dry_run: bool) -> Result<Merged, W
                 if same { Merged::Same } else { Merged::Changed }
             }
         };
-        let expires = saved.expires.map(Millis);
+        let expires = saved.expires.map(millis_at);
         let put = CoreChange::Put { value: saved.value, expires, owner: None };
         ((done != Merged::Same && !dry_run).then_some(put), done)
     })?;

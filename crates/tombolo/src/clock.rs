@@ -3,17 +3,19 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tombolo_core::{ClusterClock, LATEST_START, Millis};
+use tombolo_core::{ClusterClock, Millis};
+
+pub(crate) use tombolo_store::time::{after_epoch, millis_at, moment};
 
 /// Offset of cluster time from the monotonic clock, in milliseconds. All nodes of a process share
 /// it, because they share the machine's clock.
 static AHEAD: AtomicI64 = AtomicI64::new(0);
 
-/// Returns the cluster time in milliseconds since the Unix epoch. A record's `expires` is compared
-/// with it. The cluster time does not follow a jump of this machine's clock, as long as a node of
-/// this process knows other nodes whose clocks are right.
-pub fn unix_millis() -> u64 {
-    now().0
+/// Returns the cluster time, in whole milliseconds. A record's expiry is compared with it. The
+/// cluster time does not follow a jump of this machine's clock, as long as a node of this process
+/// knows other nodes whose clocks are right.
+pub fn cluster_time() -> SystemTime {
+    moment(now())
 }
 
 /// Returns the cluster time; see [`ClusterClock`].
@@ -29,22 +31,6 @@ pub(crate) fn wall() -> Millis {
 /// Adopts the cluster time that a node has agreed on with its peers.
 pub(crate) fn follow(clock: &ClusterClock) {
     AHEAD.store(clock.ahead(), Ordering::Relaxed);
-}
-
-/// Converts a `SystemTime` to the format of a record's `expires`. Times before 1970 become 0.
-pub(crate) fn millis_at(at: SystemTime) -> u64 {
-    millis(at.duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
-/// Converts milliseconds since the Unix epoch, such as a record's `expires`, to a `SystemTime`.
-pub(crate) fn moment(at: Millis) -> SystemTime {
-    after_epoch(Duration::from_millis(at.0))
-}
-
-/// Returns the time `span` after the Unix epoch; the year 10,000 if the platform cannot hold it.
-pub(crate) fn after_epoch(span: Duration) -> SystemTime {
-    // The span may come from a peer or from JSON, so it must not cause a panic.
-    UNIX_EPOCH.checked_add(span).unwrap_or_else(|| UNIX_EPOCH + Duration::from_micros(LATEST_START))
 }
 
 /// Converts a `SystemTime` to the format of a process's start time. Times before 1970 become 0.
@@ -90,17 +76,4 @@ pub(crate) fn unix_micros() -> u64 {
 fn since_epoch() -> Duration {
     // A clock that shows a time before 1970 is wrong, but must not stop the node.
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_time_is_too_late_to_convert() {
-        let year_10_000 = UNIX_EPOCH + Duration::from_micros(LATEST_START);
-        assert!(moment(Millis(u64::MAX)) >= year_10_000);
-        assert_eq!(after_epoch(Duration::MAX), year_10_000);
-        assert_eq!(micros_at(year_10_000), LATEST_START);
-    }
 }

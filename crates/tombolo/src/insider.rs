@@ -195,7 +195,10 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
         let status = node.status();
         assert!(status.links.iter().any(|link| link.peer == other), "{other} is linked");
         let known = status.members.iter().find(|member| member.name == other).unwrap();
-        assert!(crate::clock::millis_at(known.started) < tomorrow / 1_000, "{other} is who it was");
+        assert!(
+            crate::clock::millis_at(known.started).0 < tomorrow / 1_000,
+            "{other} is who it was"
+        );
     }
 }
 

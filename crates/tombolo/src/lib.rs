@@ -73,10 +73,12 @@ pub mod conflict {
 ///
 /// Use them for records that other languages read and write, and for what typed tables do not have:
 /// conflicts, digests, and decisions under the table's lock.
+///
+/// A table stores times in whole milliseconds, and rounds an expiry down to them.
 pub mod raw {
-    pub use crate::clock::unix_millis;
-    pub use crate::model::atomic::{AtomicOp, AtomicResult};
-    pub use crate::model::record::RawRecord;
+    pub use crate::clock::cluster_time;
+    pub use crate::model::atomic::{AtomicOp, AtomicResult, Edit, Expiry};
+    pub use crate::model::record::{Lifetime, RawRecord};
     pub use crate::shared::plan::Plan;
     pub use crate::shared::pops::PopWait;
     pub use crate::shared::transaction::{Savepoint, Transaction, TransactionError};
@@ -88,8 +90,7 @@ pub mod raw {
     pub use crate::topics::glob;
     pub use crate::watch::{CursorError, Filter, Watch};
     pub use tombolo_core::{
-        CollectionType, Edit, Expect, Expiry, INTEGER, Lifetime, Millis, PartKey, Place, RESERVED,
-        Role, Sum, Total,
+        CollectionType, Expect, INTEGER, PartKey, Place, RESERVED, Role, Sum, Total,
     };
-    pub use tombolo_store::{Collection, Member, Members};
+    pub use tombolo_store::{Collection, Collections, Member, Members};
 }

@@ -26,7 +26,6 @@ const CRATES: [Crate; 3] = [
             "atomic",
             "declaration",
             "error",
-            "resolver",
             "store",
             "members",
             "message",

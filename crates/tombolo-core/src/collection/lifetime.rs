@@ -48,6 +48,11 @@ impl Lifetime {
         bytes
     }
 
+    /// Returns the deadline, or `None` if the collection does not expire.
+    pub fn expires(self) -> Option<Millis> {
+        Some(self.deadline).filter(|deadline| *deadline != Lifetime::NEVER)
+    }
+
     /// Returns the cutoff at `now`: members that were written before the cutoff are hidden.
     pub fn cutoff(self, now: Millis) -> Millis {
         // Ignore a floor far in the future: a wrong clock set it, and it would hide all new writes

@@ -261,7 +261,8 @@ impl Declaration {
             && self.policy.per() == other.policy.per()
     }
 
-    /// Returns the time to live in milliseconds.
+    /// Returns the time to live in milliseconds. Internal to the crates of Tombolo.
+    #[doc(hidden)]
     pub fn ttl_millis(&self) -> Option<u64> {
         self.ttl.map(|ttl| ttl.as_millis() as u64)
     }

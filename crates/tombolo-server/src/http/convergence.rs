@@ -11,6 +11,7 @@ use super::response::{self, ApiError};
 use super::rights::Caller;
 use super::view::{ConvergedView, DigestPartView, DigestQuery, DigestView, TableQuery};
 use crate::operate;
+use crate::time::moment;
 
 pub(super) async fn converged(
     State(state): State<ApiState>,
@@ -40,9 +41,12 @@ pub(super) async fn digest(
     let walk = state.walk.acquire_owned().await;
     let walked = tokio::task::spawn_blocking(move || {
         let response = match query.part {
-            None => response::json(StatusCode::OK, &DigestView::new(&table.digest(query.lasting))),
+            None => response::json(
+                StatusCode::OK,
+                &DigestView::new(&table.digest(moment(query.lasting))),
+            ),
             Some(part) => {
-                let mut keys = table.digest_part(part, query.lasting);
+                let mut keys = table.digest_part(part, moment(query.lasting));
                 // The digest reveals key names, so omit the keys that the user may not read.
                 keys.retain(|(record, _)| {
                     let key = PartKey::parse(record).map_or(&record[..], |member| member.key);

@@ -4,7 +4,7 @@ use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use tombolo::Kind;
-use tombolo::raw::{RESERVED, unix_millis};
+use tombolo::raw::RESERVED;
 
 use super::ApiState;
 use super::params::{Params, one_of};
@@ -12,6 +12,7 @@ use super::response::{self, ApiError};
 use super::rights::Caller;
 use super::view::{DeleteQuery, SetQuery, WrittenView};
 use crate::operate::{self, OperationError};
+use crate::time::{moment, unix_millis};
 
 const KEY: &str = "give the key as one of key and key_base64";
 const VALUE: &str = "give the value as one of value and value_base64";
@@ -26,7 +27,7 @@ pub(super) async fn set(
     let value = given(one_of(query.value, query.value_base64, VALUE)?, VALUE)?;
     caller.check(Some(&query.table), Some(&key))?;
     let table = operate::table(&state.node, &query.table)?;
-    let expires = query.ttl_ms.map(|ttl| unix_millis().saturating_add(ttl));
+    let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
     let written = match table.kind() {
         // A bag has no single value that could be replaced.
         Kind::Bag => table.add(&key, &value, expires),

@@ -13,9 +13,9 @@ use std::{
 };
 
 use tokio::{net::TcpStream, sync::oneshot, task::AbortHandle};
-use tombolo::raw::unix_millis;
 
 use crate::resp::acl::DEFAULT_USER;
+use crate::time::unix_millis;
 
 use super::{command::name_of, reply::Protocol, stale::Stale};
 

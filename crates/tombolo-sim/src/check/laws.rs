@@ -1,7 +1,7 @@
 //! Tests of each [`Law`] on pairs and triples of the values that the user gave.
 
 use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, Written};
-use tombolo_core::Resolution;
+use tombolo_store::Resolution;
 
 /// The user's conflict function, wrapped so that a panic returns `None`.
 type Function<'a> = &'a dyn Fn(&[u8], &[Written]) -> Option<Resolution>;

@@ -4,8 +4,10 @@ use super::member::Members;
 use super::spread::Spread;
 use crate::page::Page;
 use crate::record::Record;
+use crate::time::moment;
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 use tombolo_core::{CollectionType, Dot, EntryRef, Lifetime, Millis, PartKey, Sum};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -149,7 +151,13 @@ impl Collection {
         self.spread().map_or(self.members().iter().len(), |spread| spread.shown().len())
     }
 
-    /// The lifetime, if the key has or had an expiry.
+    /// Returns true if the key has a lifetime record, because it has or had an expiry.
+    pub fn has_lifetime(&self) -> bool {
+        self.lifetime().is_some()
+    }
+
+    /// The lifetime, if the key has or had an expiry. Internal to the crate `tombolo`.
+    #[doc(hidden)]
     pub fn lifetime(&self) -> Option<Lifetime> {
         match &self.0 {
             Form::Packed(packed) => packed.lifetime,
@@ -158,11 +166,13 @@ impl Collection {
     }
 
     /// The time from which the collection counts as deleted.
-    pub fn expires(&self) -> Option<Millis> {
-        self.lifetime().map(|it| it.deadline).filter(|deadline| *deadline != Lifetime::NEVER)
+    pub fn expires(&self) -> Option<SystemTime> {
+        self.lifetime()?.expires().map(moment)
     }
 
     /// The keys and entries of all records of the members, including types that readers do not see.
+    /// Internal to the crate `tombolo`.
+    #[doc(hidden)]
     pub fn entries(&self) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> {
         let packed = self.packed().filter(|packed| !packed.is_over);
         let spread = self.spread().into_iter().flat_map(Spread::entries);
@@ -219,7 +229,9 @@ impl Collection {
         packed.flat_map(Packed::entries).map(|(part, _)| part).chain(spread)
     }
 
-    /// Changes this snapshot as if the record `part` held `entry` at `now`.
+    /// Changes this snapshot as if the record `part` held `entry` at `now`. Internal to the crate
+    /// `tombolo`.
+    #[doc(hidden)]
     pub fn apply(&mut self, part: PartKey<'_>, entry: Option<EntryRef<'_>>, now: Millis) {
         let record = entry.map(|entry| Record::new(&part.to_bytes(), entry));
         let spread = self.spread_mut();

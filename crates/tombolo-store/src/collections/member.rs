@@ -5,9 +5,11 @@ use super::summed::{Summed, add, member_of, total_of, value};
 use crate::map::UNWALKED_BITS;
 use crate::page::Page;
 use crate::record::Record;
+use crate::time::moment;
 use std::fmt;
 use std::ops::Range;
 use std::sync::LazyLock;
+use std::time::SystemTime;
 use tombolo_core::{CollectionType, EntryRef, Millis, PartKey, Role, Stamp, Sum, Total};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -37,13 +39,13 @@ impl<'a> Member<'a> {
     }
 
     /// The expiry of a field.
-    pub fn expires(self) -> Option<Millis> {
-        self.expires
+    pub fn expires(self) -> Option<SystemTime> {
+        self.expires.map(moment)
     }
 
     /// True if the member's own expiry has not passed at `now`.
-    pub fn is_visible(self, now: Millis) -> bool {
-        self.expires.is_none_or(|at| now < at)
+    pub fn is_visible(self, now: SystemTime) -> bool {
+        self.expires().is_none_or(|at| now < at)
     }
 
     fn new(name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {

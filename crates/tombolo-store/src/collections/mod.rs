@@ -17,6 +17,7 @@ pub use member::{Member, Members};
 use crate::map::Map as Pages;
 use crate::page::Page;
 use crate::record::Record;
+use crate::time::millis_at;
 use crate::walk;
 use foldhash::fast::RandomState;
 use ranked::{Item, Ranked};
@@ -25,6 +26,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
+use std::time::SystemTime;
 use tombolo_core::{Lifetime, Millis, PartKey};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -194,7 +196,9 @@ impl Collections {
     }
 
     /// The collection of a key as it is at `now`. `None` if the key has no members, and no lifetime
-    /// either. `now` is called only if the collection has a lifetime.
+    /// either. `now` is called only if the collection has a lifetime. Internal to the crate
+    /// `tombolo`.
+    #[doc(hidden)]
     pub fn get(&self, key: &[u8], now: impl FnOnce() -> Millis) -> Option<Arc<Collection>> {
         match self.page(key) {
             Some(page) => Collection::of_page(page, now).map(Arc::new),
@@ -267,10 +271,11 @@ impl Collections {
     }
 
     /// At most `most` collections whose deadline is `now` or earlier, or whose expiry was removed.
-    pub fn due(&self, now: Millis, most: usize) -> Vec<Arc<Collection>> {
+    pub fn due(&self, now: SystemTime, most: usize) -> Vec<Arc<Collection>> {
         if self.is_empty() {
             return Vec::new();
         }
+        let now = millis_at(now);
         let keys: Vec<Box<[u8]>> = self.read(|state| {
             let ended = state.due.iter().rev().take_while(|(at, _)| *at == Lifetime::NEVER);
             let due = state.due.iter().take_while(|(deadline, _)| *deadline <= now);

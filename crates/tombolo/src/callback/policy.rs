@@ -3,12 +3,11 @@
 
 use crate::callback::prepared;
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version, Versioner};
-use crate::clock::steady;
+use crate::clock::{moment, steady};
 use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 use tombolo_core::{Declaration, EntryRef, Merged, Millis, PartKey, Policy};
 use tombolo_store::{Shown, View};
 
@@ -238,8 +237,8 @@ pub(crate) fn common_expiry(siblings: &[EntryRef<'_>]) -> Option<Millis> {
 fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
     Sibling {
         value: entry.value.unwrap_or_default(),
-        written: Duration::from_millis(entry.original().stamp.millis().0),
-        expires: entry.expires.map(|at| Duration::from_millis(at.0)),
+        written: moment(entry.original().stamp.millis()),
+        expires: entry.expires.map(moment),
         outcome: entry.mark.outcome,
     }
 }

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 pub use crate::codec::field::Scalar as Version;
-pub use tombolo_core::{Resolution, Resolver, Sibling};
+pub use tombolo_store::{Resolution, Resolver, Sibling};
 
 /// Returns the version of a value, or `None` if it has none.
 pub(crate) type Versioner = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;

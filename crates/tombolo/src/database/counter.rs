@@ -1,6 +1,7 @@
 use super::{DatabaseError, Place};
+use crate::model::atomic::Edit;
 use crate::model::atomic::{AtomicOp, AtomicResult};
-use tombolo_core::{Edit, Expect, INTEGER, Refused};
+use tombolo_core::{Expect, INTEGER, Refused};
 
 /// A number whose increments add up, whichever nodes make them, and also across a split. Redis
 /// clients see it as the string that `INCR` uses.

@@ -1,12 +1,11 @@
 //! Responses to peers that read this node's copy of a table.
 
 use super::Engine;
-use crate::clock::now;
+use crate::clock::{millis_at, now};
 use crate::mesh::link::Link;
 use crate::model::record::{RawRecord, record};
 use std::ops::ControlFlow;
 use std::time::Duration;
-use tombolo_core::Millis;
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord};
 
 /// Maximum bytes of records in one part of a dump, unless a single record is larger.
@@ -48,7 +47,7 @@ impl Engine {
                         records.push(DumpRecord {
                             key: Box::from(key),
                             value: Box::from(value),
-                            expires: expires.map(Millis),
+                            expires: expires.map(millis_at),
                         });
                     });
                 }

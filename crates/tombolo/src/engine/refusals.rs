@@ -59,7 +59,7 @@ impl Refusals {
 
 impl Newest {
     fn add(&mut self, refusal: Refusal) -> Line {
-        let at = crate::clock::millis_at(refusal.at);
+        let at = crate::clock::millis_at(refusal.at).0;
         let repeated = self.refusals.iter().position(|(known, _)| is_same(known, &refusal));
         // Remove the earlier entry. The refusal is added again below, since the newest must come
         // last.

@@ -2,8 +2,10 @@
 
 use super::error::WriteError;
 use super::receipt::AckTimeout;
+use crate::clock::millis_at;
 use std::sync::Arc;
-use tombolo_core::{Edit, Expect, Refused};
+use std::time::SystemTime;
+use tombolo_core::{Expect, KeyOperation, Refused};
 
 /// An atomic operation: a condition on a key, and the change to make if it holds.
 #[derive(Clone, PartialEq, Debug)]
@@ -16,6 +18,59 @@ pub struct AtomicOp {
     pub edit: Edit,
     /// True to return the value that an [`Edit::Put`] or [`Edit::Delete`] replaced.
     pub tell_previous: bool,
+}
+
+/// The change that an atomic operation makes to a key.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Edit {
+    /// Sets the key to a new value.
+    Put {
+        /// The new value of the key.
+        value: Box<[u8]>,
+        /// The expiry of the new value.
+        expiry: Expiry,
+    },
+    /// Deletes the key.
+    Delete,
+    /// Appends these bytes to the value.
+    Append(Box<[u8]>),
+    /// Adds to the value, a 64-bit integer in decimal digits. A missing value counts as 0.
+    Add(i64),
+    /// Adds to the value, a float in decimal digits. A missing value counts as 0.
+    AddFloat(f64),
+}
+
+/// The expiry of a value that an atomic operation writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expiry {
+    /// The table's TTL applies, if it has one.
+    Default,
+    /// The new value keeps the expiry of the old one. Without an old value, the TTL applies.
+    Keep,
+    /// The value expires at this time.
+    At(SystemTime),
+}
+
+// The core has its own form of these types, because it is `no_std` and knows no `SystemTime`.
+impl From<AtomicOp> for KeyOperation {
+    fn from(AtomicOp { key, expect, edit, tell_previous }: AtomicOp) -> KeyOperation {
+        use tombolo_core::{Edit as CoreEdit, Expiry as CoreExpiry};
+        let edit = match edit {
+            Edit::Put { value, expiry } => {
+                let expiry = match expiry {
+                    Expiry::Default => CoreExpiry::Default,
+                    Expiry::Keep => CoreExpiry::Keep,
+                    Expiry::At(at) => CoreExpiry::At(millis_at(at)),
+                };
+                CoreEdit::Put { value, expiry }
+            }
+            Edit::Delete => CoreEdit::Delete,
+            Edit::Append(bytes) => CoreEdit::Append(bytes),
+            Edit::Add(by) => CoreEdit::Add(by),
+            Edit::AddFloat(by) => CoreEdit::AddFloat(by),
+        };
+        KeyOperation { key: key.into(), expect, edit, tell_previous }
+    }
 }
 
 /// Result of an atomic operation.

@@ -100,7 +100,7 @@ pub(super) mod time {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(at: &SystemTime, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_u64(millis_at(*at))
+        to.serialize_u64(millis_at(*at).0)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SystemTime, D::Error> {
@@ -116,7 +116,7 @@ pub(super) mod maybe_time {
         at: &Option<SystemTime>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        at.map(millis_at).serialize(to)
+        at.map(|at| millis_at(at).0).serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(

@@ -222,7 +222,7 @@ impl CertificateStatus {
 
     /// Returns a warning to replace the certificate, starting 14 days before its expiry.
     pub fn warning(&self, now: SystemTime) -> Option<String> {
-        let seconds = |at| crate::clock::millis_at(at) / 1_000;
+        let seconds = |at| crate::clock::millis_at(at).0 / 1_000;
         let ending = tombolo_tls::ending(seconds(self.expires), seconds(now))?;
         let whom = &self.shown_to;
         let what = if self.authority { "authority" } else { "certificate" };

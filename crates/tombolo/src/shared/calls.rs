@@ -8,8 +8,8 @@ use super::members::{SeenCollections, unique};
 use super::transaction::{Access, Transaction, TransactionError};
 use super::{Machine, Served, SharedTable};
 use crate::callback::prepared::{self, Prepared};
-use crate::clock::now;
-use crate::model::atomic::{AtomicOp, AtomicResult};
+use crate::clock::{moment, now};
+use crate::model::atomic::AtomicResult;
 use crate::model::error::WriteError;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -114,10 +114,10 @@ impl SharedTable {
             for (key, change) in changes {
                 match *change {
                     Change::Put { value, expires, .. } => {
-                        transaction.put(key, value, expires.map(|at| at.0))?;
+                        transaction.put(key, value, expires.map(moment))?;
                     }
                     Change::Renew { expires, .. } => {
-                        transaction.set_expiry(key, expires.map(|at| at.0))?;
+                        transaction.set_expiry(key, expires.map(moment))?;
                     }
                     Change::Delete => drop(transaction.delete(key)?),
                 }
@@ -142,7 +142,7 @@ impl SharedTable {
     /// of the last write, and the reply.
     pub(super) fn execute_as_transaction(
         self: &Arc<Self>,
-        op: &AtomicOp,
+        op: &KeyOperation,
     ) -> Option<(Option<u64>, Reply)> {
         let mut machine = self.machine.lock();
         // A paused table does not lead either, so the pause needs no check of its own.
@@ -155,7 +155,7 @@ impl SharedTable {
         if let Some(done) = self.add_to_sum(&mut machine, op) {
             return Some(done);
         }
-        let done = self.transact_locked(&mut machine, |transaction| transaction.execute(op));
+        let done = self.transact_locked(&mut machine, |transaction| transaction.apply(op));
         Some(match done {
             Ok((seq, AtomicResult::Done(told))) => {
                 (seq, Reply::Done(Done { told, ..Done::nothing() }))
@@ -170,7 +170,7 @@ impl SharedTable {
     fn add_to_sum(
         self: &Arc<Self>,
         machine: &mut Machine,
-        op: &AtomicOp,
+        op: &KeyOperation,
     ) -> Option<(Option<u64>, Reply)> {
         let Edit::Add(by) = op.edit else { return None };
         let time = latest(&machine.table);
@@ -196,8 +196,6 @@ impl SharedTable {
         request: &Request,
         operation: &KeyOperation,
     ) -> Served {
-        let KeyOperation { key, expect, edit, tell_previous } = operation.clone();
-        let op = AtomicOp { key: key.into(), expect, edit, tell_previous };
         let mut machine = self.machine.lock();
         if let Some(served) = machine.table.early_result(request.id) {
             return served.into();
@@ -205,7 +203,7 @@ impl SharedTable {
         let until = Instant::now() + LONGEST_HOLD;
         let mut transaction =
             Transaction::new(self, latest(&machine.table), until, Access::Exclusive);
-        let told = match transaction.execute(&op) {
+        let told = match transaction.apply(operation) {
             Ok(AtomicResult::Done(told)) => told,
             Ok(AtomicResult::Unmet(holds)) => return Served::Reply(Reply::Unmet(holds)),
             Err(error) => return Served::Reply(Reply::Refused(refused(error))),

@@ -6,6 +6,7 @@
 
 use super::plan::STEP;
 use super::{Machine, SharedTable};
+use crate::clock::moment;
 use std::collections::VecDeque;
 use tombolo_core::{Change, Lifetime, Millis, PartKey};
 
@@ -94,7 +95,7 @@ impl SharedTable {
     /// Returns the lifetime under `key` if it has a deadline ahead, no members, and hides none.
     fn bare_lifetime(&self, key: &[u8], time: Millis) -> Option<Lifetime> {
         let found = self.records.collections().get(key, || time)?;
-        let is_ahead = found.expires().is_some_and(|deadline| time < deadline);
+        let is_ahead = found.expires().is_some_and(|deadline| moment(time) < deadline);
         let lifetime = found.lifetime().filter(|_| is_ahead && found.members().is_none())?;
         // Without a cutoff, the only remains are resets of sums, which need no lifetime.
         let hides = lifetime.cutoff(time) > Millis(0) && found.remains().next().is_some();

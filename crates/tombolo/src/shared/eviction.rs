@@ -6,6 +6,7 @@
 
 use super::plan::STEP;
 use super::{Machine, SharedTable};
+use crate::clock::millis_at;
 use std::sync::atomic::Ordering::Relaxed;
 use std::vec::IntoIter;
 use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey, Sum};
@@ -75,7 +76,7 @@ impl Candidate {
         (first == part).then(|| Candidate {
             rank: 0,
             key: part.key.into(),
-            expires: found.expires(),
+            expires: found.expires().map(millis_at),
             // Estimate the size by assuming that all members are as large as the first.
             size: members.max(1) * size,
             members,

@@ -4,10 +4,12 @@
 //! value is what was set last, plus the increments since.
 
 use super::transaction::{NewValue, Transaction, TransactionError};
+use crate::clock::millis_at;
 use crate::model::atomic::AtomicResult;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 use tombolo_core::{CollectionType, Edit, Millis, PartKey, Place, RESERVED, Role, Sum, Total};
 use tombolo_store::{Collection, Member, Members};
 
@@ -126,7 +128,7 @@ impl Transaction {
         let set = self.show_record(key, |entry| {
             entry.map(|entry| (entry.value.map(<[u8]>::to_vec), entry.expires))
         })?;
-        let expires = set.as_ref().map_or(found.expires(), |(_, expires)| *expires);
+        let expires = set.as_ref().map_or(found.expires().map(millis_at), |(_, expires)| *expires);
         let set = set.and_then(|(value, _)| value);
         Ok(Some((sums.count(set.as_deref()), expires)))
     }
@@ -167,7 +169,7 @@ impl Transaction {
             // The increments must expire together with the string that they are added to.
             let set = self.show_record(key, |entry| entry.map(|entry| entry.expires))?;
             let expires = set.flatten();
-            if expires.is_some() || found.as_ref().is_some_and(|it| it.lifetime().is_some()) {
+            if expires.is_some() || found.as_ref().is_some_and(|it| it.has_lifetime()) {
                 self.put_lifetime(key, expires)?;
             }
         }
@@ -189,7 +191,7 @@ impl Transaction {
 
     /// Returns true if a member's own expiry has not passed.
     pub fn shows(&self, member: &Member<'_>) -> bool {
-        member.is_visible(self.now)
+        member.is_visible(self.now())
     }
 
     /// Writes a member. It replaces the one in `members` that has the same name.
@@ -202,7 +204,7 @@ impl Transaction {
         members: &Members,
         part: PartKey<'_>,
         value: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<(), TransactionError> {
         self.reset_member(members, part)?;
         self.put_part(part, value, expires)
@@ -218,14 +220,14 @@ impl Transaction {
         &mut self,
         members: &Members,
         part: PartKey<'_>,
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<(), TransactionError> {
         for (name, sum) in members.increments(part.name) {
             let record = PartKey::increments(members.of(), part.key, name);
             self.put_part(record, &sum.to_bytes(), expires)?;
         }
         let is_set = members.set_value(part.name).is_some();
-        if is_set { self.renew(&part.to_bytes(), expires.map(Millis)) } else { Ok(()) }
+        if is_set { self.renew(&part.to_bytes(), expires.map(millis_at)) } else { Ok(()) }
     }
 
     /// Deletes a member. Returns true if it was there.
@@ -291,10 +293,10 @@ impl Transaction {
         number: PartKey<'_>,
         seen: impl Iterator<Item = (&'s [u8], Sum)>,
         by: Total,
-        expires: Option<Millis>,
+        expires: Option<SystemTime>,
     ) -> Result<(), TransactionError> {
         let (name, sum) = Sum::add(number.name, seen, self.adder, unique(), by);
-        self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires.map(|at| at.0))
+        self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)
     }
 
     /// Writes a record of a collection.
@@ -306,12 +308,12 @@ impl Transaction {
         &mut self,
         part: PartKey<'_>,
         value: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<(), TransactionError> {
         if !self.table.takes_collections() {
             return Err(TransactionError::OnlyStrings);
         }
-        self.write(&part.to_bytes(), Some(value.into()), expires.map(Millis))
+        self.write(&part.to_bytes(), Some(value.into()), expires.map(millis_at))
     }
 
     /// Deletes a record of a collection. If the record holds increments, only those that this node
@@ -347,8 +349,12 @@ impl Transaction {
     /// # Errors
     ///
     /// [`TransactionError`].
-    pub fn set_expiry(&mut self, key: &[u8], expires: Option<u64>) -> Result<(), TransactionError> {
-        let expires = expires.map(Millis);
+    pub fn set_expiry(
+        &mut self,
+        key: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<(), TransactionError> {
+        let expires = expires.map(millis_at);
         self.renew(key, expires)?;
         match self.collection(key)? {
             Some(found) if found.members().is_some() => self.put_lifetime(key, expires),
@@ -368,6 +374,24 @@ impl Transaction {
             // it.
             Some(found) if found.members().is_none() && found.lifetime().is_some() => {
                 self.put_lifetime(key, None)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Confirms that the collection under `key` has expired. From then on only an earlier renewal
+    /// from another island brings it back, and its records may be deleted. Does nothing if the
+    /// collection has no expiry, or if the expiry has not passed.
+    ///
+    /// Call this only on the leader, and only once the expiry has passed on every node's clock.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError`].
+    pub fn end_lifetime(&mut self, key: &[u8]) -> Result<(), TransactionError> {
+        match self.collection(key)?.and_then(|found| found.lifetime()) {
+            Some(lifetime) if lifetime.deadline <= self.now => {
+                self.put_part(PartKey::lifetime(key), &lifetime.ended().to_bytes(), None)
             }
             _ => Ok(()),
         }

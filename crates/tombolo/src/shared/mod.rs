@@ -25,7 +25,7 @@ pub(crate) use write::Served;
 
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
-use crate::clock::{now, steady};
+use crate::clock::{moment, now, steady};
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
@@ -272,7 +272,7 @@ impl SharedTable {
         mut see: impl FnMut(&Collection),
     ) -> u64 {
         self.records.collections().scan(cursor, count, |found| {
-            let is_over = found.expires().is_some_and(|at| at <= now);
+            let is_over = found.expires().is_some_and(|at| at <= moment(now));
             let has_string = || self.records.read(found.key(), || now, |it| it.is_some());
             if found.members().is_some() && !is_over && !has_string() {
                 see(found);

@@ -2,6 +2,7 @@
 
 use super::SharedTable;
 use super::members::SeenCollections;
+use crate::clock::{millis_at, moment};
 use crate::model::atomic::{AtomicOp, AtomicResult};
 use crate::model::debug_as;
 use crate::model::error::WriteError;
@@ -10,9 +11,10 @@ use crate::model::record::{RawRecord, record};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tombolo_core::{
-    Change, Decision, Dot, EntryRef, Incarnation, Mark, Millis, Refused, Room, Stamp, fragment_of,
+    Change, Decision, Dot, EntryRef, Incarnation, KeyOperation, Mark, Millis, Refused, Room, Stamp,
+    fragment_of,
 };
 use tombolo_store::Kept;
 use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, MAX_RECORD};
@@ -180,10 +182,9 @@ impl Transaction {
         }
     }
 
-    /// Returns the time of the transaction, in milliseconds since the Unix epoch. The time is fixed
-    /// for the whole transaction.
-    pub fn now(&self) -> u64 {
-        self.now.0
+    /// Returns the time of the transaction, which does not advance while the transaction runs.
+    pub fn now(&self) -> SystemTime {
+        moment(self.now)
     }
 
     /// Returns the time that the transaction has left. Nothing interrupts a transaction, and other
@@ -223,9 +224,9 @@ impl Transaction {
         &mut self,
         key: &[u8],
         value: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<(), TransactionError> {
-        self.replace(key, Some(value.into()), expires.map(Millis))
+        self.replace(key, Some(value.into()), expires.map(millis_at))
     }
 
     /// Deletes a key, whatever it holds. Returns true if it held something.
@@ -240,6 +241,11 @@ impl Transaction {
 
     /// Executes an atomic operation.
     pub fn execute(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
+        self.apply(&op.clone().into())
+    }
+
+    /// Executes an atomic operation in the form in which peers send it.
+    pub(super) fn apply(&mut self, op: &KeyOperation) -> Result<AtomicResult, TransactionError> {
         // The memory is checked once for all writes, at the end of the transaction.
         let room = Room { most: MAX_RECORD.saturating_sub(op.key.len()), may_grow: true };
         let decide =

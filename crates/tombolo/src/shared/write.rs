@@ -10,9 +10,9 @@ use crate::shared::lock::BellGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tombolo_core::{
-    Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, Millis, OpRef, Operation, PartKey,
-    Reply, Request, RequestRef, Resolvable, Resolved, Role, Room, TOLD_BYTES, Table, TableId,
-    Written,
+    Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, KeyOperation, Millis, OpRef,
+    Operation, PartKey, Reply, Request, RequestRef, Resolvable, Resolved, Role, Room, TOLD_BYTES,
+    Table, TableId, Written,
 };
 use tombolo_store::{ConcurrentStore, Kept};
 use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, MAX_RECORD, PACKET_HEAD};
@@ -308,6 +308,7 @@ impl SharedTable {
         if !self.leads() {
             return None;
         }
+        let op = &KeyOperation::from(op.clone());
         if self.needs_transaction(&op.key, &op.edit) {
             return self.execute_as_transaction(op);
         }

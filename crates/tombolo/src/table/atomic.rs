@@ -1,6 +1,6 @@
 //! Atomic operations (rule 12): the leader of the island executes them one after the other.
 
-use crate::model::atomic::{AtomicError, AtomicOp, AtomicResult};
+use crate::model::atomic::{AtomicError, AtomicOp, AtomicResult, Edit};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::shared::SharedTable;
@@ -8,7 +8,7 @@ use crate::shared::acknowledged::{acknowledged, atomic_acknowledged};
 use crate::table::RawTable;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{Done, Edit, Expect, KeyOperation, Operation, Reply};
+use tombolo_core::{Done, Expect, Operation, Reply};
 
 /// Longest wait for the result of a request. Nodes remember executed operations for twice as long.
 pub(super) const LONGEST: Duration = Duration::from_secs(300);
@@ -47,9 +47,7 @@ impl RawTable {
             return Ok((atomic_acknowledged(part, receipt, ack, left).await?, outcome));
         }
         let part = self.part(&op.key);
-        let AtomicOp { key, expect, edit, tell_previous } = op;
-        let operation = KeyOperation { key: key.into(), expect, edit, tell_previous };
-        self.ask_leader(part, Operation::Key(operation), ack, deadline).await
+        self.ask_leader(part, Operation::Key(op.into()), ack, deadline).await
     }
 
     /// Sends an operation on the fragment `part` to its leader, and waits for the result.

@@ -1,6 +1,6 @@
 //! Bags: any number of distinct objects under one key (rule 11).
 
-use crate::clock::now;
+use crate::clock::{millis_at, now};
 use crate::codec::composite;
 use crate::codec::field::Path;
 use crate::model::error::WriteError;
@@ -10,7 +10,8 @@ use crate::table::merged::{Range, in_order};
 use crate::table::{RawRecord, RawTable};
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
-use tombolo_core::{Change as CoreChange, Kind, Millis};
+use std::time::SystemTime;
+use tombolo_core::{Change as CoreChange, Kind};
 
 impl RawTable {
     /// Adds an object to a bag. A bag holds equal objects once. Adding an object that already
@@ -28,12 +29,12 @@ impl RawTable {
         &self,
         key: &[u8],
         object: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<Receipt, WriteError> {
         self.must_be_bag()?;
         let (composite, value) = self.place(key, object);
         self.check(composite.len() + value.len())?;
-        let change = CoreChange::Put { value, expires: expires.map(Millis), owner: None };
+        let change = CoreChange::Put { value, expires: expires.map(millis_at), owner: None };
         let part = self.part(&composite);
         let seq = part.write(&composite, change)?;
         part.mesh.schedule_flush();
@@ -46,7 +47,7 @@ impl RawTable {
     pub(crate) fn add_many<'o>(
         &self,
         objects: impl Iterator<Item = (&'o [u8], &'o [u8])>,
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<LastWrites, WriteError> {
         self.must_be_bag()?;
         let placed: Vec<_> = objects.map(|(key, object)| self.place(key, object)).collect();
@@ -116,9 +117,9 @@ impl RawTable {
         found
     }
 
-    /// Returns the expiry of an object of a bag, in milliseconds since the Unix epoch. `None` if
-    /// the object is not there or does not expire.
-    pub(crate) fn object_expires(&self, key: &[u8], object: &[u8]) -> Option<u64> {
+    /// Returns the expiry of an object of a bag. `None` if the object is not there or does not
+    /// expire.
+    pub(crate) fn object_expires(&self, key: &[u8], object: &[u8]) -> Option<SystemTime> {
         let (composite, value) = self.place(key, object);
         self.read(&composite, |held| held.filter(|held| held.value == value)?.expires)
     }

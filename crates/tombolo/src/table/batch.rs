@@ -1,12 +1,14 @@
 //! Batches: several writes of one table that readers see together or not at all.
 
+use crate::clock::millis_at;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
 use crate::table::RawTable;
 use std::cell::OnceCell;
 use std::sync::Arc;
-use tombolo_core::{Change as CoreChange, Kind, Millis};
+use std::time::SystemTime;
+use tombolo_core::{Change as CoreChange, Kind};
 use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES};
 
 /// Error of [`RawBatch::write`]. The batch changed nothing on any node.
@@ -78,9 +80,9 @@ debug_as!(RawBatch, batch, table: batch.table.name(), len: batch.steps.len());
 
 #[derive(Clone)]
 enum Step {
-    Put { key: Vec<u8>, value: Vec<u8>, expires: Option<u64> },
+    Put { key: Vec<u8>, value: Vec<u8>, expires: Option<SystemTime> },
     Delete { key: Vec<u8> },
-    Add { key: Vec<u8>, object: Vec<u8>, expires: Option<u64> },
+    Add { key: Vec<u8>, object: Vec<u8>, expires: Option<SystemTime> },
     DeleteObject { key: Vec<u8>, object: Vec<u8> },
 }
 
@@ -137,7 +139,7 @@ impl RawTable {
                 return Ok(Vec::new());
             }
             let found = value.get_or_init(|| found);
-            let expires = found.expires().map(Millis);
+            let expires = found.expires().map(millis_at);
             let put = CoreChange::Put { value: found, expires, owner: None };
             // The delete comes first, so that a value that is renamed to its own key stays.
             let changes = vec![(from.to_vec(), CoreChange::Delete), (to.to_vec(), put)];
@@ -151,7 +153,7 @@ impl RawTable {
 
 impl RawBatch {
     /// Adds a put to the batch; see [`RawTable::put`].
-    pub fn put(mut self, key: &[u8], value: &[u8], expires: Option<u64>) -> RawBatch {
+    pub fn put(mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> RawBatch {
         self.steps.push(Step::Put { key: key.to_vec(), value: value.to_vec(), expires });
         self
     }
@@ -164,7 +166,7 @@ impl RawBatch {
     }
 
     /// Adds an insert of a bag object to the batch; see [`RawTable::add`].
-    pub fn add(mut self, key: &[u8], object: &[u8], expires: Option<u64>) -> RawBatch {
+    pub fn add(mut self, key: &[u8], object: &[u8], expires: Option<SystemTime>) -> RawBatch {
         self.steps.push(Step::Add { key: key.to_vec(), object: object.to_vec(), expires });
         self
     }
@@ -236,14 +238,14 @@ impl RawBatch {
     fn plan<'s>(&self, step: &'s Step, is_bag: bool, changes: &mut Vec<(Vec<u8>, CoreChange<'s>)>) {
         match step {
             Step::Put { key, value, expires } => {
-                let expires = expires.map(Millis);
+                let expires = expires.map(millis_at);
                 changes.push((key.clone(), CoreChange::Put { value, expires, owner: None }));
             }
             Step::Delete { key } if is_bag => self.plan_delete_objects(key, changes),
             Step::Delete { key } => changes.push((key.clone(), CoreChange::Delete)),
             Step::Add { key, object, expires } => {
                 let (composite, value) = self.table.place(key, object);
-                let expires = expires.map(Millis);
+                let expires = expires.map(millis_at);
                 changes.push((composite, CoreChange::Put { value, expires, owner: None }));
             }
             Step::DeleteObject { key, object } => {

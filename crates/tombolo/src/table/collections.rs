@@ -27,11 +27,16 @@ impl RawTable {
     /// Returns the collection under `key`, if it has members. Later writes do not change the
     /// returned collection.
     pub fn collection(&self, key: &[u8]) -> Option<Arc<Collection>> {
+        self.stored_collection(key).filter(|found| found.members().is_some())
+    }
+
+    /// Returns the collection under `key` even if readers see no member, as long as records of it
+    /// are left: its lifetime, or members that have expired.
+    pub fn stored_collection(&self, key: &[u8]) -> Option<Arc<Collection>> {
         if self.collections().is_empty() {
             return None;
         }
-        let found = self.collections().get(key, crate::clock::now)?;
-        found.members().is_some().then_some(found)
+        self.collections().get(key, crate::clock::now)
     }
 
     /// Continues a scan of the keys that hold collections at `cursor`, or starts one at 0. It calls

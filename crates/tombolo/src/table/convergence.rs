@@ -1,9 +1,11 @@
 //! Comparison of a table between nodes: convergence, and the keys that differ.
 
+use crate::clock::millis_at;
 use crate::model::table::{Convergence, Standing};
 use crate::table::RawTable;
 use crate::table::fragments::weighted;
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 use tombolo_core::{Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
 
 /// Number of parts in a digest.
@@ -58,10 +60,10 @@ impl RawTable {
     /// Returns a digest of the table in 256 parts. It walks the whole table, and releases the lock
     /// after each short step.
     ///
-    /// Records that expire before `lasting` (milliseconds since the Unix epoch) are left out of the
-    /// parts. Nodes sweep expired records at different times, so compare parts only for a moment in
-    /// the future. 0 leaves nothing out.
-    pub fn digest(&self, lasting: u64) -> Digest {
+    /// Records that expire before `lasting` are left out of the parts. Nodes sweep expired records
+    /// at different times, so compare parts only for a moment in the future. `UNIX_EPOCH` leaves
+    /// nothing out.
+    pub fn digest(&self, lasting: SystemTime) -> Digest {
         let before = self.state();
         let mut parts = vec![0u64; DIGEST_PARTS as usize];
         self.walk(lasting, |key, print| {
@@ -77,7 +79,7 @@ impl RawTable {
 
     /// Returns the keys of one part of a digest in their order, each with the fingerprint of its
     /// values. See [`RawTable::digest`] for `lasting`.
-    pub fn digest_part(&self, part: u32, lasting: u64) -> Vec<(Vec<u8>, u64)> {
+    pub fn digest_part(&self, part: u32, lasting: SystemTime) -> Vec<(Vec<u8>, u64)> {
         let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         self.walk(lasting, |key, print| {
             if part_of(key, DIGEST_PARTS) == part {
@@ -108,13 +110,14 @@ impl RawTable {
 
     /// Calls `see` with the key and fingerprint of every live value that does not expire before
     /// `lasting`. Hidden values are included.
-    fn walk(&self, lasting: u64, mut see: impl FnMut(&[u8], u64)) {
+    fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
+        let lasting = millis_at(lasting);
         for part in self.parts() {
             let mut next = Some(0);
             while let Some(from) = next {
                 next = part.peek(|table| {
                     table.store().walk(from, &mut |key, entry| {
-                        let lasts = entry.expires.is_none_or(|at| at.0 >= lasting);
+                        let lasts = entry.expires.is_none_or(|at| at >= lasting);
                         if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
                             see(key, weighted(part.fragment, print));
                         }

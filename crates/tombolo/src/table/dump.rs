@@ -1,5 +1,6 @@
 //! Another node's copy of a table, read over the link part by part.
 
+use crate::clock::moment;
 use crate::codec::composite;
 use crate::engine::driver::give_way;
 use crate::mesh::link::Link;
@@ -134,7 +135,7 @@ impl RawTable {
                 table: self.name().to_owned(),
             })?;
             records.extend(page.records.into_iter().map(|DumpRecord { key, value, expires }| {
-                let expires = expires.map(|at| at.0);
+                let expires = expires.map(moment);
                 (key.into_vec(), Value::new(value.into(), expires))
             }));
             // The last page has the cursor 0. A cursor that does not advance would repeat pages for

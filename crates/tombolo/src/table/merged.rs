@@ -6,6 +6,7 @@ use crate::shared::SharedTable;
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
+use std::time::SystemTime;
 use tombolo_core::EntryRef;
 
 /// Maximum number of records fetched from a fragment at a time. The first fetches are smaller.
@@ -79,7 +80,7 @@ struct Lane<'t> {
 struct Copied {
     key: Vec<u8>,
     value: Vec<u8>,
-    expires: Option<u64>,
+    expires: Option<SystemTime>,
 }
 
 impl<'t> Lane<'t> {

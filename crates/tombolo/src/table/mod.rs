@@ -15,7 +15,7 @@ pub(crate) mod ordered;
 pub(crate) mod pause;
 mod transact;
 
-use crate::clock::now;
+use crate::clock::{millis_at, moment, now};
 use crate::codec::Codec;
 use crate::engine::Engine;
 use crate::engine::handle::Handle;
@@ -32,8 +32,8 @@ use std::fmt;
 use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tombolo_core::{Change as CoreChange, Declaration, Dot, EntryRef, Kind, Millis, RESERVED};
+use std::time::{Duration, SystemTime};
+use tombolo_core::{Change as CoreChange, Declaration, Dot, EntryRef, Kind, RESERVED};
 use tombolo_store::Kept;
 use tombolo_wire::MAX_RECORD;
 
@@ -53,7 +53,7 @@ pub struct Version(Dot);
 #[derive(Clone)]
 pub struct Value {
     bytes: Bytes,
-    expires: Option<u64>,
+    expires: Option<SystemTime>,
 }
 
 #[derive(Clone)]
@@ -79,13 +79,12 @@ impl fmt::Debug for Value {
 }
 
 impl Value {
-    pub(crate) fn new(bytes: Arc<[u8]>, expires: Option<u64>) -> Value {
+    pub(crate) fn new(bytes: Arc<[u8]>, expires: Option<SystemTime>) -> Value {
         Value { bytes: Bytes::Own(bytes), expires }
     }
 
-    /// Returns the expiry in milliseconds since the Unix epoch. `None` if the value does not
-    /// expire.
-    pub fn expires(&self) -> Option<u64> {
+    /// Returns the expiry. `None` if the value does not expire.
+    pub fn expires(&self) -> Option<SystemTime> {
         self.expires
     }
 }
@@ -110,17 +109,15 @@ pub enum Change {
     Put {
         /// The value.
         value: Vec<u8>,
-        /// Expiry in milliseconds since the Unix epoch. Without one the table's TTL applies, if it
-        /// has any.
-        expires: Option<u64>,
+        /// The expiry. Without one the table's TTL applies, if it has any.
+        expires: Option<SystemTime>,
     },
     /// Change only the expiry. The value and its owner stay (see [`OwnerDown`](crate::OwnerDown)).
     /// Nothing happens if the key holds nothing. With the policies `last_writer_wins` and `newest`,
     /// a concurrent write or delete on another node wins.
     Expire {
-        /// The new expiry, in milliseconds since the Unix epoch. Without one the table's TTL
-        /// counts from now on, if it has any.
-        expires: Option<u64>,
+        /// The new expiry. Without one the table's TTL counts from now on, if it has any.
+        expires: Option<SystemTime>,
     },
     /// Delete the key. Nothing happens if the key holds nothing.
     Delete,
@@ -246,7 +243,7 @@ impl RawTable {
         let kept = self.part(key).get(key)?;
         let EntryRef { value, expires, .. } = kept.entry();
         value?;
-        let expires = expires.map(|at| at.0);
+        let expires = expires.map(moment);
         Some(Value { bytes: Bytes::Kept(kept), expires })
     }
 
@@ -274,8 +271,8 @@ impl RawTable {
     }
 
     /// Writes a value. Readers on this node see it at once; pass the receipt to
-    /// [`RawTable::acknowledged`] to wait for other nodes. `expires` is in milliseconds since the
-    /// Unix epoch; without it the table's TTL applies, if it has any.
+    /// [`RawTable::acknowledged`] to wait for other nodes. Without `expires` the table's TTL
+    /// applies, if it has any.
     ///
     /// # Errors
     ///
@@ -284,11 +281,11 @@ impl RawTable {
         &self,
         key: &[u8],
         value: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<Receipt, WriteError> {
         self.check(key.len() + value.len())?;
         self.must_not_be_bag()?;
-        let change = CoreChange::Put { value, expires: expires.map(Millis), owner: None };
+        let change = CoreChange::Put { value, expires: expires.map(millis_at), owner: None };
         let part = self.part(key);
         let seq = part.write(key, change)?;
         part.mesh.schedule_flush();
@@ -301,7 +298,7 @@ impl RawTable {
     pub(crate) fn put_many(
         &self,
         records: &[(&[u8], &[u8])],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<LastWrites, WriteError> {
         self.must_not_be_bag()?;
         self.write_records(records, expires)
@@ -312,10 +309,10 @@ impl RawTable {
     fn write_records(
         &self,
         records: &[(&[u8], &[u8])],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<LastWrites, WriteError> {
         self.check(records.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0))?;
-        let expires = expires.map(Millis);
+        let expires = expires.map(millis_at);
         let by_part: Vec<(&Arc<SharedTable>, Cow<'_, [_]>)> = match self.parts() {
             [part] => vec![(part, records.into())],
             parts => {
@@ -375,14 +372,14 @@ impl RawTable {
                 Change::Expire { expires } => entry.map(|entry| {
                     held.extend_from_slice(entry.value.unwrap_or_default());
                     let owner = entry.owner();
-                    CoreChange::Renew { value: &held, expires: expires.map(Millis), owner }
+                    CoreChange::Renew { value: &held, expires: expires.map(millis_at), owner }
                 }),
                 Change::Put { value, expires } => {
                     let size = key.len() + value.len();
                     // The closure cannot return an error, so it reports the size through
                     // `too_large`.
                     too_large = (size > MAX_RECORD).then_some(size);
-                    let expires = expires.map(Millis);
+                    let expires = expires.map(millis_at);
                     too_large.is_none().then_some(CoreChange::Put { value, expires, owner: None })
                 }
             };

@@ -2,13 +2,13 @@
 
 use super::Table;
 use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
-use crate::model::atomic::{AtomicError, AtomicOp, AtomicResult};
+use crate::model::atomic::{AtomicError, AtomicOp, AtomicResult, Edit, Expiry};
 use crate::model::receipt::Acked;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tombolo_core::{Edit, Expect, Expiry};
+use tombolo_core::Expect;
 
 /// Error of an atomic operation on a typed table.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use super::Table;
 use super::pending::{Insert, One, Write, write, write_all};
 use super::walk::{Iter, Source};
-use crate::clock::now;
+use crate::clock::cluster_time;
 use crate::codec::Codec;
 use crate::codec::composite;
 use crate::codec::packed::Packed;
@@ -255,7 +255,7 @@ where
     {
         let (key, object) = self.table.codec.record::<K, V, _, _>(key, object).ok()?;
         let expires = self.table.raw.object_expires(&key, &object)?;
-        Some(Duration::from_millis(expires.saturating_sub(now().0)))
+        Some(expires.duration_since(cluster_time()).unwrap_or_default())
     }
 
     /// Iterates over all objects with their keys; the objects of a key follow each other. See

@@ -1,7 +1,6 @@
 //! Batches of typed tables: several writes that readers see together or not at all.
 
 use super::Table;
-use crate::clock::millis_at;
 use crate::codec::{Codec, EncodeError, EncodesAs};
 use crate::model::debug_as;
 use crate::model::receipt::{Ack, AckTimeout, Acked};
@@ -110,7 +109,7 @@ where
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        self.put(key, value, Some(millis_at(expires)))
+        self.put(key, value, Some(expires))
     }
 
     /// Adds a delete to the batch. Nothing is sent for a key that holds nothing when the batch is
@@ -154,7 +153,7 @@ where
         mut self,
         key: &Q,
         value: &W,
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<Batch<K, V>, BatchWriteError>
     where
         Q: Serialize + ?Sized,

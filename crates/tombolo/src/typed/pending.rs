@@ -1,7 +1,7 @@
 //! Writes as futures.
 
 use super::error::InsertError;
-use crate::clock::{millis, millis_at, now};
+use crate::clock::{millis, moment, now};
 use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
 use crate::model::debug_as;
@@ -40,13 +40,12 @@ impl Options {
         Options { ack, timeout, in_time: false, expiry: Expiry::Default }
     }
 
-    /// Returns the expiry of a value that is written now, in milliseconds since the Unix epoch.
-    /// With `None` the table's TTL applies.
-    fn expires(&self) -> Option<u64> {
+    /// Returns the expiry of a value that is written now. With `None` the table's TTL applies.
+    fn expires(&self) -> Option<SystemTime> {
         match self.expiry {
             Expiry::Default => None,
-            Expiry::In(ttl) => Some(now().0.saturating_add(millis(ttl))),
-            Expiry::At(at) => Some(millis_at(at)),
+            Expiry::In(ttl) => Some(moment(now().plus(millis(ttl)))),
+            Expiry::At(at) => Some(at),
         }
     }
 }
@@ -294,7 +293,7 @@ pub(super) fn write<E, R, T>(
     raw: &RawTable,
     options: Options,
     encoded: Result<E, EncodeError>,
-    apply: impl Fn(&RawTable, &E, Option<u64>) -> Applied<R> + Send + Sync + 'static,
+    apply: impl Fn(&RawTable, &E, Option<SystemTime>) -> Applied<R> + Send + Sync + 'static,
     done: impl FnOnce(Acked, R) -> T + Send + 'static,
 ) -> Write<T>
 where
@@ -330,7 +329,7 @@ pub(super) fn write_all(
     options: Options,
     encoded: Result<Packed, EncodeError>,
     size: fn(&RawTable, &[u8], &[u8]) -> usize,
-    apply: fn(&RawTable, &[u8], &[u8], Option<u64>) -> Wrote,
+    apply: fn(&RawTable, &[u8], &[u8], Option<SystemTime>) -> Wrote,
 ) -> Write {
     let apply = move |raw: &RawTable, all: &Packed, expires| {
         // All sizes are checked before the first write, so that a record that is too large leaves

@@ -2,7 +2,7 @@
 
 use super::Table;
 use super::walk::{Decode, Iter, Source};
-use crate::clock::now;
+use crate::clock::cluster_time;
 use crate::codec::Codec;
 use crate::codec::{DecodeError, EncodesAs};
 use crate::table::dump::DumpError;
@@ -84,7 +84,7 @@ where
     {
         let key = self.codec.key::<K, _>(key).ok()?;
         let expires = self.raw.read(&key, |record| record.and_then(|record| record.expires))?;
-        Some(Duration::from_millis(expires.saturating_sub(now().0)))
+        Some(expires.duration_since(cluster_time()).unwrap_or_default())
     }
 
     /// Iterates over all records. See [`Iter`] for the guarantees while others write. Each record

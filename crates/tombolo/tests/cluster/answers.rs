@@ -2,7 +2,7 @@
 
 use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, whole};
 use std::ops::{Bound, ControlFlow};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tombolo::{Ack, Declaration, Kind, Node, NodeEvent};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,18 +36,18 @@ async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     let apart = tables[0].converged();
     assert!(!apart.converged);
     assert_eq!(apart.members.iter().map(|member| member.lacks).collect::<Vec<_>>(), [7, 7]);
-    let digest = tables[0].digest(0);
+    let digest = tables[0].digest(UNIX_EPOCH);
     assert!(digest.at_rest && digest.parts.len() == 256);
-    let other = tables[1].digest(0);
+    let other = tables[1].digest(UNIX_EPOCH);
     let differing: Vec<u32> = (0..256)
         .filter(|part| digest.parts[*part as usize] != other.parts[*part as usize])
         .collect();
     assert!((1..=7).contains(&differing.len()));
-    let keys = |table: &tombolo::raw::RawTable| table.digest_part(differing[0], 0);
+    let keys = |table: &tombolo::raw::RawTable| table.digest_part(differing[0], UNIX_EPOCH);
     assert_ne!(keys(&tables[0]), keys(&tables[1]));
     heal_all(&nodes);
     until("it has converged", || tables.iter().all(|table| table.converged().converged)).await;
-    assert_eq!(tables[0].digest(0), tables[2].digest(0));
+    assert_eq!(tables[0].digest(UNIX_EPOCH), tables[2].digest(UNIX_EPOCH));
 }
 
 #[tokio::test(flavor = "multi_thread")]

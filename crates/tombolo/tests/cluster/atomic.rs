@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::{AtomicOp, AtomicResult, Change, Edit, Expect, Expiry, RawTable, unix_millis};
+use tombolo::raw::{AtomicOp, AtomicResult, Change, Edit, Expect, Expiry, RawTable, cluster_time};
 use tombolo::{Ack, AtomicError, Declaration, OwnerDown, Policy, Refused};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
@@ -226,7 +226,7 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
     run(&tables[2], add("count", 3)).await.unwrap();
     run(&tables[0], put("bob", "of n1", Expect::Absent)).await.unwrap();
     // A change of the expiry alone keeps the owner.
-    let hour = Some(unix_millis() + 3_600_000);
+    let hour = Some(cluster_time() + Duration::from_secs(3_600));
     let expire = |table: &RawTable, key: &[u8]| {
         table.decide(key, |_| (Change::Expire { expires: hour }, ())).unwrap().0.unwrap()
     };

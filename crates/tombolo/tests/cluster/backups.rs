@@ -1,8 +1,9 @@
 //! Backups and restores.
 
 use crate::common::{PATIENCE, content, cut_apart, equal, start, until, value, whole};
+use std::time::Duration;
 use tombolo::backup::{RestoreError, RestoredTable};
-use tombolo::raw::{AtomicOp, Edit, Expect};
+use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
 use tombolo::{Ack, Declaration, Kind, Node, Policy, Versioned};
 
 fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
@@ -34,17 +35,17 @@ fn bag(policy: Policy) -> Declaration {
 async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     let node = start("n1", &[]).await;
     let table = node.create_table("t", Declaration::default()).await.unwrap();
-    let far = tombolo::raw::unix_millis() + 1_000_000;
+    let far = cluster_time() + Duration::from_secs(1_000);
     table.put(b"kept", b"1", None).unwrap();
     table.put(b"changed", b"1", Some(far)).unwrap();
     table.put(b"deleted", b"1", None).unwrap();
-    let soon = tombolo::raw::unix_millis() + 50;
+    let soon = cluster_time() + Duration::from_millis(50);
     table.put(b"expires", b"1", Some(soon)).unwrap();
     let file = file(&node, None);
     table.put(b"changed", b"1", None).unwrap();
     table.delete(b"deleted").unwrap();
     table.put(b"new", b"1", None).unwrap();
-    until("the record has expired", || tombolo::raw::unix_millis() >= soon).await;
+    until("the record has expired", || cluster_time() >= soon).await;
 
     let before = (content(&table), table.fingerprint());
     let dry = restored(&node, &file, true).await;

@@ -1,8 +1,8 @@
 use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, whole};
 use std::time::Duration;
 use tombolo::raw::{
-    AtomicOp, CollectionType, Edit, Expect, Filter, Millis, PartKey, Transaction, TransactionError,
-    unix_millis,
+    AtomicOp, CollectionType, Edit, Expect, Filter, PartKey, Transaction, TransactionError,
+    cluster_time,
 };
 use tombolo::{Ack, Database, DatabaseError, Node, WatchEvent};
 
@@ -67,7 +67,7 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
     let (nodes, [a, b]) = pair().await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
-    let end = unix_millis() + 3_600_000;
+    let end = cluster_time() + Duration::from_secs(3_600);
     a.raw().put(b"k", b"5", Some(end)).unwrap();
     b.map("k").insert("field", "value").await.unwrap();
     heal_all(&nodes);
@@ -76,7 +76,7 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
     until("both are here", || a.raw().collection(b"k").is_some()).await;
     assert_eq!(a.counter("k").add(1).await, Ok(6));
     let increments = a.raw().collection(b"k").unwrap();
-    assert_eq!(increments.expires(), Some(Millis(end)));
+    assert_eq!(increments.expires(), Some(end));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +87,7 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let expire = |database: &Database, after: u64| {
         let expire = |at: &mut Transaction| {
-            let when = at.now() + after;
+            let when = at.now() + Duration::from_millis(after);
             at.set_expiry(b"likes", Some(when))
         };
         database.raw().transact(b"likes", expire).unwrap();
@@ -151,7 +151,7 @@ async fn a_scan_of_collections_may_read_the_table() {
     shop.set("likes").insert("ada").await.unwrap();
     let table = shop.raw();
     let expire = table.transact(b"likes", |at| {
-        let soon = at.now() + 1;
+        let soon = at.now() + Duration::from_millis(1);
         at.set_expiry(b"likes", Some(soon))?;
         Ok::<_, TransactionError>(())
     });

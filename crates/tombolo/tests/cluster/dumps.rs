@@ -4,7 +4,7 @@ use crate::common::{PATIENCE, cluster, content, start, until};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tombolo::raw::{RawTable, Value};
 use tombolo::{Ack, Declaration, DumpError};
 
@@ -28,12 +28,13 @@ async fn another_nodes_copy_is_read_in_parts() {
     let (nodes, tables) = cluster(2).await;
     fill(&tables[0], 5_000, 300).await;
     let large = vec![7; 2 << 20];
-    let receipt = tables[0].put(b"large", &large, Some(u64::MAX)).unwrap();
+    let latest = UNIX_EPOCH + Duration::from_millis(u64::MAX);
+    let receipt = tables[0].put(b"large", &large, Some(latest)).unwrap();
     tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     let dump = tables[1].remote_dump("n1", PATIENCE).await.unwrap();
     assert_eq!(records(&dump), content(&tables[0]));
     let (_, value) = dump.iter().find(|(key, _)| key == b"large").unwrap();
-    assert_eq!((value.expires(), value.len()), (Some(u64::MAX), large.len()));
+    assert_eq!((value.expires(), value.len()), (Some(latest), large.len()));
     let own = tables[0].remote_dump(nodes[0].name(), Duration::ZERO).await.unwrap();
     assert_eq!(records(&own), content(&tables[0]));
 

@@ -5,7 +5,7 @@ use crate::common::{
 };
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tombolo::admin::AlterError;
 use tombolo::conflict::Choice;
 use tombolo::raw::RawTable;
@@ -114,7 +114,7 @@ async fn writers_of_all_nodes_make_one_table() {
         assert_eq!(node.raw_table("x").unwrap().len(), 1_200);
         assert!(node.raw_table("x\u{1}1").is_none());
     }
-    let digests: Vec<_> = tables.iter().map(|table| table.digest(0)).collect();
+    let digests: Vec<_> = tables.iter().map(|table| table.digest(UNIX_EPOCH)).collect();
     assert!(digests[0].at_rest && digests.iter().all(|digest| *digest == digests[0]));
 }
 

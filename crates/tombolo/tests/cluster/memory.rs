@@ -2,8 +2,10 @@
 //! allocated bytes; each has its own limit.
 
 use crate::common::{PATIENCE, builder, cluster, equal, start, until, value};
+use std::time::{Duration, SystemTime};
 use tombolo::raw::{
     AtomicOp, CollectionType, Edit, Expect, Expiry, PartKey, Transaction, TransactionError,
+    cluster_time,
 };
 use tombolo::status::Verdict;
 use tombolo::{Ack, AtomicError, Declaration, Evict, InsertError, Policy, Refused, WriteError};
@@ -81,7 +83,7 @@ async fn a_full_leader_refuses_atomic_operations_that_grow() {
 }
 
 /// Fills a table beyond the limit of the first node, which writes. Returns the number of records.
-async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<u64>) -> (Vec<bool>, u64) {
+async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec<bool>, u64) {
     let (nodes, tables) = cluster(2).await;
     nodes[0].admin().alter("t", Declaration { evict, ..Declaration::default() }).unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration().evict == evict)).await;
@@ -191,8 +193,10 @@ async fn a_plan_does_not_evict_the_collection_that_it_extends() {
 
 #[tokio::test]
 async fn only_records_that_expire_are_evicted_if_that_is_declared() {
-    let far = tombolo::raw::unix_millis() + 10_000_000;
-    let expires = |number: u32| (!number.is_multiple_of(4)).then_some(far + u64::from(number));
+    let far = cluster_time() + Duration::from_secs(10_000);
+    let expires = |number: u32| {
+        (!number.is_multiple_of(4)).then_some(far + Duration::from_millis(number.into()))
+    };
     let (there, evicted) = fill(Evict::VolatileTtl, expires).await;
     assert!(evicted > 1_000, "{evicted}");
     assert!(there.iter().step_by(4).all(|is| *is), "a record without an expiry was evicted");

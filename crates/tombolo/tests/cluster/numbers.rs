@@ -3,7 +3,7 @@
 use crate::common::{PATIENCE, builder, content, until, value};
 use std::time::Duration;
 use tombolo::raw::{
-    AtomicOp, CollectionType, Edit, Expect, Filter, PartKey, RawTable, Transaction, unix_millis,
+    AtomicOp, CollectionType, Edit, Expect, Filter, PartKey, RawTable, Transaction, cluster_time,
 };
 use tombolo::{Ack, Declaration, Node, Policy, WatchEvent};
 
@@ -103,11 +103,11 @@ async fn a_plan_writes_no_member_after_the_end_of_its_collection() {
     let (_node, table) = node_with_numbers().await;
     let fill = |at: &mut Transaction| {
         at.put_part(PartKey::member(CollectionType::Set, b"set", b"member"), b"", None)?;
-        let deadline = at.now() + 1;
+        let deadline = at.now() + Duration::from_millis(1);
         at.set_expiry(b"set", Some(deadline)).map(|()| deadline)
     };
     let (mut plan, deadline) = table.plan(b"set", fill).unwrap();
-    until("the deadline has passed", || unix_millis() > deadline).await;
+    until("the deadline has passed", || cluster_time() > deadline).await;
     plan.step().unwrap();
     assert!(table.collection(b"set").is_none());
 }

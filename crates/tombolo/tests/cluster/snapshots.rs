@@ -3,6 +3,7 @@
 use crate::common::{builder, content, equal, start, tables, until, value, whole};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tombolo::raw::cluster_time;
 use tombolo::{Declaration, Kind, Node, NodeBuilder, NodeEvent, OwnerDown, Policy, StartError};
 
 /// Interval so long that only [`Node::leave`] writes snapshots.
@@ -72,7 +73,7 @@ async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
         }
     }
     let at = |node: &Node, name: &str| node.raw_table(name).unwrap();
-    let far = tombolo::raw::unix_millis() + 1_000_000;
+    let far = cluster_time() + Duration::from_secs(1_000);
     at(&one, names[0]).put(b"a", b"1", Some(far)).unwrap();
     at(&one, names[0]).put(b"gone", b"1", None).unwrap();
     at(&two, names[1]).add(b"k", b"x", None).unwrap();

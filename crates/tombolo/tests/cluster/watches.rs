@@ -4,8 +4,8 @@ use crate::common::{builder, cluster, content, cut_apart, equal, heal_all, start
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tombolo::raw::{Filter, RawTable, Watch};
+use std::time::{Duration, SystemTime};
+use tombolo::raw::{Filter, RawTable, Watch, cluster_time};
 use tombolo::{Cursor, Declaration, Kind, Node, OwnerDown, Range, RangeError, WatchEvent};
 
 /// Builds a copy of a table from the events of a watch.
@@ -95,11 +95,10 @@ async fn a_watcher_sees_the_writes_of_other_nodes() {
     assert_eq!(here.next().await, WatchEvent::Current);
     tables[1].put(b"k", b"1", None).unwrap();
     assert_eq!(here.next().await, insert("k", "1"));
-    let expires = Some(tombolo::raw::unix_millis() + 3_600_000);
+    let expires = Some(cluster_time() + Duration::from_secs(3_600));
     tables[1].put(b"k", b"2", expires).unwrap();
     let key = bytes("k");
     let value = bytes("2");
-    let expires = expires.map(|millis| UNIX_EPOCH + Duration::from_millis(millis));
     assert_eq!(here.next().await, WatchEvent::Update { key, value, expires });
     tables[1].delete(b"k").unwrap();
     let key = bytes("k");
@@ -113,7 +112,7 @@ async fn a_watcher_sees_a_delete_when_an_expired_record_is_swept() {
     let (_nodes, tables) = cluster(1).await;
     let mut here = Follower::new(tables[0].watch(Filter::All));
     here.current().await;
-    tables[0].put(b"k", b"v", Some(tombolo::raw::unix_millis() + 100)).unwrap();
+    tables[0].put(b"k", b"v", Some(cluster_time() + Duration::from_millis(100))).unwrap();
     assert!(matches!(here.next().await, WatchEvent::Insert { .. }));
     let WatchEvent::Delete { expires, .. } = here.next().await else { panic!("no delete") };
     assert!(expires.is_some_and(|at| at < SystemTime::now()), "{expires:?}");
@@ -493,7 +492,7 @@ async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     let table = node.create_table("typing", Declaration::default()).await.unwrap();
     let mut follower = Follower::new(table.watch(Filter::All).with_prompt_expiry());
     assert_eq!(follower.next().await, WatchEvent::Current);
-    let soon = Some(tombolo::raw::unix_millis() + 1_000);
+    let soon = Some(cluster_time() + Duration::from_secs(1));
     table.put(b"ada", b"renewed", soon).unwrap();
     table.put(b"ada", b"renewed", None).unwrap();
     table.put(b"bob", b"typing", soon).unwrap();

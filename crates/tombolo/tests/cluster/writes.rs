@@ -2,7 +2,7 @@ use crate::common::{
     PATIENCE, builder, cluster, equal, start, tables, until, value, while_held, whole,
 };
 use std::time::{Duration, Instant};
-use tombolo::raw::{Change, unix_millis};
+use tombolo::raw::{Change, cluster_time};
 use tombolo::{Ack, Declaration, Node, WriteError};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,11 +132,11 @@ async fn an_expired_record_is_hidden_at_once_everywhere_and_swept_later() {
     let (nodes, tables) = cluster(2).await;
     tables[1].put(b"k", b"old", None).unwrap();
     until("the old value is there", || value(&tables[0], b"k").is_some()).await;
-    let expires = unix_millis() + 2_000;
+    let expires = cluster_time() + Duration::from_secs(2);
     let receipt = tables[0].put(b"k", b"new", Some(expires)).unwrap();
     tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(value(&tables[1], b"k").as_deref(), Some(&b"new"[..]));
-    while unix_millis() < expires {
+    while cluster_time() < expires {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert!(tables.iter().all(|table| value(table, b"k").is_none()), "nothing older shows");

@@ -1,7 +1,5 @@
 //! Changes of a table's records.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,6 +7,7 @@ use tombolo::WatchEvent;
 use tombolo::raw::{PartKey, RawTable};
 
 use crate::collections::value_of;
+use crate::time::millis;
 
 /// One event of `/api/v1/watch`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -89,8 +88,4 @@ impl From<&WatchEvent> for ChangeView {
         };
         ChangeView { change: change.to_owned(), record: Some(record) }
     }
-}
-
-fn millis(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

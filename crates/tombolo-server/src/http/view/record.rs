@@ -1,10 +1,13 @@
 //! Readable form of a table's records.
 
+use std::time::SystemTime;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use tombolo::raw::Collection;
 
 use crate::collections::{to_json, type_name};
+use crate::time::millis;
 
 /// `/api/v1/records`: one page of a search through a table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -45,7 +48,7 @@ impl RecordView {
         id: &[u8],
         key: &[u8],
         value: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
         most: usize,
     ) -> RecordView {
         let shown = &value[..value.len().min(most)];
@@ -56,7 +59,7 @@ impl RecordView {
             value: String::from_utf8_lossy(shown).into_owned(),
             value_base64: BASE64_STANDARD.encode(shown),
             bytes: value.len(),
-            expires,
+            expires: expires.map(millis),
             collection: None,
         }
     }
@@ -65,7 +68,7 @@ impl RecordView {
     pub(in crate::http) fn of_collection(found: &Collection, most: usize) -> Option<RecordView> {
         let members = found.members()?;
         let (json, left) = to_json(members, most);
-        let expires = found.expires().map(|at| at.0);
+        let expires = found.expires();
         let view = RecordView::new(found.key(), found.key(), json.as_bytes(), expires, json.len());
         let name = type_name(members.of()).to_owned();
         // Count one byte for each omitted member, as a lower bound of the full size.

@@ -19,9 +19,10 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::{Duration, SystemTime},
 };
 
-use tombolo::raw::{RawTable, unix_millis};
+use tombolo::raw::{RawTable, cluster_time};
 use tombolo::{Declaration, Node, Receipt};
 
 use crate::databases::{DEFAULT_TABLE, USERS};
@@ -46,12 +47,12 @@ const IN_USE: &str = "in use";
 
 /// Last word in the record of a deleted user, which keeps the id.
 const DELETED: &str = " deleted";
-/// Milliseconds for which the record of a deleted user is kept: 90 days.
-const DELETED_FOR: u64 = 90 * 24 * 3_600_000;
+/// Time for which the record of a deleted user is kept: 90 days.
+const DELETED_FOR: Duration = Duration::from_secs(90 * 24 * 3_600);
 
 /// A write to the users' table.
 enum Write {
-    Put { key: String, text: Vec<u8>, expires: Option<u64> },
+    Put { key: String, text: Vec<u8>, expires: Option<SystemTime> },
     Delete { key: String },
 }
 
@@ -294,7 +295,7 @@ impl Users {
             // The record masks a copy from the ACL file, for as long as there is one.
             let is_copied =
                 copies.contains_key(name) || known.records.contains_key(&format!("{COPIED}{name}"));
-            let expires = (!is_copied).then(|| unix_millis() + DELETED_FOR);
+            let expires = (!is_copied).then(|| cluster_time() + DELETED_FOR);
             let text = format!("{ID}{}{DELETED}", old.id).into();
             writes.push(Write::Put { key: name.clone(), text, expires });
         }

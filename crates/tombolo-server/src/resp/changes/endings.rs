@@ -3,10 +3,10 @@
 //! The table reports only changes of single records. Clients expect one `del` or `expired` event
 //! for the whole key.
 
-use std::{collections::HashSet, sync::Arc, time::SystemTime};
+use std::{collections::HashSet, sync::Arc};
 
 use tombolo::WatchEvent;
-use tombolo::raw::{Collection, Lifetime, Millis, PartKey, RawTable, Role, unix_millis};
+use tombolo::raw::{Lifetime, PartKey, RawTable, Role, cluster_time};
 
 use super::notices::{self, EXPIRED, Name};
 
@@ -36,10 +36,11 @@ impl Endings {
             // A counter that was set and then incremented has two expiries. Report only that of its
             // increments.
             let has_increments = || {
-                current(table, key)
-                    .is_some_and(|it| it.lifetime().is_some() && it.remains().next().is_some())
+                table
+                    .stored_collection(key)
+                    .is_some_and(|it| it.has_lifetime() && it.remains().next().is_some())
             };
-            let is_over = role.is_none() && expires.is_some_and(|at| at <= SystemTime::now());
+            let is_over = role.is_none() && expires.is_some_and(|at| at <= cluster_time());
             if self.expired.contains(key) || is_over && has_increments() {
                 return &[];
             }
@@ -68,12 +69,13 @@ impl Endings {
         let (WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) = event else {
             return &[];
         };
-        let has_remains = || current(table, key).is_some_and(|it| it.remains().next().is_some());
+        let has_remains =
+            || table.stored_collection(key).is_some_and(|it| it.remains().next().is_some());
         match Lifetime::parse(value) {
-            Some(lifetime) if lifetime.deadline != Lifetime::NEVER => &[(b'g', "expire")],
+            Some(Lifetime::Until(_)) => &[(b'g', "expire")],
             // The lifetime of a deleted collection ends too. Report an expiry only if records
             // remain.
-            Some(lifetime) if lifetime.has_ended() && has_remains() => {
+            Some(Lifetime::Ended) if has_remains() => {
                 self.expired.insert(Arc::clone(key));
                 EXPIRED
             }
@@ -87,8 +89,4 @@ impl Endings {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
         (table.collection(&key).is_none() && table.version(&key).is_none()).then_some(key)
     }
-}
-
-fn current(table: &RawTable, key: &[u8]) -> Option<Arc<Collection>> {
-    table.collections().get(key, || Millis(unix_millis()))
 }

@@ -1,11 +1,8 @@
 //! Keyspace notifications: messages on channels that name a key or an event.
 
-use std::{
-    sync::atomic::{AtomicU16, Ordering},
-    time::SystemTime,
-};
+use std::sync::atomic::{AtomicU16, Ordering};
 
-use tombolo::raw::{CollectionType, PartKey, Place, RawTable, Role, Sum};
+use tombolo::raw::{CollectionType, PartKey, Place, RawTable, Role, Sum, cluster_time};
 use tombolo::{Kind, Node, WatchEvent};
 
 /// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
@@ -163,7 +160,7 @@ pub(super) fn names(kind: Kind, event: &WatchEvent) -> &'static [Name] {
     let is_bag = kind == Kind::Bag;
     match event {
         // A delete carries no reason, so a record that is past its expiry counts as expired.
-        WatchEvent::Delete { expires: Some(at), .. } if *at <= SystemTime::now() => EXPIRED,
+        WatchEvent::Delete { expires: Some(at), .. } if *at <= cluster_time() => EXPIRED,
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if is_bag => &[(b's', "srem")],
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,
         _ if is_bag => &[(b's', "sadd")],

@@ -1,8 +1,9 @@
 //! Number and expiry of a table's keys, for DBSIZE and INFO.
 
-use tombolo::raw::{RawTable, unix_millis};
+use tombolo::raw::RawTable;
 
 use super::keyspace;
+use crate::time::{millis, unix_millis};
 
 /// Number of keys up to which a census is exact.
 const COUNTED: usize = 4096;
@@ -42,7 +43,7 @@ impl Census {
                 sample.keys += 1;
                 if let Some(at) = found.expires {
                     sample.expires += 1;
-                    left += at.saturating_sub(now);
+                    left += millis(at).saturating_sub(now);
                 }
             });
             if cursor == 0 || sample.keys >= COUNTED {

@@ -1,6 +1,8 @@
 //! DUMP and RESTORE: values in the format of Redis's data files, to move them between servers.
 
-use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Millis, Transaction, unix_millis};
+use std::time::SystemTime;
+
+use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Transaction, cluster_time};
 
 use super::{
     super::{
@@ -16,6 +18,7 @@ use super::{
     records::Records,
     types::{self, content, generic::is_there},
 };
+use crate::time::{millis, moment};
 
 pub(crate) fn dump(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     match session.table.get(args.at(1)) {
@@ -49,14 +52,14 @@ pub(crate) fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     if !options.replace && session.table.read(key, |found| found.is_some()) {
         return Err(Failure::other(atomic::TAKEN));
     }
-    let expires = options.expiry(args.at(2), unix_millis())?;
+    let expires = options.expiry(args.at(2), cluster_time())?;
     let Content::String(value) = decode(args.at(3))? else { return Err(Failure::WrongType) };
     if options.replace {
         session.put(key, &value, expires)?;
         reply.ok();
         return Ok(Flow::Next);
     }
-    let expiry = expires.map_or(Expiry::Default, |at| Expiry::At(Millis(at)));
+    let expiry = expires.map_or(Expiry::Default, Expiry::At);
     let edit = Edit::Put { value: value.into(), expiry };
     let op = AtomicOp { key: key.to_vec(), expect: Expect::Absent, edit, tell_previous: false };
     atomic::run(session, AtomicOperation { op, answer: Answer::Free }, reply)
@@ -93,12 +96,12 @@ struct Options {
 
 impl Options {
     /// The time at which the value expires, if it does.
-    fn expiry(&self, ttl: &[u8], now: u64) -> Result<Option<u64>, Failure> {
+    fn expiry(&self, ttl: &[u8], now: SystemTime) -> Result<Option<SystemTime>, Failure> {
         let ttl = parse_i64(ttl).ok_or(Failure::NotInteger)?;
         let ttl = u64::try_from(ttl)
             .map_err(|_| Failure::other("ERR Invalid TTL value, must be >= 0"))?;
-        let expires = if self.is_moment { ttl } else { now.saturating_add(ttl) };
-        Ok((ttl > 0).then_some(expires))
+        let expires = if self.is_moment { ttl } else { millis(now).saturating_add(ttl) };
+        Ok((ttl > 0).then(|| moment(expires)))
     }
 
     fn parse(args: Args<'_>) -> Result<Options, Failure> {

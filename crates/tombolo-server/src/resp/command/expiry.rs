@@ -1,5 +1,7 @@
 //! Expiry of keys: EXPIRE, TTL, their variants, and PERSIST.
 
+use std::time::SystemTime;
+
 use tombolo::raw::Change;
 
 use super::{
@@ -7,6 +9,7 @@ use super::{
     CommandResult, Flow,
     records::Records,
 };
+use crate::time::{millis, moment};
 
 /// Unit and base of an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,20 +36,23 @@ impl Expiry {
         words.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
     }
 
-    /// Converts `time` to Unix milliseconds. Refuses times of 0 and below, as SET does.
+    /// Converts `time` to a point in time. Refuses times of 0 and below, as SET does.
     pub(crate) fn positive(
         self,
         time: &[u8],
-        now: u64,
+        now: SystemTime,
         command: &'static str,
-    ) -> Result<u64, Failure> {
+    ) -> Result<SystemTime, Failure> {
         let time = parse_i64(time).ok_or(Failure::NotInteger)?;
         let when = if time > 0 { self.resolve(time, now) } else { None };
-        when.and_then(|when| u64::try_from(when).ok()).ok_or(Failure::ExpireTime(command))
+        when.and_then(|when| u64::try_from(when).ok())
+            .map(moment)
+            .ok_or(Failure::ExpireTime(command))
     }
 
-    pub(crate) fn resolve(self, time: i64, now: u64) -> Option<i64> {
-        let base = i64::try_from(now).ok()?;
+    /// Converts `time` to Unix milliseconds, which may be negative. `None` if they overflow.
+    pub(crate) fn resolve(self, time: i64, now: SystemTime) -> Option<i64> {
+        let base = i64::try_from(millis(now)).ok()?;
         match self {
             Expiry::Seconds => time.checked_mul(1000)?.checked_add(base),
             Expiry::Millis => time.checked_add(base),
@@ -93,7 +99,8 @@ impl Conditions {
 
     /// Tests the conditions against the present expiry. A key without expiry counts as infinitely
     /// late.
-    pub(crate) fn hold(self, when: i64, current: Option<u64>) -> bool {
+    pub(crate) fn hold(self, when: i64, current: Option<SystemTime>) -> bool {
+        let current = current.map(millis);
         // Compare in 128 bits: `when` may be negative, and the current expiry may not fit into an
         // `i64`.
         let later = current.is_some_and(|current| i128::from(when) > i128::from(current));
@@ -151,7 +158,7 @@ fn change_expiry(
     // Read and change in one step, so that no other write comes between the test and the change.
     let done = records.decide(args.at(1), |found| match found {
         Some(record) if conditions.hold(when, record.expires) => {
-            let change = match u64::try_from(when) {
+            let change = match u64::try_from(when).map(moment) {
                 Ok(when) if when > now => Change::Expire { expires: Some(when) },
                 // As in Redis, an expiry in the past deletes the key at once.
                 _ => Change::Delete,
@@ -178,12 +185,12 @@ pub(crate) fn persist(
 }
 
 pub(crate) fn ttl(records: &mut impl Records, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let now = records.now();
+    let now = millis(records.now());
     tell_expiry(records, args, reply, |when| round_to_seconds(when.saturating_sub(now)))
 }
 
 pub(crate) fn pttl(records: &mut impl Records, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let now = records.now();
+    let now = millis(records.now());
     tell_expiry(records, args, reply, |when| when.saturating_sub(now))
 }
 
@@ -214,7 +221,7 @@ fn tell_expiry(
         // Redis replies -2 for a missing key, and -1 for a key without expiry.
         None => -2,
         Some(None) => -1,
-        Some(Some(when)) => i64::try_from(express(when)).unwrap_or(i64::MAX),
+        Some(Some(when)) => i64::try_from(express(millis(when))).unwrap_or(i64::MAX),
     });
     Ok(Flow::Next)
 }
@@ -228,6 +235,7 @@ pub(crate) fn round_to_seconds(millis: u64) -> u64 {
 mod tests {
     use super::{Conditions, Expiry};
     use crate::resp::{command::tests::with_args, failure::Failure};
+    use crate::time::moment;
 
     fn parse(line: &str) -> Result<Conditions, Failure> {
         with_args(line, |args| Conditions::parse(args.from(3)))
@@ -250,7 +258,7 @@ mod tests {
         ];
         for (words, current, expected) in cases {
             let conditions = parse(&format!("expire k 10 {words}")).unwrap();
-            assert_eq!(conditions.hold(10, current), expected, "{words} {current:?}");
+            assert_eq!(conditions.hold(10, current.map(moment)), expected, "{words} {current:?}");
         }
     }
 
@@ -270,10 +278,10 @@ mod tests {
 
     #[test]
     fn overflowing_times_are_refused() {
-        assert_eq!(Expiry::Seconds.resolve(i64::MAX / 1000, 1_000), None);
-        assert_eq!(Expiry::Seconds.resolve(i64::MIN, 1_000), None);
-        assert_eq!(Expiry::Millis.resolve(i64::MAX, 1), None);
-        assert_eq!(Expiry::Seconds.resolve(-3, 1_000), Some(-2_000));
-        assert_eq!(Expiry::UnixMillis.resolve(i64::MAX, 1), Some(i64::MAX));
+        assert_eq!(Expiry::Seconds.resolve(i64::MAX / 1000, moment(1_000)), None);
+        assert_eq!(Expiry::Seconds.resolve(i64::MIN, moment(1_000)), None);
+        assert_eq!(Expiry::Millis.resolve(i64::MAX, moment(1)), None);
+        assert_eq!(Expiry::Seconds.resolve(-3, moment(1_000)), Some(-2_000));
+        assert_eq!(Expiry::UnixMillis.resolve(i64::MAX, moment(1)), Some(i64::MAX));
     }
 }

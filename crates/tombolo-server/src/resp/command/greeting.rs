@@ -8,6 +8,7 @@ use std::{
 use tombolo::raw::{RawTable, Transaction};
 
 use crate::resp::acl::DEFAULT_USER;
+use crate::time::millis;
 
 use super::{
     super::{
@@ -66,7 +67,7 @@ pub(crate) fn time_inside(
     _: Args<'_>,
     reply: &mut Reply,
 ) -> CommandResult {
-    let now = transaction.now();
+    let now = millis(transaction.now());
     reply.array(2);
     reply.text(&(now / 1000).to_string());
     reply.text(&(now % 1000 * 1000).to_string());

@@ -19,6 +19,7 @@ use super::{
     CommandResult, Flow,
     census::Census,
 };
+use crate::time::unix_millis;
 
 type Section = fn(&Shared, &mut String) -> fmt::Result;
 
@@ -83,7 +84,7 @@ fn server(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "process_id:{}\r\n", process::id())?;
     write!(text, "run_id:{}\r\n", shared.run_id)?;
     write!(text, "tcp_port:{}\r\n", shared.port)?;
-    write!(text, "server_time_usec:{}\r\n", tombolo::raw::unix_millis() * 1000)?;
+    write!(text, "server_time_usec:{}\r\n", unix_millis() * 1000)?;
     write!(text, "uptime_in_seconds:{uptime}\r\n")?;
     write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)
 }

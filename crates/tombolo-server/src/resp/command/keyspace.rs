@@ -1,5 +1,7 @@
 //! Scanning, counting and sampling the keys of a table, whatever their type.
 
+use std::time::SystemTime;
+
 use tombolo::raw::{Collection, RESERVED, RawTable, Transaction};
 
 use crate::collections::type_name;
@@ -13,7 +15,7 @@ pub(crate) struct Found<'a> {
     pub(crate) key: &'a [u8],
     /// Redis's name for the type.
     pub(crate) kind: &'static str,
-    pub(crate) expires: Option<u64>,
+    pub(crate) expires: Option<SystemTime>,
 }
 
 /// Records whose keys can be scanned: a table, or a transaction on one.
@@ -23,7 +25,7 @@ pub(crate) trait Keys {
         &mut self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&[u8], Option<u64>),
+        see: &mut dyn FnMut(&[u8], Option<SystemTime>),
     ) -> u64;
 
     /// Continues a scan of the collections.
@@ -35,7 +37,7 @@ impl Keys for &RawTable {
         &mut self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&[u8], Option<u64>),
+        see: &mut dyn FnMut(&[u8], Option<SystemTime>),
     ) -> u64 {
         // In a table without collections, an ordinary key may begin with the reserved prefix.
         let has_members = self.takes_collections();
@@ -56,7 +58,7 @@ impl Keys for &mut Transaction {
         &mut self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&[u8], Option<u64>),
+        see: &mut dyn FnMut(&[u8], Option<SystemTime>),
     ) -> u64 {
         self.scan(cursor, count, |key| {
             // A transaction's scan also yields the records of collection members, so filter them
@@ -103,7 +105,7 @@ pub(crate) fn scan(
     }
     let next = keys.scan_members(members, count, &mut |found| {
         let kind = found.members().map_or("none", |members| type_name(members.of()));
-        see(Found { key: found.key(), kind, expires: found.expires().map(|at| at.0) });
+        see(Found { key: found.key(), kind, expires: found.expires() });
     });
     if next == 0 { 0 } else { next << 1 | 1 }
 }

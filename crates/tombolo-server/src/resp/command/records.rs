@@ -1,10 +1,12 @@
 //! The records that a command works on. A command that is written against [`Records`] runs on a
 //! table, and in transactions and scripts, by the same rules.
 
+use std::time::SystemTime;
+
 use tombolo::Kind;
 use tombolo::raw::{
     AtomicResult, BatchError, Change, RawRecord, Renamed, Transaction, TransactionError,
-    unix_millis,
+    cluster_time,
 };
 
 use super::{
@@ -16,9 +18,8 @@ use super::{
 
 /// Records of the selected table, or of a transaction on it.
 pub(crate) trait Records {
-    /// Returns the time in milliseconds since the Unix epoch. Within a transaction the time is
-    /// frozen.
-    fn now(&self) -> u64;
+    /// Returns the cluster time. Within a transaction the time is frozen.
+    fn now(&self) -> SystemTime;
 
     /// Calls `look` with the record of a key.
     fn read<R>(
@@ -33,7 +34,8 @@ pub(crate) trait Records {
     /// Calls `see` with the value of a key, or in a bag with each object of the key.
     fn each_value(&mut self, key: &[u8], see: impl FnMut(&[u8])) -> Result<(), Failure>;
 
-    fn put(&mut self, key: &[u8], value: &[u8], expires: Option<u64>) -> Result<(), Failure>;
+    fn put(&mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>)
+    -> Result<(), Failure>;
 
     /// Writes the pairs of keys and values from the second word on, so that readers see all of them
     /// together.
@@ -63,8 +65,8 @@ pub(crate) trait Records {
 }
 
 impl Records for Session {
-    fn now(&self) -> u64 {
-        unix_millis()
+    fn now(&self) -> SystemTime {
+        cluster_time()
     }
 
     #[inline]
@@ -92,7 +94,12 @@ impl Records for Session {
     }
 
     #[inline]
-    fn put(&mut self, key: &[u8], value: &[u8], expires: Option<u64>) -> Result<(), Failure> {
+    fn put(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<(), Failure> {
         let receipt = self.table.put(key, value, expires)?;
         self.wrote(receipt);
         Ok(())
@@ -156,7 +163,7 @@ impl Records for Session {
 }
 
 impl Records for Transaction {
-    fn now(&self) -> u64 {
+    fn now(&self) -> SystemTime {
         Transaction::now(self)
     }
 
@@ -177,7 +184,12 @@ impl Records for Transaction {
         Records::read(self, key, |found| found.iter().for_each(|it| see(it.value)))
     }
 
-    fn put(&mut self, key: &[u8], value: &[u8], expires: Option<u64>) -> Result<(), Failure> {
+    fn put(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<(), Failure> {
         Ok(Transaction::put(self, key, value, expires)?)
     }
 

@@ -1,6 +1,6 @@
 //! RENAME, RENAMENX and COPY.
 
-use tombolo::raw::{BatchError, Expect, Expiry, Millis};
+use tombolo::raw::{BatchError, Expect, Expiry};
 
 use super::{
     super::{failure::Failure, parser::Args, reply::Reply},
@@ -54,7 +54,7 @@ pub(crate) fn copy(records: &mut impl Records, args: Args<'_>, reply: &mut Reply
         reply.integer(0);
         return Ok(Flow::Next);
     };
-    let expiry = expires.map_or(Expiry::Default, |at| Expiry::At(Millis(at)));
+    let expiry = expires.map_or(Expiry::Default, Expiry::At);
     // Without REPLACE the destination must be absent, which only the leader can guarantee.
     let op = atomic::put(args.at(2), &value, expect, expiry);
     records.execute(AtomicOperation { op, answer: Answer::Whether }, reply)

@@ -2,10 +2,10 @@
 //!
 //! Scripts are stored in a replicated table under their SHA1, so that every node knows them.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use tombolo::Declaration;
-use tombolo::raw::{RawTable, Transaction, Value, unix_millis};
+use tombolo::raw::{RawTable, Transaction, Value, cluster_time};
 
 use super::{
     super::{
@@ -73,7 +73,7 @@ impl Shared {
     async fn keep_script(
         &self,
         source: &[u8],
-        expires: Option<u64>,
+        expires: Option<SystemTime>,
     ) -> Result<(RawTable, Option<tombolo::Receipt>), Failure> {
         let table = declare(&self.node, SCRIPTS, Declaration::default(), PATIENCE).await?;
         let sha1 = lua::sha1_of(source);
@@ -89,17 +89,16 @@ impl Shared {
 
     /// Keeps a script that came with EVAL, so that a client can use EVALSHA the next time.
     async fn note_use(&self, source: &[u8]) {
-        let now = unix_millis();
-        let kept = KEPT.as_millis() as u64;
+        let now = cluster_time();
         let is_fresh = self
             .script(lua::sha1_of(source).as_bytes())
             // Renew only after half of the lifetime: a write per call would cost more than most
             // scripts.
-            .is_some_and(|known| known.expires().is_none_or(|expires| expires > now + kept / 2));
+            .is_some_and(|known| known.expires().is_none_or(|expires| expires > now + KEPT / 2));
         if !is_fresh {
             // Ignore a failure: EVALSHA is then refused, and clients fall back to sending the whole
             // script.
-            let _ = self.keep_script(source, Some(now + kept)).await;
+            let _ = self.keep_script(source, Some(now + KEPT)).await;
         }
     }
 }

@@ -1,6 +1,8 @@
 //! SET, SETEX, PSETEX and MSET.
 
-use tombolo::raw::{AtomicOp, Expect, Millis, unix_millis};
+use std::time::SystemTime;
+
+use tombolo::raw::{AtomicOp, Expect, cluster_time};
 
 use super::{
     super::{failure::Failure, parser::Args, reply::Reply},
@@ -27,11 +29,11 @@ pub(super) struct Options<'a> {
     /// Reply with the previous value.
     pub(super) get: bool,
     pub(super) keep_ttl: bool,
-    pub(super) expires: Option<u64>,
+    pub(super) expires: Option<SystemTime>,
 }
 
 impl<'a> Options<'a> {
-    pub(super) fn parse(args: Args<'a>, now: u64) -> Result<Options<'a>, Failure> {
+    pub(super) fn parse(args: Args<'a>, now: SystemTime) -> Result<Options<'a>, Failure> {
         let mut options = Options::default();
         let mut expiry = None;
         let mut words = args.from(3);
@@ -84,7 +86,7 @@ impl<'a> Options<'a> {
             Condition::IfEqual(value) => Expect::Value(value.into()),
         };
         let expiry = match self.expires {
-            Some(at) => tombolo::raw::Expiry::At(Millis(at)),
+            Some(at) => tombolo::raw::Expiry::At(at),
             None if self.keep_ttl => tombolo::raw::Expiry::Keep,
             // Without an expiry option, SET discards the expiry of the old value.
             None => tombolo::raw::Expiry::Default,
@@ -96,7 +98,7 @@ impl<'a> Options<'a> {
 
 /// Parses a SET whose outcome depends on the present record. Refuses any other.
 pub(crate) fn conditional(args: Args<'_>) -> Result<AtomicOperation, Failure> {
-    let options = Options::parse(args, unix_millis())?;
+    let options = Options::parse(args, cluster_time())?;
     // A plain SET needs no leader, so it must not join a group of atomic operations.
     let conditional = options.look_first().then(|| options.to_atomic(args.at(1), args.at(2)));
     conditional.ok_or(Failure::Syntax)
@@ -161,26 +163,28 @@ pub(crate) fn mset(records: &mut impl Records, args: Args<'_>, reply: &mut Reply
 mod tests {
     use super::{Condition, Options};
     use crate::resp::command::tests::with_args;
+    use crate::time::moment;
 
     /// Parses the options of a command, and passes them to `check`.
     fn parsed<T>(line: &str, check: impl FnOnce(Options<'_>) -> T) -> T {
-        with_args(line, |args| check(Options::parse(args, 1_000).unwrap()))
+        with_args(line, |args| check(Options::parse(args, moment(1_000)).unwrap()))
     }
 
     fn refusal(line: &str) -> String {
-        with_args(line, |args| Options::parse(args, 1_000).unwrap_err().to_string())
+        with_args(line, |args| Options::parse(args, moment(1_000)).unwrap_err().to_string())
     }
 
     #[test]
     fn options_in_any_order_and_case() {
         let condition = Condition::IfAbsent;
-        let expected = Options { condition, get: true, keep_ttl: false, expires: Some(11_000) };
+        let expected =
+            Options { condition, get: true, keep_ttl: false, expires: Some(moment(11_000)) };
         parsed("set k v get Ex 10 nx", |options| assert_eq!(options, expected));
         let expires = |line| parsed(line, |options| options.expires);
-        assert_eq!(expires("set k v px 5"), Some(1_005));
-        assert_eq!(expires("set k v exat 5"), Some(5_000));
-        assert_eq!(expires("set k v pxat 5"), Some(5));
-        assert_eq!(expires("set k v px 5 px 6"), Some(1_006));
+        assert_eq!(expires("set k v px 5"), Some(moment(1_005)));
+        assert_eq!(expires("set k v exat 5"), Some(moment(5_000)));
+        assert_eq!(expires("set k v pxat 5"), Some(moment(5)));
+        assert_eq!(expires("set k v px 5 px 6"), Some(moment(1_006)));
         assert!(parsed("set k v keepttl xx", |options| options.keep_ttl));
         parsed("set k v ifeq old", |options| {
             assert_eq!(options.condition, Condition::IfEqual(b"old"));

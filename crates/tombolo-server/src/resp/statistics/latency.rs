@@ -9,9 +9,8 @@ use std::{
     time::Duration,
 };
 
-use tombolo::raw::unix_millis;
-
 use super::lock;
+use crate::time::unix_millis;
 
 /// Number of per-second samples that are kept of each event, as in Redis.
 const SAMPLES: usize = 160;

@@ -9,9 +9,8 @@ use std::{
     time::Duration,
 };
 
-use tombolo::raw::unix_millis;
-
 use super::{super::parser::Args, lock};
+use crate::time::unix_millis;
 
 /// Maximum number of words kept per command. `WORD_BYTES` limits the bytes kept of each.
 const WORDS: usize = 32;

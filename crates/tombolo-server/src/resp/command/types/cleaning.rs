@@ -11,9 +11,7 @@ use std::{
 };
 
 use tokio::task::yield_now;
-use tombolo::raw::{
-    Collection, CollectionType, Millis, PartKey, RawTable, Transaction, unix_millis,
-};
+use tombolo::raw::{Collection, CollectionType, PartKey, RawTable, Transaction, cluster_time};
 
 use super::super::super::{failure::Failure, shared::Shared};
 use super::deleting::STEP;
@@ -27,9 +25,9 @@ const SEARCHED: usize = 4_096;
 /// The list of tables is reused for one more round per this many tables. So thousands of idle
 /// tables do not cost time in every round.
 const LISTED: usize = 256;
-/// Largest difference between two clocks, in milliseconds. The end of a collection is written that
-/// much later, so that a node with a fast clock does not decide for all.
-const MAX_DRIFT: u64 = 1_000;
+/// Largest difference between two clocks. The end of a collection is written that much later, so
+/// that a node with a fast clock does not decide for all.
+const MAX_DRIFT: Duration = Duration::from_secs(1);
 
 /// Cleans all tables for as long as the server runs.
 pub(crate) async fn run(shared: Arc<Shared>) {
@@ -61,7 +59,7 @@ async fn clean_all(tables: &[RawTable], cursors: &mut BTreeMap<String, u64>) {
 
 /// Cleans some keys of a table. Returns the number of those that have changed.
 async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
-    let ended = table.collections().due(Millis(unix_millis() - MAX_DRIFT), MOST_ENDED);
+    let ended = table.collections().due(cluster_time() - MAX_DRIFT, MOST_ENDED);
     // Keep only the keys: clients may change a collection before it is processed.
     let mut keys: BTreeSet<Vec<u8>> = ended.into_iter().map(|it| it.key().to_vec()).collect();
     *cursor = table.collections().scan(*cursor, SEARCHED, |it| {
@@ -78,7 +76,7 @@ async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
     let mut changed = 0;
     for key in &keys {
         let mut has_changed = false;
-        let is_ending = current(table, key).is_some_and(|found| found.expires().is_some());
+        let is_ending = table.stored_collection(key).is_some_and(|found| found.expires().is_some());
         // A table that does not take writes now is cleaned later.
         while end_some(table, key).unwrap_or(false) {
             has_changed = true;
@@ -96,10 +94,6 @@ async fn clean(table: &RawTable, cursor: &mut u64) -> usize {
     changed
 }
 
-fn current(table: &RawTable, key: &[u8]) -> Option<Arc<Collection>> {
-    table.collections().get(key, || Millis(unix_millis()))
-}
-
 fn is_stable(table: &RawTable, part: PartKey<'_>) -> bool {
     table.is_stable_everywhere(&part.to_bytes())
 }
@@ -107,8 +101,8 @@ fn is_stable(table: &RawTable, part: PartKey<'_>) -> bool {
 /// Does one step of removing a collection: marks it as ended, or deletes some leftover records.
 /// Returns true if anything was written.
 fn end_some(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
-    let Some(seen) = current(table, key) else { return Ok(false) };
-    let ending = seen.lifetime().filter(|_| seen.expires().is_some());
+    let Some(seen) = table.stored_collection(key) else { return Ok(false) };
+    let ending = seen.expires();
     let remains = || seen.remains().take(STEP);
     let mut needed = remains().chain([PartKey::lifetime(key)]);
     if ending.is_none() && !needed.all(|part| is_stable(table, part)) {
@@ -120,16 +114,14 @@ fn end_some(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
             return Ok(());
         }
         match ending {
-            Some(lifetime) if lifetime.deadline.0 + MAX_DRIFT <= at.now() => {
-                at.put_part(PartKey::lifetime(key), &lifetime.ended().to_bytes(), None)?;
-            }
+            Some(deadline) if deadline <= at.now() - MAX_DRIFT => at.end_lifetime(key)?,
             Some(_) => {}
             None => {
                 // Member names may be long, so the deletes may exceed the size limit of one batch.
                 at.allow_batches();
                 remains().try_for_each(|part| at.remove_part(part, None))?;
                 // The record of the lifetime hides the remaining members. So it is deleted last.
-                if seen.lifetime().is_some() && remains().next().is_none() {
+                if seen.has_lifetime() && remains().next().is_none() {
                     at.remove_part(PartKey::lifetime(key), None)?;
                 }
             }
@@ -143,7 +135,7 @@ fn end_some(table: &RawTable, key: &[u8]) -> Result<bool, Failure> {
 /// type.
 async fn drop_losers(table: &RawTable, key: &[u8]) -> Result<(), Failure> {
     let has_string = table.read(key, |found| found.is_some());
-    let seen = current(table, key).filter(|it| has_losers(it, has_string));
+    let seen = table.stored_collection(key).filter(|it| has_losers(it, has_string));
     let Some(seen) = seen.filter(|_| table.is_stable_everywhere(key)) else { return Ok(()) };
     // Drop nothing until every node has all records: a record still in transit could change which
     // type is shown.

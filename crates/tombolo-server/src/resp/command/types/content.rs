@@ -1,6 +1,8 @@
 //! The content of a key as one value: to dump it, and to write it elsewhere.
 
-use tombolo::raw::{CollectionType, Members, Millis, PartKey, RawRecord, Transaction};
+use std::time::SystemTime;
+
+use tombolo::raw::{CollectionType, Members, PartKey, RawRecord, Transaction};
 
 use super::super::super::{
     failure::Failure,
@@ -11,12 +13,13 @@ use super::{
     lists::{End, push},
     sorted_ranges::store,
 };
+use crate::time::{millis, moment};
 
 /// Returns what a key holds, and its expiry.
 pub(crate) fn read(
     at: &mut Transaction,
     key: &[u8],
-) -> Result<Option<(Content, Option<u64>)>, Failure> {
+) -> Result<Option<(Content, Option<SystemTime>)>, Failure> {
     let Some(found) = shown(at, key)? else {
         let value = |found: Option<RawRecord<'_>>| found.map(|it| (it.value.to_vec(), it.expires));
         let found = at.read(key, value)?;
@@ -31,18 +34,18 @@ pub(crate) fn read(
             Content::SortedSet(all.map(|it| (it.name().to_vec(), it.score())).collect())
         }
         CollectionType::Hash => {
-            let now = Millis(at.now());
+            let now = at.now();
             let fields = all.filter(|field| field.is_visible(now)).map(|field| Field {
                 name: field.name().to_vec(),
                 value: field.value().to_vec(),
-                expires: field.expires().map(|at| at.0),
+                expires: field.expires().map(millis),
             });
             Content::Hash(fields.collect())
         }
         CollectionType::Counter => return Ok(None),
     };
     // All fields of a hash may have expired individually, which leaves the content empty.
-    let expires = found.expires().map(|at| at.0);
+    let expires = found.expires();
     Ok(Some((content, expires)).filter(|(content, _)| !content.is_empty()))
 }
 
@@ -51,7 +54,7 @@ pub(crate) fn write(
     at: &mut Transaction,
     key: &[u8],
     content: &Content,
-    expires: Option<u64>,
+    expires: Option<SystemTime>,
 ) -> Result<(), Failure> {
     at.delete(key)?;
     // An already expired value only deletes the old one.
@@ -74,7 +77,7 @@ pub(crate) fn write(
             at.begin_collection(key)?;
             for Field { name, value, expires } in fields {
                 let part = PartKey::member(CollectionType::Hash, key, name);
-                at.put_part(part, value, *expires)?;
+                at.put_part(part, value, expires.map(moment))?;
             }
         }
     }

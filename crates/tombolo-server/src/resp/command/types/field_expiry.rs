@@ -1,5 +1,7 @@
 //! Expiry of single fields of a hash, as in Redis 7.4.
 
+use std::time::SystemTime;
+
 use tombolo::raw::{CollectionType::Hash, Member, Members, PartKey, Transaction};
 
 use super::super::{
@@ -7,6 +9,7 @@ use super::super::{
     expiry::{Conditions, Expiry},
 };
 use super::{Done, held, numbers::parse_integer};
+use crate::time::{millis, moment};
 
 /// Replies for a field that does not exist, and for one without an expiry.
 const NO_FIELD: i64 = -2;
@@ -34,19 +37,19 @@ pub(super) fn parse_fields(
     Ok(fields)
 }
 
-/// Parses the time at which a field expires, in Unix milliseconds.
+/// Parses the time at which a field expires.
 pub(super) fn parse_time(
     time: &[u8],
     kind: Expiry,
-    now: u64,
+    now: SystemTime,
     command: &'static str,
-) -> Result<u64, Failure> {
+) -> Result<SystemTime, Failure> {
     let time = parse_integer(time)?;
     if time < 0 {
         return Err(Failure::other("ERR invalid expire time, must be >= 0"));
     }
     let when = kind.resolve(time, now).and_then(|when| u64::try_from(when).ok());
-    when.ok_or(Failure::ExpireTime(command))
+    when.map(moment).ok_or(Failure::ExpireTime(command))
 }
 
 /// Writes a field that expires at `expires`. Deletes it if that time has passed.
@@ -55,7 +58,7 @@ pub(super) fn put_until(
     members: &Members,
     field: PartKey<'_>,
     value: &[u8],
-    expires: Option<u64>,
+    expires: Option<SystemTime>,
 ) -> Done {
     if expires.is_some_and(|when| when <= at.now()) {
         at.remove_member(members, field)?;
@@ -70,7 +73,7 @@ pub(super) fn keep_until(
     at: &mut Transaction,
     members: &Members,
     field: PartKey<'_>,
-    expires: Option<u64>,
+    expires: Option<SystemTime>,
 ) -> Done {
     match expires {
         Some(when) if when <= at.now() => drop(at.remove_member(members, field)?),
@@ -101,7 +104,7 @@ fn expire(
             reply.integer(NO_FIELD);
             continue;
         };
-        if !conditions.hold(when as i64, member.expires().map(|at| at.0)) {
+        if !conditions.hold(millis(when) as i64, member.expires()) {
             reply.integer(0);
             continue;
         }
@@ -161,7 +164,9 @@ fn tell(
         reply.integer(match at.member(&members, field).map(Member::expires) {
             None => NO_FIELD,
             Some(None) => NO_EXPIRY,
-            Some(Some(when)) => i64::try_from(show(when.0, at.now())).unwrap_or(i64::MAX),
+            Some(Some(when)) => {
+                i64::try_from(show(millis(when), millis(at.now()))).unwrap_or(i64::MAX)
+            }
         });
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! Commands on fields of a hash together with their expiry, as in Redis 8.0.
 
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use tombolo::raw::{CollectionType::Hash, Member, PartKey, Transaction};
 
@@ -20,13 +21,12 @@ use super::{
 enum NewExpiry {
     Unchanged,
     Never,
-    /// Unix time in milliseconds.
-    At(u64),
+    At(SystemTime),
 }
 
 impl NewExpiry {
     /// Returns the new expiry of a field that had the expiry `before`.
-    fn after(self, before: Option<u64>) -> Option<u64> {
+    fn after(self, before: Option<SystemTime>) -> Option<SystemTime> {
         match self {
             NewExpiry::Unchanged => before,
             NewExpiry::Never => None,
@@ -35,8 +35,8 @@ impl NewExpiry {
     }
 }
 
-fn expiry_of(member: Option<Member<'_>>) -> Option<u64> {
-    member.and_then(Member::expires).map(|when| when.0)
+fn expiry_of(member: Option<Member<'_>>) -> Option<SystemTime> {
+    member.and_then(Member::expires)
 }
 
 pub(crate) fn hgetdel(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -89,7 +89,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(args: Args<'_>, now: u64) -> Result<Options, Failure> {
+    fn parse(args: Args<'_>, now: SystemTime) -> Result<Options, Failure> {
         let mut exist = None;
         let mut expiry = None;
         let mut words = args.from(2);
@@ -152,13 +152,14 @@ pub(crate) fn hsetex(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) ->
 mod tests {
     use super::{NewExpiry, Options, has_condition};
     use crate::resp::command::tests::with_args;
+    use crate::time::moment;
 
     #[test]
     fn options_of_hsetex_stand_before_the_fields() {
-        let parsed = |line| with_args(line, |args| Options::parse(args, 1_000).unwrap());
+        let parsed = |line| with_args(line, |args| Options::parse(args, moment(1_000)).unwrap());
         let expected = Options { exist: None, expiry: NewExpiry::Never, end: 2 };
         assert_eq!(parsed("hsetex k fields 1 fnx ex"), expected);
-        let expected = Options { exist: Some(false), expiry: NewExpiry::At(6_000), end: 5 };
+        let expected = Options { exist: Some(false), expiry: NewExpiry::At(moment(6_000)), end: 5 };
         assert_eq!(parsed("hsetex k EX 5 FNX FIELDS 1 f v"), expected);
         let expected = Options { exist: Some(true), expiry: NewExpiry::Unchanged, end: 4 };
         assert_eq!(parsed("hsetex k fxx keepttl fields 1 f v"), expected);
@@ -170,7 +171,7 @@ mod tests {
     fn options_that_contradict_each_other_are_refused() {
         for options in ["fnx fxx", "ex 1 px 1", "ex 1 keepttl", "ex", "nonsense", "persist"] {
             let line = format!("hsetex k {options} fields 1 f v");
-            let refusal = with_args(&line, |args| Options::parse(args, 1_000).unwrap_err());
+            let refusal = with_args(&line, |args| Options::parse(args, moment(1_000)).unwrap_err());
             assert!(refusal.to_string().starts_with("ERR "), "{line}");
         }
     }

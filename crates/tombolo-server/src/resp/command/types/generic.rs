@@ -12,6 +12,7 @@ use super::super::{
 };
 use super::{Command, Done, numbers::parse_integer};
 use crate::collections::type_name;
+use crate::time::{millis, moment};
 
 /// Finds the variant of a string or generic command for keys that hold a collection. Returns `None`
 /// if the command's normal function applies.
@@ -105,8 +106,8 @@ fn expire(
     let when = parse_integer(args.at(2))?;
     let when = kind.resolve(when, at.now()).ok_or(Failure::ExpireTime(name))?;
     let Some(found) = shown(at, key)? else { return Err(Failure::WrongType) };
-    let done = conditions.hold(when, found.expires().map(|at| at.0));
-    match u64::try_from(when) {
+    let done = conditions.hold(when, found.expires());
+    match u64::try_from(when).map(moment) {
         _ if !done => {}
         Ok(when) if when > at.now() => at.set_expiry(key, Some(when))?,
         // As in Redis, an expiry in the past deletes the key at once.
@@ -129,8 +130,8 @@ fn persist(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
 /// Replies with `show(expiry, now)`, or with -1 if the collection does not expire.
 fn ttl(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, show: fn(u64, u64) -> u64) -> Done {
     let key = args.at(1);
-    let expires = shown(at, key)?.and_then(|found| found.expires()).map(|at| at.0);
-    let now = at.now();
+    let expires = shown(at, key)?.and_then(|found| found.expires()).map(millis);
+    let now = millis(at.now());
     // A value that is about to expire reports 0, never a negative time.
     let left = expires.map(|when| i64::try_from(show(when.max(now), now)).unwrap_or(i64::MAX));
     reply.integer(left.unwrap_or(-1));
@@ -149,13 +150,13 @@ fn copy_key(at: &mut Transaction, from: &[u8], to: &[u8]) -> Done {
     at.begin_collection(to)?;
     let members = found.members().unwrap_or(Members::none());
     for member in members.iter() {
-        let expires = member.expires().map(|at| at.0);
+        let expires = member.expires();
         let part = PartKey::member(members.of(), to, member.name());
         at.put_part(part, member.value(), expires)?;
     }
     // The collection has its own expiry, in addition to those of its members.
     if let Some(when) = found.expires() {
-        at.set_expiry(to, Some(when.0))?;
+        at.set_expiry(to, Some(when))?;
     }
     Ok(())
 }
@@ -283,7 +284,7 @@ fn set(at: &mut Transaction, args: Args<'_>, reply: &mut Reply) -> Done {
     // Read the expiry before the delete removes it.
     let kept = shown(at, key)?.and_then(|found| found.expires()).filter(|_| options.keep_ttl);
     at.delete(key)?;
-    at.put(key, args.at(2), options.expires.or(kept.map(|at| at.0)))?;
+    at.put(key, args.at(2), options.expires.or(kept))?;
     reply.ok();
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Hashes: fields with a value each.
 
-use tombolo::raw::{CollectionType::Hash, Member, Millis, PartKey, Total, Transaction};
+use tombolo::raw::{CollectionType::Hash, Member, PartKey, Total, Transaction};
 
 use super::super::super::{
     failure::Failure,
@@ -112,7 +112,7 @@ fn reply_fields(
     see: fn(Member<'_>, &mut Reply),
 ) -> Result<(usize, usize), Failure> {
     let fields = held(at, key, Hash)?;
-    let now = Millis(at.now());
+    let now = at.now();
     let start = reply.len();
     let show = |member: Member<'_>| member.is_visible(now).then(|| see(member, reply));
     let count = match fields.len() <= ORDERED {

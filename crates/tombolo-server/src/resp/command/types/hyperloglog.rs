@@ -3,6 +3,8 @@
 //! The strings use Redis's dense encoding, so they can be exchanged with Redis. Redis's sparse
 //! encoding is read, but never written.
 
+use std::time::SystemTime;
+
 use tombolo::raw::Transaction;
 
 use super::super::super::{failure::Failure, parser::Args, reply::Reply};
@@ -188,7 +190,7 @@ fn murmur(text: &[u8]) -> u64 {
 fn registers(
     at: &mut Transaction,
     key: &[u8],
-) -> Result<Option<(Registers, Option<u64>)>, Failure> {
+) -> Result<Option<(Registers, Option<SystemTime>)>, Failure> {
     let Some((value, expires)) = string(at, key)? else { return Ok(None) };
     let parsed = Registers::parse(&value).ok_or_else(|| Failure::other(INVALID))?;
     Ok(Some((parsed, expires)))

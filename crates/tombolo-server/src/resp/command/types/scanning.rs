@@ -1,6 +1,6 @@
 //! HSCAN, SSCAN and ZSCAN.
 
-use tombolo::raw::{CollectionType, Member, Millis, Transaction, glob::Matcher};
+use tombolo::raw::{CollectionType, Member, Transaction, glob::Matcher};
 
 use super::super::{
     super::{failure::Failure, number::precise, parser::Args, reply::Reply},
@@ -38,7 +38,7 @@ fn scan(at: &mut Transaction, args: Args<'_>, reply: &mut Reply, of: CollectionT
         }
     }
     let members = held(at, args.at(1), of)?;
-    let now = Millis(at.now());
+    let now = at.now();
     let start = reply.len();
     let mut written = 0;
     let show = |member: Member<'_>| {

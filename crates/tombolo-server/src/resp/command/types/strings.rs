@@ -1,5 +1,7 @@
 //! Strings as the commands of this module read and write them.
 
+use std::time::SystemTime;
+
 use tombolo::raw::Transaction;
 
 use super::super::super::failure::Failure;
@@ -9,7 +11,7 @@ use super::super::super::failure::Failure;
 pub(super) const LONGEST: usize = 64 << 20;
 
 /// A string, and its expiry.
-type Found = (Vec<u8>, Option<u64>);
+type Found = (Vec<u8>, Option<SystemTime>);
 
 /// Returns the string under a key with its expiry. Refuses a key of another type.
 pub(super) fn string(at: &mut Transaction, key: &[u8]) -> Result<Option<Found>, Failure> {

@@ -1,18 +1,17 @@
 //! Resolvers: the functions by which users decide conflicts.
 
-use alloc::vec::Vec;
-use core::time::Duration;
+use std::time::SystemTime;
 
 /// One of several values of a key, written concurrently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sibling<'a> {
     /// The value of the sibling.
     pub value: &'a [u8],
-    /// The time of the write since the Unix epoch, by the hybrid logical clock of the table. A
-    /// write is never earlier than a write that it has seen.
-    pub written: Duration,
-    /// Expiry time of the value, since the Unix epoch.
-    pub expires: Option<Duration>,
+    /// The time of the write, by the hybrid logical clock of the table. A write is never earlier
+    /// than a write that it has seen.
+    pub written: SystemTime,
+    /// Expiry time of the value.
+    pub expires: Option<SystemTime>,
     /// True if the sibling is itself the outcome of a conflict.
     pub outcome: bool,
 }

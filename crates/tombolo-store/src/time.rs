@@ -1,0 +1,43 @@
+//! Conversions between the milliseconds that records store and the `SystemTime` that users see.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tombolo_core::{LATEST_START, Millis};
+
+/// Converts a `SystemTime` to whole milliseconds, rounding down. Times before 1970 become 0.
+#[inline]
+pub fn millis_at(at: SystemTime) -> Millis {
+    let span = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Converts milliseconds since the Unix epoch, such as a record's expiry, to a `SystemTime`.
+#[inline]
+pub fn moment(at: Millis) -> SystemTime {
+    after_epoch(Duration::from_millis(at.0))
+}
+
+/// Returns the time `span` after the Unix epoch; the year 10,000 if the platform cannot hold it.
+#[inline]
+pub fn after_epoch(span: Duration) -> SystemTime {
+    // The span may come from a peer or from JSON, so it must not cause a panic.
+    UNIX_EPOCH.checked_add(span).unwrap_or_else(|| UNIX_EPOCH + Duration::from_micros(LATEST_START))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_time_is_too_late_to_convert() {
+        let year_10_000 = UNIX_EPOCH + Duration::from_micros(LATEST_START);
+        assert!(moment(Millis(u64::MAX)) >= year_10_000);
+        assert_eq!(after_epoch(Duration::MAX), year_10_000);
+    }
+
+    #[test]
+    fn a_time_is_rounded_down_to_milliseconds() {
+        assert_eq!(millis_at(UNIX_EPOCH + Duration::from_micros(7_999)), Millis(7));
+        assert_eq!(millis_at(UNIX_EPOCH - Duration::from_secs(1)), Millis(0));
+        assert_eq!(millis_at(moment(Millis(1_800_000_000_123))), Millis(1_800_000_000_123));
+    }
+}
