@@ -8,24 +8,24 @@ use crate::clock::Dot;
 use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::time::Millis;
-use alloc::collections::BTreeMap;
+use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// Minimum time in milliseconds for which a request is remembered while its asker has not confirmed
-/// the reply. The maximum is three times as long. Askers give up after half of the minimum.
+/// the reply. The maximum is four times as long. Askers give up after half of the minimum.
 const REMEMBERED: u64 = 600_000;
 
 /// Number of span changes after which a request is forgotten. Two changes can come at once: one
-/// because a table learns the time only at its next tick, and one at the end of a span.
-const SPANS: u64 = 3;
+/// because a table learns the time only at its next tick, and one at the end of a span. A
+/// request that a peer sends as `old` counts as having seen one change already.
+const SPANS: u64 = 4;
 
 /// The executed requests of one table.
 #[derive(Default, Debug)]
 pub struct Executed {
     askers: BTreeMap<Incarnation, Asker>,
-    /// The requests, in the order in which this node learned of them.
-    learned: BTreeMap<u64, RequestId>,
+    /// Position of the next request, in the order in which this node learns of them.
     next: u64,
     /// Number of the current span of [`REMEMBERED`] milliseconds, by the clock.
     period: u64,
@@ -72,7 +72,7 @@ impl Executed {
 
     /// Number of remembered requests.
     pub fn len(&self) -> usize {
-        self.learned.len()
+        self.askers.values().map(|asker| asker.done.len()).sum()
     }
 
     /// Records the request that a peer's op executed, if there is one.
@@ -95,15 +95,15 @@ impl Executed {
         asker.floor = asker.floor.max(floor);
         // This loop is short: most often one request is answered for each new one.
         while let Some(over) = asker.done.first_entry().filter(|done| *done.key() < asker.floor) {
-            self.learned.remove(&over.remove().learned);
+            over.remove();
         }
-        let is_known = id.number < asker.floor || asker.done.contains_key(&id.number);
-        if !is_known {
+        if id.number >= asker.floor
+            && let Entry::Vacant(place) = asker.done.entry(id.number)
+        {
             // Keep an old request old. Otherwise two nodes could refresh each other's copy with
             // every sync.
             let span = self.span.saturating_sub(old.into());
-            asker.done.insert(id.number, Execution { dot, told, lost, learned: self.next, span });
-            self.learned.insert(self.next, id);
+            place.insert(Execution { dot, told, lost, learned: self.next, span });
             self.next += 1;
         }
     }
@@ -111,51 +111,40 @@ impl Executed {
     /// Forgets the requests that were recorded [`SPANS`] spans ago.
     pub fn tick(&mut self, now: Millis) {
         let period = now.0 / REMEMBERED;
+        if period == self.period {
+            return;
+        }
+        self.period = period;
         // Spans are counted, not read from the clock. Otherwise the first tick of a new table would
         // forget all earlier requests.
-        self.span += u64::from(period != self.period);
-        self.period = period;
-        // The oldest come first, so the first request that is young enough ends the search.
-        while let Some((_, id)) = self.learned.first_key_value() {
-            let id = *id;
-            let Some(asker) = self.askers.get_mut(&id.origin) else { return };
-            match asker.done.get(&id.number) {
-                Some(execution) if execution.span + SPANS > self.span => return,
-                _ => {}
-            }
-            let execution = asker.done.remove(&id.number);
-            if asker.done.is_empty() {
-                self.askers.remove(&id.origin);
-            }
-            match execution {
-                Some(execution) => drop(self.learned.remove(&execution.learned)),
-                None => drop(self.learned.pop_first()),
-            }
-        }
+        self.span += 1;
+        self.askers.retain(|_, asker| {
+            asker.done.retain(|_, execution| execution.span + SPANS > self.span);
+            !asker.done.is_empty()
+        });
     }
 
     /// Returns the remembered requests starting at position `after`, up to about `most` bytes, and
     /// the position at which to continue.
     pub fn after(&self, after: u64, most: usize) -> (Vec<Remembered>, u64) {
+        let mut later = Vec::new();
+        for (&origin, asker) in &self.askers {
+            for (&number, execution) in asker.done.iter().filter(|(_, it)| it.learned >= after) {
+                later.push((RequestId { origin, number }, asker.floor, execution));
+            }
+        }
+        // Requests are sent in their order of arrival, so that those recorded during a sync are
+        // still sent. Sorting here is cheaper than a second map that every request would change.
+        later.sort_by_key(|(_, _, execution)| execution.learned);
         let mut found = Vec::new();
         let mut bytes = 0;
-        // Requests are ordered by arrival, so those recorded during a sync are still sent.
-        for (number, id) in self.learned.range(after..) {
+        for (id, floor, Execution { dot, told, lost, learned, span }) in later {
             if bytes >= most {
-                return (found, *number);
+                return (found, *learned);
             }
-            let Some(asker) = self.askers.get(&id.origin) else { continue };
-            let Some(execution) = asker.done.get(&id.number) else { continue };
-            let told = execution.told.clone();
             bytes += 64 + told.as_deref().map_or(0, <[u8]>::len);
-            found.push(Remembered {
-                id: *id,
-                floor: asker.floor,
-                dot: execution.dot,
-                told,
-                lost: execution.lost,
-                old: execution.span < self.span,
-            });
+            let old = *span < self.span;
+            found.push(Remembered { id, floor, dot: *dot, told: told.clone(), lost: *lost, old });
         }
         (found, self.next)
     }
@@ -164,6 +153,23 @@ impl Executed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_sync_gets_each_request_once_also_those_that_arrive_meanwhile() {
+        let request = |origin, number| {
+            let id = RequestId { origin: Incarnation(origin), number };
+            let dot = Dot { origin: Incarnation(9), seq: 10 * origin + number };
+            Remembered { id, floor: 0, dot, told: None, lost: false, old: false }
+        };
+        let all = [request(3, 2), request(2, 5), request(3, 1), request(1, 1)];
+        let mut executed = Executed::default();
+        executed.learn_all(&all[..3]);
+        let (first, next) = executed.after(0, 1);
+        executed.learn_all(&all);
+        let (rest, end) = executed.after(next, 1_000);
+        assert_eq!((&first[..], &rest[..]), all.split_at(1));
+        assert_eq!(end, executed.learned());
+    }
 
     #[test]
     fn a_request_after_a_long_rest_is_remembered_for_its_time() {
@@ -175,7 +181,9 @@ mod tests {
             // The worst moment is just before a span ends.
             now = Millis((now.0 / REMEMBERED + 10 + number) * REMEMBERED - 1);
             let id = RequestId { origin, number };
-            executed.learn(Remembered { id, floor: 0, dot, told: None, lost: false, old: false });
+            // A peer that has just woken up may call a request old that is seconds old.
+            let old = number % 2 == 1;
+            executed.learn(Remembered { id, floor: 0, dot, told: None, lost: false, old });
             for later in [0, 1, 2, REMEMBERED / 2, REMEMBERED] {
                 executed.tick(now.plus(later));
                 assert!(executed.find(id).is_some(), "{number} after {later} ms");
