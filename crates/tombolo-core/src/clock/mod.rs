@@ -3,11 +3,13 @@
 mod cluster;
 mod dot;
 mod hlc;
+mod live;
 mod origins;
 mod vector;
 
 pub use cluster::ClusterClock;
 pub use dot::Dot;
 pub use hlc::Clock;
-pub use origins::{DIGEST_PARTS, DotSet, Dots, Origins, digest_part};
+pub use live::DotSet;
+pub use origins::{DIGEST_PARTS, Dots, Origins, digest_part};
 pub use vector::VersionVector;

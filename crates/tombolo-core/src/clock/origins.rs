@@ -1,14 +1,12 @@
 //! The causal context, by origin: the dots that were seen, those that are live, and those that were
 //! removed ahead.
 
-use crate::clock::{Dot, VersionVector};
+use crate::clock::live::LiveDots;
+use crate::clock::{Dot, DotSet, VersionVector};
 use crate::id::{Incarnation, mix};
+use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use roaring::RoaringTreemap;
-
-/// A set of sequence numbers of one origin, compressed.
-pub type DotSet = RoaringTreemap;
 
 /// Sets of dots of several origins.
 pub type Dots = BTreeMap<Incarnation, DotSet>;
@@ -19,9 +17,7 @@ struct Known {
     /// Sequence number up to which all dots of the origin were taken in: its component of `seen`.
     seen: u64,
     /// The live dots of the origin, tombstones included.
-    live: DotSet,
-    /// Upper bound of the live dots. Most arriving dots are higher, which saves a lookup in `live`.
-    highest: u64,
+    live: LiveDots,
     /// Sum of [`fingerprint_of`](crate::fingerprint_of) over the live values of the origin.
     sum: u64,
     /// Dots of the origin above `seen` that were superseded before they arrived.
@@ -107,7 +103,7 @@ impl Origins {
         match self.known(dot.origin) {
             Some(known) => {
                 dot.seq <= known.seen
-                    || dot.seq <= known.highest && known.live.contains(dot.seq)
+                    || known.live.contains(dot.seq)
                     || known.removed_ahead.contains(&dot.seq)
             }
             None => dot.seq <= self.seen(dot.origin),
@@ -130,10 +126,7 @@ impl Origins {
     pub fn settle(&mut self, present: &BTreeSet<Incarnation>) {
         let settled = &mut self.settled;
         self.known.retain_mut(|(origin, known)| {
-            if known.live.is_empty() {
-                // A set that was emptied would keep its memory.
-                known.live = DotSet::new();
-            }
+            known.live.shrink();
             // An origin whose `seen` moved must stay until `take_news` reports it, which only reads
             // `known`.
             let inert = known.live.is_empty() && known.removed_ahead.is_empty() && !known.news;
@@ -154,7 +147,6 @@ impl Origins {
     pub fn insert(&mut self, dot: Dot, print: Option<u64>) {
         let known = self.unsettle(dot.origin);
         known.live.insert(dot.seq);
-        known.highest = known.highest.max(dot.seq);
         // A sum does not depend on the order, and a value can be taken out of it again.
         known.sum = known.sum.wrapping_add(print.unwrap_or(0));
     }
@@ -206,9 +198,24 @@ impl Origins {
         }
     }
 
-    /// The live dots of `origin`.
-    pub fn live(&self, origin: Incarnation) -> Option<&DotSet> {
-        self.known(origin).map(|known| &known.live)
+    /// The live dots of `origin`. This may copy the set, so use it once for a sync, not for an op.
+    pub fn live(&self, origin: Incarnation) -> Option<Cow<'_, DotSet>> {
+        self.known(origin).map(|known| known.live.to_set())
+    }
+
+    /// The live dots of `origin` above `seq`. This copies nothing if there are none.
+    pub fn live_above(&self, origin: Incarnation, seq: u64) -> DotSet {
+        self.known(origin).map(|known| known.live.above(seq)).unwrap_or_default()
+    }
+
+    /// Number of live dots of `origin`.
+    pub fn live_count(&self, origin: Incarnation) -> u64 {
+        self.known(origin).map_or(0, |known| known.live.len())
+    }
+
+    /// Returns true if `dot` is live.
+    pub fn is_live(&self, dot: Dot) -> bool {
+        self.known(dot.origin).is_some_and(|known| known.live.contains(dot.seq))
     }
 
     /// The checksum of the live values of `origin`.
@@ -251,17 +258,8 @@ impl Origins {
 
     /// The live dots that `seen` does not cover.
     pub fn live_beyond_seen(&self) -> Dots {
-        let mut beyond = Dots::new();
-        for (origin, known) in &self.known {
-            // Only a few sets of live dots reach beyond `seen`. The other sets may be large, and
-            // are not copied.
-            if known.live.max().is_some_and(|max| max > known.seen) {
-                let mut live = known.live.clone();
-                live.remove_range(0..=known.seen);
-                beyond.insert(*origin, live);
-            }
-        }
-        beyond
+        let beyond = self.known.iter().map(|(origin, it)| (*origin, it.live.above(it.seen)));
+        beyond.filter(|(_, live)| !live.is_empty()).collect()
     }
 
     /// Every dot that was removed ahead.

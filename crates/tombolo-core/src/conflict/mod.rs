@@ -169,10 +169,7 @@ impl Conflicts {
 /// here.
 fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
     let origins = replica.origins();
-    let is_dead = |dot: &Dot| {
-        dot.seq <= origins.seen(dot.origin)
-            && !origins.live(dot.origin).is_some_and(|live| live.contains(dot.seq))
-    };
+    let is_dead = |dot: &Dot| dot.seq <= origins.seen(dot.origin) && !origins.is_live(*dot);
     // The key was deleted here if it is empty, and every dot that the outcome replaces is dead.
     op.entry.mark.outcome
         && op.entry.value.is_some()

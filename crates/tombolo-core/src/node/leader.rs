@@ -15,6 +15,7 @@ use crate::members::Known;
 use crate::message::{AtomicMessage, Message};
 use crate::sync::Aim;
 use crate::time::Millis;
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -159,7 +160,7 @@ impl<T: Tables> Node<T> {
             not_before: now,
         };
         let number = pending.request.id.number;
-        self.pending.insert(number, pending);
+        self.pending.insert(number, Box::new(pending));
         self.wake(table);
         self.ask_leader(now, number, table);
         core::mem::take(&mut self.effects)
@@ -500,7 +501,7 @@ impl<T: Tables> Node<T> {
     /// messages. With `table`, only those of that table. A request that was executed already is not
     /// executed again, because the next leader knows its id.
     pub(super) fn ask_again(&mut self, now: Millis, peer: Incarnation, table: Option<TableId>) {
-        let concerned = |pending: &&mut Pending| {
+        let concerned = |pending: &&mut Box<Pending>| {
             pending.asked == Some(peer) && table.is_none_or(|table| table == pending.table)
         };
         for pending in self.pending.values_mut().filter(concerned) {

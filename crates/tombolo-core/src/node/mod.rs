@@ -38,6 +38,7 @@ use crate::members::{DownCause, Member, MemberState, Members};
 use crate::message::{JoinState, Message};
 use crate::table::Table;
 use crate::time::Millis;
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -158,7 +159,7 @@ pub struct Node<T> {
     /// The members that the tables were last told to wait for.
     awaited: BTreeSet<Incarnation>,
     /// The requests of this node that have no answer yet, by their numbers.
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, Box<Pending>>,
     last_request: u64,
     last_lease: u64,
     effects: Vec<Effect>,

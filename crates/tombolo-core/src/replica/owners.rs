@@ -1,7 +1,7 @@
 //! Owners of records: hidden while they are down, purged once they are superseded (rule 10).
 
 use super::Replica;
-use crate::clock::{Dot, DotSet};
+use crate::clock::Dot;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use crate::store::Store;
@@ -144,7 +144,7 @@ impl<S: Store> Replica<S> {
 
     /// Number of live records that belong to `owner`.
     fn owned(&self, owner: Incarnation) -> u64 {
-        let written = self.origins.live(owner).map_or(0, DotSet::len);
+        let written = self.origins.live_count(owner);
         let surplus = self.owners.surplus.get(&owner).copied().unwrap_or(0);
         written.saturating_add_signed(surplus)
     }

@@ -74,7 +74,7 @@ impl Removals {
             let Some(mine) = origins.live(theirs.origin) else {
                 continue;
             };
-            let mut gone: DotSet = mine - &theirs.live;
+            let mut gone: DotSet = &*mine - &theirs.live;
             // The responder has not seen dots above its `seen`, so those dots are not dead.
             gone.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
             if !gone.is_empty() {
@@ -82,7 +82,7 @@ impl Removals {
             }
         }
         for dot in &self.removed_ahead {
-            if origins.live(dot.origin).is_some_and(|live| live.contains(dot.seq)) {
+            if origins.is_live(*dot) {
                 dead.entry(dot.origin).or_default().insert(dot.seq);
             }
         }

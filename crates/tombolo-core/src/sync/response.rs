@@ -411,7 +411,7 @@ fn live_sets<S: Store>(
 /// The live dots of `origin`, without values that expired here. An asker that still holds such a
 /// value must remove it, because a newer event that is also gone may have replaced it.
 fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
-    let mut live = replica.origins().live(origin).cloned().unwrap_or_default();
+    let mut live = replica.origins().live(origin).unwrap_or_default().into_owned();
     if let Some(expired) = replica.tombstones().expired_of(origin) {
         live -= expired;
     }
@@ -421,15 +421,8 @@ fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotS
 /// Number of entries that the asker lacks.
 fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
     let count = |origin: Incarnation| {
-        let live = replica.origins().live(origin)?;
-        let reach = asker.seen.reach(origin);
-        // Most origins have no dots that the asker lacks, and need no counting.
-        if live.max()? <= reach {
-            return None;
-        }
-        let new = live.len() - live.rank(reach);
-        let known = asker.live_beyond.get(&origin);
-        Some(new - known.map_or(0, |known| known.intersection_len(live).min(new)))
+        let new = replica.origins().live_above(origin, asker.seen.reach(origin));
+        asker.live_beyond.get(&origin).map_or(new.len(), |known| new.difference_len(known))
     };
-    replica.origins().iter().filter_map(count).sum()
+    replica.origins().iter().map(count).sum()
 }

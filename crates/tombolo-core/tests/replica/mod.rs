@@ -247,7 +247,7 @@ impl Replica {
         assert_eq!(fingerprint, sum);
         let origins = self.table.origins();
         for origin in origins.iter() {
-            let counted: Vec<u64> = origins.live(origin).into_iter().flatten().collect();
+            let counted: Vec<u64> = origins.live(origin).unwrap_or_default().iter().collect();
             let of_origin = all.iter().filter(|entry| entry.dot.origin == origin);
             let mut walked: Vec<u64> = of_origin.map(|entry| entry.dot.seq).collect();
             walked.sort_unstable();

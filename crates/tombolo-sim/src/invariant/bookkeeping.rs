@@ -55,7 +55,7 @@ fn compare<S: Store + Default>(view: &View<'_, S>, table: &Table<S>) -> Option<S
         return Some(format!("fingerprint {:x}, but {total:x}", table.fingerprint()));
     }
     for origin in table.origins().iter() {
-        let known = table.origins().live(origin).cloned().unwrap_or_default();
+        let known = table.origins().live(origin).unwrap_or_default().into_owned();
         // Remove each known origin, so that only the dots of unknown origins remain.
         let walked = live.remove(&origin).unwrap_or_default();
         if known != walked {

@@ -56,8 +56,7 @@ fn is_missing<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op: &Op)
 fn is_dropped<S: Store + Default>(world: &World<S>, table: TableId, dot: Dot) -> bool {
     world.procs.iter().any(|process| {
         let dropped = process.look(table, |table| {
-            let live = table.origins().live(dot.origin);
-            table.seen_of(dot.origin) >= dot.seq && !live.is_some_and(|it| it.contains(dot.seq))
+            table.seen_of(dot.origin) >= dot.seq && !table.origins().is_live(dot)
         });
         dropped == Some(true)
     })

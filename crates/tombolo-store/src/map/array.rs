@@ -103,7 +103,8 @@ impl<P> Array<P> {
         for lane in lanes(bytes_like(tags.load(Ordering::Relaxed), tag_of(hash))) {
             let item = slots[lane].load(Ordering::Relaxed).cast::<u8>();
             // Also behind the key: a write reads the value that it replaces, for the fingerprint.
-            for line in 0..3 {
+            // A record of 150 bytes may lie in four lines, because it begins anywhere in the first.
+            for line in 0..4 {
                 fetch(item.wrapping_add(line * LINE));
             }
         }

@@ -4,9 +4,8 @@
 //! size to a reference-counted object of variable length. With safe types, a record took three
 //! allocations. A single one saves a fifth of the memory, and one fetch from memory on every read.
 //!
-//! Records are immutable. Their memory is managed by `count` alone, as in an `Arc`: whoever reduces
-//! it to zero frees the record. Its highest bits are apart: they say how much the record is used,
-//! for eviction.
+//! Records are immutable. Their memory is managed by `count` alone, as in an `Arc`: the last owner
+//! frees the record. The highest bits of `count` say how much the record is used, for eviction.
 
 #![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
 
@@ -370,7 +369,12 @@ impl Clone for Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        if self.header().count.fetch_sub(1, Ordering::Release) & REFERENCES > 1 {
+        let count = &self.header().count;
+        // A sole owner skips the atomic decrement, which keeps cache misses from overlapping. No
+        // other thread can clone the record: the map keeps its reference until its readers have
+        // left.
+        let is_shared = count.load(Ordering::Relaxed) & REFERENCES > 1;
+        if is_shared && count.fetch_sub(1, Ordering::Release) & REFERENCES > 1 {
             return;
         }
         // All accesses by other owners must happen before the memory is freed.

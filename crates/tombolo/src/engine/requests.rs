@@ -3,8 +3,8 @@
 use super::Engine;
 use crate::clock::steady;
 use crate::model::receipt::Ack;
+use foldhash::HashSet;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
@@ -22,7 +22,7 @@ const WINDOW: u64 = 1_024;
 pub(crate) struct Requests {
     under_way: Semaphore,
     /// Requests of others that this node has executed and will answer.
-    serving: Mutex<BTreeSet<RequestId>>,
+    serving: Mutex<HashSet<RequestId>>,
 }
 
 impl Default for Requests {
@@ -50,36 +50,43 @@ pub(crate) struct UnderWay<'a> {
     engine: &'a Arc<Engine>,
     id: RequestId,
     answer: oneshot::Receiver<Reply>,
+    /// True once the reply has come, which removes the request from the node and from the callers.
+    is_answered: bool,
     _permit: SemaphorePermit<'a>,
 }
 
 impl UnderWay<'_> {
     /// Waits for the reply until `deadline` or the end of the node. Returns it with the name of the
-    /// node that was asked last.
-    pub(crate) async fn reply(mut self, deadline: Instant) -> (Reply, String) {
+    /// node that was asked last, if that node still owes its reply.
+    pub(crate) async fn reply(mut self, deadline: Instant) -> (Reply, Option<String>) {
         let answer = tokio::time::timeout_at(deadline, &mut self.answer);
         let came = tokio::select! {
             biased;
             came = answer => came.ok().and_then(Result::ok),
             () = self.engine.running.cancelled() => None,
         };
+        if let Some(reply) = came {
+            self.is_answered = true;
+            return (reply, None);
+        }
         // The node machine hands over replies under this lock. So `try_recv` below finds any reply
         // that came before `give_up`.
         let mut node = self.engine.node.lock();
         let asked = node.asked(self.id).map(str::to_owned);
         node.give_up(self.id);
-        let reply = came.or_else(|| self.answer.try_recv().ok());
+        let reply = self.answer.try_recv();
         drop(node);
         let missing = if asked.is_some() { Reply::Uncertain } else { Reply::Again };
-        let asked = asked.unwrap_or_else(|| "a leader that is gone".to_owned());
         (reply.unwrap_or(missing), asked)
     }
 }
 
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
-        self.engine.callers.leave(self.id);
-        self.engine.node.lock().give_up(self.id);
+        if !self.is_answered {
+            self.engine.callers.leave(self.id);
+            self.engine.node.lock().give_up(self.id);
+        }
     }
 }
 
@@ -128,6 +135,6 @@ impl Engine {
         } else {
             self.mesh.schedule_flush();
         }
-        Some(UnderWay { engine: self, id, answer, _permit: permit })
+        Some(UnderWay { engine: self, id, answer, is_answered: false, _permit: permit })
     }
 }

@@ -1,14 +1,14 @@
 //! Callers on this node that wait for the replies to their requests (rule 12).
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 use tombolo_core::{Reply, RequestId};
 
 /// The callers of this node's requests, by request.
 #[derive(Default)]
 pub(crate) struct Callers {
-    waiting: Mutex<BTreeMap<RequestId, oneshot::Sender<Reply>>>,
+    waiting: Mutex<HashMap<RequestId, oneshot::Sender<Reply>>>,
 }
 
 impl Callers {

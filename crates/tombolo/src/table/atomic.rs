@@ -66,6 +66,7 @@ impl RawTable {
             return Err(WriteError::Withdrawn.into());
         }
         if let Reply::Uncertain = reply {
+            let asked = asked.unwrap_or_else(|| "a leader that is gone".to_owned());
             return Err(AtomicError::Uncertain { asked });
         }
         self.outcome(reply, part.fragment, ack, deadline).await

@@ -157,6 +157,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "if false\n            &&",
     },
     Mutant {
+        name: "4: a sync takes removals that are still gathered for live dots",
+        seeds: 500,
+        file: "clock/live.rs",
+        right: "for seq in &self.removed {",
+        wrong: "for seq in self.removed.iter().skip(1) {",
+    },
+    Mutant {
         name: "6: a report counts at once",
         seeds: 0,
         file: "stability.rs",
