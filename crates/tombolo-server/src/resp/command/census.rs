@@ -36,14 +36,14 @@ impl Census {
         let now = unix_millis();
         let all = keyspace::len(table);
         let mut sample = Census::default();
-        let mut left = 0;
+        let mut left = 0u64;
         let mut cursor = 0;
         for _ in 0..STEPS {
             cursor = keyspace::scan(table, cursor, COUNTED, |found| {
                 sample.keys += 1;
                 if let Some(at) = found.expires {
                     sample.expires += 1;
-                    left += millis(at).saturating_sub(now);
+                    left = left.saturating_add(millis(at).saturating_sub(now));
                 }
             });
             if cursor == 0 || sample.keys >= COUNTED {
