@@ -181,7 +181,7 @@ mod tests {
             // The worst moment is just before a span ends.
             now = Millis((now.0 / REMEMBERED + 10 + number) * REMEMBERED - 1);
             let id = RequestId { origin, number };
-            // A peer that has just woken up may call a request old that is seconds old.
+            // A peer whose table has just left its rest may mark even a fresh request as `old`.
             let old = number % 2 == 1;
             executed.learn(Remembered { id, floor: 0, dot, told: None, lost: false, old });
             for later in [0, 1, 2, REMEMBERED / 2, REMEMBERED] {

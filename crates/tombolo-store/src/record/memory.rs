@@ -370,9 +370,9 @@ impl Clone for Record {
 impl Drop for Record {
     fn drop(&mut self) {
         let count = &self.header().count;
-        // A sole owner skips the atomic decrement, which keeps cache misses from overlapping. No
-        // other thread can clone the record: the map keeps its reference until its readers have
-        // left.
+        // The atomic decrement is slow when many records are freed, because the processor cannot
+        // overlap their cache misses. A sole owner may skip it: no other thread can clone the
+        // record, because the map keeps its reference until its readers have left.
         let is_shared = count.load(Ordering::Relaxed) & REFERENCES > 1;
         if is_shared && count.fetch_sub(1, Ordering::Release) & REFERENCES > 1 {
             return;

@@ -36,7 +36,7 @@ impl Expiry {
         words.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
     }
 
-    /// Converts `time` to a point in time. Refuses times of 0 and below, as SET does.
+    /// Parses a client's `time` as an expiry. Refuses times of 0 and below, as SET does.
     pub(crate) fn positive(
         self,
         time: &[u8],
