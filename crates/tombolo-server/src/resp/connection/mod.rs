@@ -14,7 +14,6 @@ use std::{
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, Interest},
-    net::TcpStream,
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -31,7 +30,7 @@ use super::{
     registry::ClientInfo,
     reply::Reply,
     session::Session,
-    shared::Shared,
+    shared::{Counters, Shared},
     stall::Stall,
     wanted::Wanted,
 };
@@ -75,15 +74,47 @@ enum Event {
     End,
 }
 
-/// Interval at which a blocked connection checks whether its client has disconnected.
-const LOOK: Duration = Duration::from_secs(1);
+/// Bytes of further commands that a blocked connection reads, to find the end of its input.
+const READ_AHEAD: usize = 1 << 20;
+/// Interval at which a blocked connection with more input than that looks for its end.
+const LOOK: Duration = Duration::from_millis(10);
 
-/// Resolves when the client has closed the connection. Input that arrives meanwhile stays unread.
-async fn hung_up(stream: &TcpStream) {
-    while stream.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+/// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
+async fn hung_up(stream: &mut Socket, buffer: &mut ReadBuffer, counters: &Counters) {
+    while buffer.unread().len() < READ_AHEAD {
+        match poll_fn(|context| poll_receive(stream, buffer, counters, context)).await {
+            Ok(0) | Err(_) => return,
+            Ok(_) => {}
+        }
+    }
+    while stream.tcp().ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
         // Unread input keeps the socket ready, so sleep to avoid a busy loop.
         sleep(LOOK).await;
     }
+}
+
+/// Reads input into the buffer. Returns the number of bytes, which is 0 at the end of the input.
+fn poll_receive(
+    stream: &mut Socket,
+    buffer: &mut ReadBuffer,
+    counters: &Counters,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
+    // An idle connection holds no buffer: it is only taken once the socket is readable.
+    let mut received = stream.poll_read_ready(context).map_ok(|()| 0);
+    if let Poll::Ready(Ok(_)) = received {
+        // A new future for each poll loses nothing, because reading keeps its state in the socket.
+        received = pin!(stream.read_buf(buffer.make_room())).poll(context);
+        buffer.received();
+    }
+    match received {
+        Poll::Ready(Ok(bytes)) => {
+            counters.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+        Poll::Ready(Err(_)) => {}
+        Poll::Pending => buffer.release(),
+    }
+    received
 }
 
 /// Next step after a batch of commands.
@@ -204,21 +235,9 @@ impl Connection {
     }
 
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        // An idle connection holds no buffer: it is only taken once the socket is readable.
-        let mut received = self.stream.poll_read_ready(context).map_ok(|()| 0);
-        if let Poll::Ready(Ok(_)) = received {
-            let room = self.read_buffer.make_room();
-            // A new future for each poll loses nothing, because reading keeps its state in the
-            // socket.
-            received = pin!(self.stream.read_buf(room)).poll(context);
-            self.read_buffer.received();
-            if let Poll::Ready(Ok(bytes)) = received {
-                let counters = &self.session.shared.counters;
-                counters.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-            }
-        }
+        let counters = &self.session.shared.counters;
+        let received = poll_receive(&mut self.stream, &mut self.read_buffer, counters, context);
         if received.is_pending() {
-            self.read_buffer.release();
             self.reply.release();
             if self.read_buffer.is_empty() {
                 self.parser.release();
@@ -283,13 +302,14 @@ impl Connection {
         }
         let start = self.reply.len();
         // A blocking pop counts itself, once its first attempt has found nothing.
-        let shared = (!matches!(slow, Slow::Typed(_))).then(|| Arc::clone(&self.session.shared));
+        let is_counted = !matches!(slow, Slow::Typed(_));
+        let shared = Arc::clone(&self.session.shared);
         // Boxed, because this future is large and most connections never need it.
         let finished = Box::pin(command::finish(slow, &mut self.session, &mut self.reply));
         let flow = if waits {
             let blocked = async {
-                let _blocked = shared.map(|shared| shared.blocked.enter());
-                hung_up(self.stream.tcp()).await;
+                let _blocked = is_counted.then(|| shared.blocked.enter());
+                hung_up(&mut self.stream, &mut self.read_buffer, &shared.counters).await;
             };
             tokio::select! {
                 // The command is polled first, so that it counts as blocked only once it has its
