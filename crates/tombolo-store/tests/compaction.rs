@@ -4,6 +4,7 @@
 #![cfg(all(feature = "huge-pages", target_os = "linux"))]
 
 #[allow(dead_code, reason = "other tests use the rest")]
+#[path = "store/common/mod.rs"]
 mod common;
 
 use common::{NOW, Writer};

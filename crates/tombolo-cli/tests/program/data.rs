@@ -1,0 +1,81 @@
+//! The commands for records: `get`, `set`, `del`, `scan`, `watch`, and `top` and `bench`.
+
+use std::process::Output;
+
+use crate::common::{Node, Process, tombolo};
+
+fn run(node: &Node, arguments: &[&str]) -> Output {
+    let mut command = tombolo();
+    command.args(arguments).args(["--http", &node.http()]);
+    command.output().unwrap()
+}
+
+/// Runs a command that must succeed, and returns what it printed.
+#[track_caller]
+fn done(node: &Node, arguments: &[&str]) -> String {
+    let Output { status, stdout, stderr } = run(node, arguments);
+    assert!(status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&stderr));
+    String::from_utf8(stdout).unwrap()
+}
+
+#[test]
+fn records_are_written_read_listed_and_deleted() {
+    let node = Node::start("n1", &[]);
+    node.wait_until_ready();
+    done(&node, &["set", "user:1", "-5 ü", "--ttl", "5m"]);
+    done(&node, &["set", "room:1", "chess"]);
+    assert_eq!(done(&node, &["get", "user:1"]), "-5 ü\n");
+    assert_eq!(done(&node, &["scan", "room:*"]), "room:1\n");
+    assert_eq!(done(&node, &["scan", "user:*", "--values"]), "user:1\t-5 ü\n");
+    done(&node, &["create", "tags", "--kind", "bag"]);
+    for tag in ["new", "old"] {
+        done(&node, &["set", "a", tag, "--table", "tags"]);
+    }
+    let tags = done(&node, &["scan", "--values", "--table", "tags"]);
+    assert!(tags.lines().count() == 2 && tags.contains("a\tnew\n"), "{tags}");
+    let several = run(&node, &["get", "a", "--table", "tags"]);
+    assert!(String::from_utf8_lossy(&several.stderr).contains("tombolo scan"));
+    done(&node, &["del", "room:1", "user:1"]);
+    assert_eq!(done(&node, &["scan"]), "");
+    let missing = run(&node, &["get", "user:1"]);
+    assert_eq!(missing.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&missing.stderr).contains("no such record"));
+    assert_eq!(run(&node, &["del", "user:1"]).status.code(), Some(1));
+    let unknown = run(&node, &["get", "a", "--table", "x"]);
+    assert!(String::from_utf8_lossy(&unknown.stderr).contains("name one of default, tags"));
+}
+
+#[test]
+fn a_watch_prints_the_records_and_each_change() {
+    let node = Node::start("n1", &[]);
+    node.wait_until_ready();
+    done(&node, &["set", "room:1", "chess"]);
+    let mut command = tombolo();
+    command.args(["watch", "room:*", "--http", &node.http()]);
+    let watch = Process::start(command);
+    watch.wait_for_output("insert\troom:1\tchess\n");
+    done(&node, &["set", "user:1", "ada"]);
+    done(&node, &["set", "room:1", "go"]);
+    done(&node, &["del", "room:1"]);
+    watch.wait_for_output("update\troom:1\tgo\ndelete\troom:1\tgo\n");
+    assert!(!watch.output().contains("ada"));
+}
+
+#[test]
+fn a_load_is_measured_and_leaves_nothing_for_long() {
+    let node = Node::start("n1", &[]);
+    node.wait_until_ready();
+    let mut command = tombolo();
+    command.args(["bench", "--time", "1s", "--clients", "3", "--reads", "50", "--keys", "10"]);
+    let output = command.args(["--resp", &node.resp()]).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && text.contains("requests a second"), "{text}");
+    assert!(text.contains("99 %") && text.contains("\nGET ") && text.contains("\nSET "), "{text}");
+    assert!(done(&node, &["top"]).contains("default"));
+    let body = node.request("GET", "/api/v1/records?table=default").body;
+    assert!(body.contains("tombolo-bench:") && !body.contains("\"expires\": null"), "{body}");
+    let mut command = tombolo();
+    let refused = command.args(["bench", "--resp", "127.0.0.1:1"]).output().unwrap();
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--resp address?"));
+}

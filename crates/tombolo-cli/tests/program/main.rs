@@ -1,0 +1,14 @@
+//! The program `tombolo`, in processes of its own.
+
+mod check;
+mod clients;
+mod common;
+mod dashboard;
+mod data;
+mod demo;
+mod discovery;
+mod membership;
+mod operate;
+mod serve;
+mod snapshots;
+mod tls;

@@ -1,0 +1,180 @@
+//! `tombolo serve` from the operator's view: defaults, invalid values, ports in use, logs.
+
+use std::fs::{File, OpenOptions};
+use std::net::TcpListener;
+use std::process::Stdio;
+
+use crate::common::{Node, addresses, free_ports, tombolo, wait_until};
+use rustix::process::Signal;
+use tombolo_cli::client::{Client, Reply};
+
+/// Runs a `serve` that must fail early. Returns its exit status and stderr.
+fn refused(arguments: &[String]) -> (i32, String) {
+    let output = tombolo().arg("serve").args(arguments).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[test]
+fn a_single_node_serves_clients_and_leaves_in_order() {
+    let mut node = Node::start("solo", &[]);
+    node.wait_until_ready();
+    assert_eq!(node.call(&["SET", "greeting", "hello"]), Reply::Simple("OK".into()));
+    assert_eq!(node.call(&["GET", "greeting"]), Reply::Bulk(Some("hello".into())));
+
+    assert_eq!(node.request("GET", "/health").code, 200);
+    let ready = node.request("GET", "/ready");
+    assert_eq!((ready.code, ready.body.contains("\"ready\": true")), (200, true));
+    let metrics = node.request("GET", "/metrics").body;
+    assert!(metrics.contains("tombolo_table_records{table=\"default\"} 1\n"), "{metrics}");
+    let tables = node.request("GET", "/api/v1/tables").body;
+    assert!(tables.contains("\"policy\": \"newest\""), "{tables}");
+
+    let unknown = node.request("GET", "/metric");
+    assert_eq!((unknown.code, unknown.body.contains("/metrics")), (404, true));
+    let wrong = node.request("POST", "/health");
+    assert_eq!((wrong.code, wrong.body.contains("accepts only GET")), (405, true));
+    let drill = node.request("POST", "/api/v1/drills/heal");
+    assert_eq!((drill.code, drill.body.contains("--drills")), (403, true));
+
+    node.process.signal(Signal::TERM);
+    assert_eq!(node.process.wait().code(), Some(0));
+    let log = node.process.output();
+    let addresses = format!(
+        "solo of cluster tombolo serves RESP on {}, HTTP on {}, other nodes on {}",
+        node.resp(),
+        node.http(),
+        node.cluster()
+    );
+    assert!(log.contains(&addresses), "{log}");
+    assert!(log.contains("solo left the cluster"), "{log}");
+}
+
+#[test]
+fn every_command_has_a_manual_page() {
+    let folder = tempfile::tempdir().unwrap();
+    assert!(tombolo().arg("manual").arg(folder.path()).status().unwrap().success());
+    let page = std::fs::read_to_string(folder.path().join("man/man1/tombolo-serve.1")).unwrap();
+    assert!(page.contains("cluster\\-name"), "{page}");
+    assert!(folder.path().join("bash-completion/completions/tombolo.bash").exists());
+}
+
+#[test]
+fn the_log_can_be_json() {
+    let node = Node::start("n1", &["--log-json"]);
+    node.process.wait_for_output("serves RESP");
+    for line in node.process.output().lines() {
+        let entry: serde_json::Value = serde_json::from_str(line).expect(line);
+        assert!(entry["level"] == "INFO" && entry["message"].is_string(), "{line}");
+    }
+}
+
+#[test]
+fn an_invalid_value_is_refused_with_its_flag_and_the_valid_values() {
+    for (flag, value, accepted) in [
+        ("--resp", "7379", "IP:PORT"),
+        ("--http", "nowhere:80", "IP:PORT"),
+        ("--listen", "127.0.0.1:99999", "IP:PORT"),
+        ("--advertise", "me", "HOST:PORT"),
+        ("--join", "a:1,b", "HOST:PORT with commas"),
+        ("--discovery", "consul:x", "file:PATH"),
+        ("--name", "", "letters"),
+        ("--ack", "most", "all (linked nodes), local, or how many"),
+        ("--ack-timeout", "5", "500ms, 5s or 2m"),
+        ("--max-drift", "0s", "500ms, 5s or 2m"),
+        ("--sync-rate", "fast", "50MB, 20MiB/s"),
+        ("--ledger-bytes", "0", "64KiB"),
+        ("--drills=maybe", "", "true or false"),
+        ("--log", "loud", "info, debug"),
+    ] {
+        let mut arguments = vec![flag.to_owned()];
+        if !flag.contains('=') {
+            arguments.push(value.to_owned());
+        }
+        let (code, error) = refused(&arguments);
+        let name = flag.split('=').next().unwrap();
+        assert_eq!(code, 2, "{error}");
+        assert!(error.starts_with(&format!("tombolo: {name}: ")), "{error}");
+        // The address of a database has a password, so no value of this flag is repeated.
+        assert_eq!(error.contains(&format!("`{value}")), name != "--discovery", "{error}");
+        assert!(error.contains(accepted), "{error}");
+    }
+}
+
+#[test]
+fn an_unknown_key_in_the_file_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("node.toml");
+    std::fs::write(&path, "cluster_name = 'x'\nrespp = '127.0.0.1:1'\n").unwrap();
+    let (code, error) = refused(&["--config".to_owned(), path.display().to_string()]);
+    assert_eq!(code, 2);
+    assert!(error.contains("there is no key `respp`. The keys are name,"), "{error}");
+}
+
+#[test]
+fn values_that_contradict_each_other_are_refused_like_invalid_ones() {
+    let names = (0..9).map(|number| format!("c{number}")).collect::<Vec<_>>().join(",");
+    for (flag, value, reason) in [
+        ("--silence-timeout", "600ms", "at least twice ping_interval"),
+        ("--cluster-name", &names, "9 cluster names are given"),
+    ] {
+        let mut arguments = addresses(free_ports(3));
+        arguments.extend([flag.to_owned(), value.to_owned()]);
+        let (code, error) = refused(&arguments);
+        assert_eq!(code, 2, "{error}");
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn a_port_in_use_names_its_flag() {
+    for (index, flag) in ["--resp", "--http", "--listen"].into_iter().enumerate() {
+        let ports = free_ports(3);
+        let taken = ports + index as u16;
+        let _holder = TcpListener::bind(("127.0.0.1", taken)).unwrap();
+        let (code, error) = refused(&addresses(ports));
+        assert_eq!(code, 1, "{error}");
+        assert!(error.contains(&format!("{flag}: port {taken} on 127.0.0.1 is in use")), "{error}");
+    }
+}
+
+/// Runs a node with a verbose log to `stderr`, and checks that it serves clients and stops in
+/// order.
+fn serve_with(stderr: Stdio) {
+    let ports = free_ports(3);
+    let mut command = tombolo();
+    command.arg("serve").args(addresses(ports)).args(["--log", "trace"]);
+    let mut child = command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
+    let address = format!("127.0.0.1:{ports}");
+    wait_until("RESP", || Client::connect(&address, crate::common::PATIENCE).is_ok());
+    // Produces more lines than the log's queue and a pipe's buffer can hold.
+    for _ in 0..2_000 {
+        let mut client = Client::connect(&address, crate::common::PATIENCE).unwrap();
+        assert_eq!(client.call(&["SET", "a", "b"]).unwrap(), Reply::Simple("OK".into()));
+    }
+    let pid = rustix::process::Pid::from_child(&child);
+    rustix::process::kill_process(pid, Signal::TERM).unwrap();
+    let mut status = None;
+    wait_until("its end", || {
+        status = child.try_wait().unwrap();
+        status.is_some()
+    });
+    assert_eq!(status.unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_full_disk_under_the_log_does_not_stop_the_node() {
+    let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
+    serve_with(full.into());
+}
+
+#[test]
+fn a_closed_stderr_does_not_stop_the_node() {
+    // The file is open for reading only, so that every write fails.
+    serve_with(File::open("/dev/null").unwrap().into());
+}
+
+#[test]
+fn a_log_that_nobody_reads_does_not_stop_the_node() {
+    // The other end of this pipe stays open, but is never read.
+    serve_with(Stdio::piped());
+}

@@ -1,0 +1,85 @@
+//! Batches: pipelines that travel to the leader together, and writes that are seen together.
+
+use crate::support::{Server, pair};
+use serde_json::json;
+use tombolo_server::resp::Settings;
+
+/// Empties the databases, sends commands that each end with `;` at once, and returns the replies.
+fn pipeline(server: &Server, commands: &str) -> Vec<serde_json::Value> {
+    let mut client = server.connect();
+    client.ask("flushall", "+OK|");
+    client.send(commands.replace(';', "\r\n"));
+    commands.matches(';').map(|_| client.reply()).collect()
+}
+
+#[test]
+fn a_mixed_pipeline_is_answered_alike_by_the_leader_and_by_other_nodes() {
+    let round = "rpush l a b;incr n;expire n 100;append s x;lpop l;incr l;setnx p 1;del p;getdel p;\
+                 zincrby z 1 m;expire n x;persist n;ttl n;hsetnx l f 1;incrbyfloat f 0.5;\
+                 copy s c db 1;incr n;get s;";
+    let commands = round.repeat(40);
+    let [on_leader, elsewhere] = pair().each_ref().map(|server| pipeline(server, &commands));
+    assert_eq!(on_leader, elsewhere);
+}
+
+#[test]
+fn a_mixed_pipeline_travels_to_the_leader_in_batches() {
+    let servers = pair();
+    let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
+    let mut client = servers[1].connect();
+    client.ask("append s x", ":1|");
+    let before = writes().sequence();
+    client.send("append s x\r\nexpire s 100\r\n".repeat(500) + "append s x\r\n");
+    assert_eq!((0..=1_000).map(|_| client.reply()).last().unwrap(), 502);
+    // A batch writes each key once. Single commands would make 501 writes on the leader.
+    assert!(writes().sequence() - before < 100);
+}
+
+#[test]
+fn a_batch_that_is_refused_as_a_whole_is_executed_command_by_command() {
+    let one = Server::start(Settings::default());
+    let limited = Settings { max_reply: 1_000, ..Settings::default() };
+    let two = Server::named("n2", &[&one], limited, false);
+    let servers = [one, two];
+    crate::support::whole(&servers);
+    let value = "v".repeat(400);
+    let replies =
+        pipeline(&servers[1], &(format!("rpush l {value};").repeat(10) + &"lpop l;".repeat(10)));
+    assert_eq!(replies[10..], vec![json!(value); 10]);
+}
+
+#[test]
+fn a_batch_hides_no_notification() {
+    let servers = pair();
+    let mut listener = servers[1].connect();
+    listener.ask("config set notify-keyspace-events KA", "+OK|");
+    listener.call("subscribe __keyspace@0__:lock");
+    let mut client = servers[1].connect();
+    client.send("spop none\r\nsetnx lock 1\r\ndel lock\r\nspop none\r\n");
+    assert_eq!(listener.reply()[2], "set");
+    assert_eq!(listener.reply()[2], "del");
+}
+
+#[test]
+fn a_read_of_several_keys_sees_no_part_of_a_transaction() {
+    let server = Server::start(Settings::default());
+    let [mut writer, mut reader] = [(); 2].map(|()| server.connect());
+    writer.ask("sadd here coin", ":1|");
+    // Many keys between the first and the last give a commit the time to come in between.
+    let between = "none ".repeat(500);
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(move || {
+            for moves in ["here there", "there here"].repeat(100) {
+                writer.send(format!("multi\r\ndecr a\r\nincr b\r\nsmove {moves} coin\r\nexec\r\n"));
+                (0..5).for_each(|_| drop(writer.reply()));
+            }
+        });
+        while !writes.is_finished() {
+            let values = reader.call(&format!("mget a {between}b"));
+            let number = |at: usize| values[at].as_str().map_or(0, |it| it.parse::<i64>().unwrap());
+            assert_eq!(number(0) + number(501), 0);
+            assert_eq!(reader.call(&format!("exists here {between}there")), 1);
+            assert_eq!(reader.call(&format!("sunion here {between}there")), json!(["coin"]));
+        }
+    });
+}

@@ -1,0 +1,456 @@
+//! Random commands to three nodes and to a real Redis, whose replies must be the same.
+//!
+//! `./test` installs `redis-server`. If TOMBOLO_TEST_PYTHON or TOMBOLO_TEST_CLIENTS=1 is set, as
+//! `./test` does, it has to be there. Otherwise the test is skipped with a message.
+
+use std::fmt;
+
+use crate::support::typed::{BITS, HASHES, LISTS, MIXED, SETS, SORTED_SETS};
+use crate::support::{
+    Client, Server,
+    redis::{Redis, is_wanted, reply},
+    until, whole,
+};
+use proptest::{
+    collection::vec,
+    prelude::*,
+    sample::select,
+    test_runner::{Config, RngSeed, TestRunner},
+};
+use tombolo_server::resp::Settings;
+
+/// Commands with placeholders: a key, a value, a number, a float, a time in the far future, and an
+/// option of SET. Times that are relative to now would differ by some milliseconds.
+const STRINGS: &[&str] = &[
+    "get KEY",
+    "set KEY VALUE",
+    "set KEY VALUE OPTION",
+    "set KEY VALUE OPTION OPTION",
+    "set KEY VALUE exat SECONDS OPTION",
+    "set KEY VALUE pxat MILLIS",
+    "setex KEY NUMBER0 VALUE",
+    "setnx KEY VALUE",
+    "getset KEY VALUE",
+    "getdel KEY",
+    "getex KEY",
+    "getex KEY persist",
+    "getex KEY exat SECONDS",
+    "getex KEY OPTION",
+    "mget KEY KEY KEY",
+    "mset KEY VALUE KEY VALUE",
+    "mset KEY VALUE KEY",
+    "incr KEY",
+    "decr KEY",
+    "incrby KEY NUMBER",
+    "decrby KEY NUMBER",
+    // Redis adds with more digits, which shows in large numbers.
+    "incrbyfloat float FLOAT",
+    "set float abc",
+    "del float",
+    "append KEY VALUE",
+    "strlen KEY",
+    "lcs KEY KEY",
+    "lcs KEY KEY len",
+    "lcs KEY KEY idx minmatchlen NUMBER withmatchlen",
+    "getrange KEY NUMBER NUMBER",
+    "substr KEY NUMBER NUMBER",
+    "setrange KEY OFFSET VALUE",
+    "exists KEY KEY",
+    "touch KEY KEY",
+    "type KEY",
+    "del KEY KEY",
+    "unlink KEY",
+    "rename KEY KEY",
+    "renamenx KEY KEY",
+    "copy KEY KEY",
+    "copy KEY KEY replace",
+    "expireat KEY SECONDS",
+    "expireat KEY SECONDS CONDITION",
+    "pexpireat KEY MILLIS",
+    "pexpireat KEY MILLIS CONDITION CONDITION",
+    "expire KEY NUMBER0",
+    "expiretime KEY",
+    "pexpiretime KEY",
+    "persist KEY",
+    "keys VALUE",
+    "keys *",
+    "dbsize",
+    "scan 0 match",
+    "echo VALUE",
+    "object encoding nothing",
+    "command getkeys set KEY VALUE",
+    "command getkeys mget KEY KEY VALUE",
+    "command getkeys VALUE KEY",
+    "command getkeys get KEY VALUE",
+    "client unblock 99999 VALUE",
+    "get",
+    "nonsense KEY VALUE",
+];
+
+const BAGS: &[&str] = &[
+    "sadd KEY VALUE VALUE",
+    "sadd KEY VALUE",
+    "srem KEY VALUE VALUE",
+    "smembers KEY",
+    "sismember KEY VALUE",
+    "smismember KEY VALUE VALUE",
+    "scard KEY",
+    "exists KEY KEY",
+    "type KEY",
+    "del KEY KEY",
+    "keys *",
+    "sadd KEY",
+];
+
+/// A connection has one transaction, so that all commands go to one node. The watched key is never
+/// deleted: one that is absent, written and deleted again counts as unchanged here.
+const TRANSACTIONS: &[&str] = &[
+    "multi",
+    "multi",
+    "exec",
+    "exec",
+    "discard",
+    "watch kept",
+    "set kept VALUE",
+    "set kept VALUE OPTION",
+    "unwatch",
+    "get KEY",
+    "mget KEY KEY",
+    "set KEY VALUE",
+    "set KEY VALUE OPTION",
+    "set KEY VALUE exat SECONDS",
+    "getex KEY persist",
+    "getdel KEY",
+    "getset KEY VALUE",
+    "mset KEY VALUE KEY VALUE",
+    "incr KEY",
+    "incrby KEY NUMBER",
+    "append KEY VALUE",
+    "strlen KEY",
+    "getrange KEY NUMBER NUMBER",
+    "setrange KEY OFFSET VALUE",
+    "exists KEY KEY",
+    "type KEY",
+    "del KEY KEY",
+    "rename KEY KEY",
+    "renamenx KEY KEY",
+    "copy KEY KEY replace",
+    "pexpireat KEY MILLIS CONDITION",
+    "pexpiretime KEY",
+    "persist KEY",
+    "dbsize",
+    "echo VALUE",
+    "ping",
+    "get",
+    "nonsense KEY",
+];
+
+const KEYS: &[&str] = &["a", "b", "c", "", "\0\r\n", "a key that is longer than others"];
+const VALUES: &[&str] = &[
+    "1",
+    "",
+    "abc",
+    "-1",
+    "9223372036854775807",
+    "-9223372036854775808",
+    "0.5",
+    "10.25",
+    "01",
+    " 1",
+    "+1",
+    "nan",
+    "1e2",
+    "a\r\n\0b",
+    "*",
+    "[a-c]",
+    "a value of more than forty-four characters",
+];
+const NUMBERS: &[&str] = &[
+    "1",
+    "0",
+    "-1",
+    "5",
+    "-100",
+    "100",
+    "9223372036854775807",
+    "-9223372036854775808",
+    "x",
+    "",
+    "1.5",
+    "9223372036854775808",
+];
+const NO_TIMES: &[&str] = &["0", "-1", "x", "", "9223372036854775807"];
+const OFFSETS: &[&str] = &["0", "3", "60", "-1", "x"];
+const FLOATS: &[&str] = &["0.5", "-2", "1e3", "inf", "nan", "x", "", "3"];
+const SECONDS: &[&str] = &["4102444800", "4102444801", "x", "-5"];
+const MILLIS: &[&str] = &["4102444800000", "4102444800001", "x", "-5"];
+const OPTIONS: &[&str] = &["nx", "xx", "get", "keepttl", "GET", "persist", "ex", "nonsense"];
+const SCORES: &[&str] = &["1", "2", "-1.5", "0", "inf", "-inf", "3.25", "x", "1e3"];
+const RANKS: &[&str] = &["0", "1", "-1", "2", "-2", "-100", "100", "x"];
+const COUNTS: &[&str] = &["1", "2", "0", "3", "17", "-1", "x"];
+const BOUNDS: &[&str] = &["-inf", "+inf", "1", "(1", "(2", "3", "-2", "x", "(x"];
+const NAME_BOUNDS: &[&str] = &["-", "+", "[a", "(abc", "[1", "(9", "", "abc"];
+const CONDITIONS: &[&str] = &["nx", "xx", "gt", "lt", "nonsense"];
+
+/// A command, and the node that gets it.
+#[derive(Clone)]
+struct Step {
+    words: Vec<&'static str>,
+    node: usize,
+}
+
+impl fmt::Debug for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {}: {:?}", self.node, self.words)
+    }
+}
+
+/// A random command. The choices are simple numbers, so that a failure shrinks to the first words
+/// of the lists.
+fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
+    (select(commands), vec(0..100_usize, 7), 0..3_usize).prop_map(|(command, choices, node)| {
+        let mut choices = choices.into_iter();
+        let word = |word| {
+            let list = match word {
+                "KEY" => KEYS,
+                "VALUE" => VALUES,
+                "NUMBER" => NUMBERS,
+                "NUMBER0" => NO_TIMES,
+                "OFFSET" => OFFSETS,
+                "FLOAT" => FLOATS,
+                "SECONDS" => SECONDS,
+                "MILLIS" => MILLIS,
+                "OPTION" => OPTIONS,
+                "SCORE" => SCORES,
+                "RANK" => RANKS,
+                "COUNT" => COUNTS,
+                "BOUND" => BOUNDS,
+                "NAMEBOUND" => NAME_BOUNDS,
+                "CONDITION" => CONDITIONS,
+                other => return other,
+            };
+            list[choices.next().expect("no command has more placeholders") % list.len()]
+        };
+        Step { words: command.split(' ').map(word).collect(), node }
+    })
+}
+
+/// Commands whose replies Redis gives in an order of its own.
+const UNORDERED: &[&str] = &[
+    "keys",
+    "smembers",
+    "sunion",
+    "sinter",
+    "sdiff",
+    "spop",
+    "srandmember",
+    "sscan",
+    "hgetall",
+    "hkeys",
+    "hvals",
+    "hscan",
+    "zscan",
+];
+
+fn send(client: &mut Client, step: &Step) {
+    let words: Vec<&[u8]> = step.words.iter().map(|word| word.as_bytes()).collect();
+    client.command(&words);
+}
+
+fn receive(client: &mut Client, step: &Step) -> Vec<String> {
+    let mut parts = Vec::new();
+    reply(client, &mut parts);
+    if UNORDERED.contains(&step.words[0]) {
+        parts.sort();
+    }
+    parts
+}
+
+/// Compares three nodes with a Redis, if that is wanted.
+fn compare_all(table: &str, commands: &'static [&str]) {
+    if !is_wanted() {
+        eprintln!("SKIPPED: neither TOMBOLO_TEST_PYTHON nor TOMBOLO_TEST_CLIENTS=1 is set");
+        return;
+    }
+    let redis = Redis::start();
+    let one = Server::start(Settings::default());
+    let two = Server::named("n2", &[&one], Settings::default(), false);
+    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let servers = [one, two, three];
+    whole(&servers);
+    if table != "default" {
+        servers[0].connect().ask(&format!("tombolo create {table} kind bag"), "+OK|");
+    }
+    compare(&redis, &servers, table, commands);
+}
+
+#[test]
+fn strings_are_those_of_redis() {
+    compare_all("default", STRINGS);
+}
+
+#[test]
+fn bags_are_sets_of_redis() {
+    compare_all("sets", BAGS);
+}
+
+#[test]
+fn types_meet_as_in_redis() {
+    compare_all("default", MIXED);
+}
+
+#[test]
+fn hashes_are_those_of_redis() {
+    compare_all("default", HASHES);
+}
+
+#[test]
+fn sets_are_those_of_redis() {
+    compare_all("default", SETS);
+}
+
+#[test]
+fn sorted_sets_are_those_of_redis() {
+    compare_all("default", SORTED_SETS);
+}
+
+#[test]
+fn lists_are_those_of_redis() {
+    compare_all("default", LISTS);
+}
+
+#[test]
+fn bitmaps_are_those_of_redis() {
+    compare_all("default", BITS);
+}
+
+#[test]
+fn a_dump_goes_to_redis_and_comes_back() {
+    if !is_wanted() {
+        return;
+    }
+    let redis = Redis::start();
+    let server = Server::start(Settings::default());
+    let mut there = redis.connect();
+    let mut here = server.connect();
+    // Redis compresses the long ones.
+    let long = [VALUES.concat().repeat(9), "ab".repeat(40_000)];
+    for value in VALUES.iter().copied().chain(long.iter().map(String::as_str)) {
+        carry(value, &mut there, &mut here);
+        carry(value, &mut here, &mut there);
+    }
+}
+
+#[test]
+fn a_dump_of_any_type_goes_to_redis_and_comes_back() {
+    if !is_wanted() {
+        return;
+    }
+    let redis = Redis::start();
+    let server = Server::start(Settings::default());
+    let mut there = redis.connect();
+    let mut here = server.connect();
+    // Redis has another form for each type from 512 members on at the latest.
+    for count in [1, 20, 600] {
+        let numbers = (0..count).map(|number| (number * number * 1_000 - 70_000).to_string());
+        let mut values: Vec<String> = numbers.collect();
+        carry_members(&values, &mut there, &mut here);
+        values.extend(VALUES.iter().map(|value| value.to_string()));
+        carry_members(&values, &mut there, &mut here);
+        carry_members(&values, &mut here, &mut there);
+    }
+}
+
+/// Makes a key of each type on one server, and moves it to the other by DUMP and RESTORE.
+fn carry_members(values: &[String], from: &mut Client, to: &mut Client) {
+    from.ask("flushall", "+OK|");
+    let plain = values.iter().map(String::as_bytes);
+    let scored = plain.clone().flat_map(|value| [&b"-2.5"[..], value]);
+    let types: [(&str, &str, Vec<&[u8]>); 4] = [
+        ("rpush", "lrange k 0 -1", plain.clone().collect()),
+        ("sadd", "sort k alpha", plain.clone().collect()),
+        ("zadd", "zrange k 0 -1 withscores", scored.collect()),
+        ("hset", "hlen k", plain.flat_map(|value| [value, value]).collect()),
+    ];
+    for (command, question, words) in types {
+        from.call("del k");
+        from.command(&[&[command.as_bytes(), b"k"], &words[..]].concat());
+        assert!(from.reply().as_u64().unwrap() > 0);
+        from.command(&[b"DUMP", b"k"]);
+        let dump = from.bulk();
+        to.command(&[b"RESTORE", b"k", b"100000", &dump, b"REPLACE"]);
+        to.expect("+OK\r\n");
+        assert!(to.call("pttl k").as_i64().unwrap() > 0);
+        assert_eq!(to.call(question), from.call(question));
+        // Redis has the fields of a hash in an order of its own.
+        for value in words.iter().filter(|_| command == "hset") {
+            to.command(&[b"HGET", b"k", value]);
+            assert_eq!(to.bulk(), *value);
+        }
+        to.command(&[b"RESTORE", b"k", b"0", &dump]);
+        to.expect("-BUSYKEY Target key name already exists.\r\n");
+    }
+}
+
+/// Sets a value on one server, and moves it to the other by DUMP and RESTORE.
+fn carry(value: &str, from: &mut Client, to: &mut Client) {
+    from.command(&[b"SET", b"k", value.as_bytes()]);
+    from.expect("+OK\r\n");
+    from.ask("dump nothing", "$-1|");
+    from.ask("dump", "-ERR wrong number of arguments for 'dump' command|");
+    from.command(&[b"DUMP", b"k"]);
+    let dump = from.bulk();
+    to.command(&[b"RESTORE", b"copy", b"0", &dump, b"REPLACE"]);
+    to.expect("+OK\r\n");
+    to.command(&[b"RESTORE", b"copy", b"0", &dump]);
+    to.expect("-BUSYKEY Target key name already exists.\r\n");
+    to.command(&[b"GET", b"copy"]);
+    assert_eq!(to.bulk(), value.as_bytes());
+}
+
+#[test]
+fn every_transaction_replies_as_in_redis() {
+    compare_all("default", TRANSACTIONS);
+}
+
+fn compare(redis: &Redis, servers: &[Server; 3], table: &str, commands: &'static [&str]) {
+    let config = Config {
+        cases: 100,
+        rng_seed: RngSeed::Fixed(7),
+        failure_persistence: None,
+        ..Config::default()
+    };
+    let story = (any::<bool>(), vec(step(commands), 1..120));
+    let difference = TestRunner::new(config).run(&story, |(pipelined, steps)| {
+        let mut model = redis.connect();
+        model.ask("flushall", "+OK|");
+        let mut nodes = servers.each_ref().map(Server::connect);
+        for node in &mut nodes {
+            until("the table is there", || node.call(&format!("select {table}")) == "OK");
+            until("the table is loaded", || node.call("dbsize").is_number());
+        }
+        nodes[0].ask("flushdb", "+OK|");
+        if pipelined {
+            let node = &mut nodes[steps[0].node];
+            steps.iter().for_each(|step| send(node, step));
+            for step in &steps {
+                send(&mut model, step);
+                let expected = receive(&mut model, step);
+                prop_assert_eq!(receive(node, step), expected, "{:?} in a pipeline", step);
+            }
+            return Ok(());
+        }
+        let is_alone = commands == TRANSACTIONS;
+        let first = steps[0].node;
+        for step in steps {
+            let node = &mut nodes[if is_alone { first } else { step.node }];
+            send(&mut model, &step);
+            send(node, &step);
+            let expected = receive(&mut model, &step);
+            prop_assert_eq!(receive(node, &step), expected, "{:?}", step);
+        }
+        Ok(())
+    });
+    // The message has the shortest list of commands that still differs.
+    difference.unwrap_or_else(|difference| panic!("{difference}"));
+}

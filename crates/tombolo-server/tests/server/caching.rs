@@ -1,0 +1,290 @@
+//! CLIENT TRACKING: clients are told when keys change that they have cached.
+
+use crate::support::{Client, Server, pair};
+use serde_json::json;
+use tombolo_server::resp::Settings;
+
+/// A client of RESP3 that has a cache.
+fn tracking(server: &Server, options: &str) -> Client {
+    let mut client = server.connect();
+    client.call("hello 3");
+    client.ask(&format!("client tracking on {options}"), "+OK|");
+    client
+}
+
+fn stale(key: &str) -> String {
+    format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n${}\r\n{key}\r\n", key.len())
+}
+
+#[test]
+fn a_client_is_told_once_of_a_key_that_it_has_read() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[0], "");
+    for _ in 0..20 {
+        other.ask("mset a 1 b 1 c 1", "+OK|");
+        // Changes before the read are not told.
+        client.ask("mget a b", "*2|$1|1|$1|1|");
+        other.ask("set a 1", "+OK|");
+        client.expect(stale("a"));
+        other.ask("set a 2", "+OK|");
+        other.ask("set c 2", "+OK|");
+        other.ask("del b", ":1|");
+        client.expect(stale("b"));
+    }
+    client.ask("client tracking off", "+OK|");
+    client.ask("get a", "$1|2|");
+    other.ask("set a 3", "+OK|");
+    client.ask("get a", "$1|3|");
+}
+
+#[test]
+fn a_client_is_told_of_a_key_of_a_bag() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    other.ask("tombolo create rooms kind bag", "+OK|");
+    other.ask("select rooms", "+OK|");
+    let mut client = tracking(&server, "");
+    client.ask("select rooms", "+OK|");
+    for member in ["ada", "bob"] {
+        client.call("smembers hall");
+        other.ask(&format!("sadd hall {member}"), ":1|");
+        client.expect(stale("hall"));
+    }
+}
+
+#[test]
+fn a_client_is_told_of_a_key_in_a_table_that_was_created_anew() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    other.ask("tombolo create rooms", "+OK|");
+    other.ask("select rooms", "+OK|");
+    let mut client = tracking(&server, "");
+    client.ask("select rooms", "+OK|");
+    other.ask("set a 1", "+OK|");
+    client.ask("get a", "$1|1|");
+    other.ask("tombolo drop rooms", "+OK|");
+    client.expect(">2\r\n$10\r\ninvalidate\r\n_\r\n");
+    other.ask("tombolo create rooms", "+OK|");
+    other.ask("set a 1", "+OK|");
+    client.ask("get a", "$1|1|");
+    other.ask("set a 2", "+OK|");
+    client.expect(stale("a"));
+}
+
+#[test]
+fn the_client_chooses_what_it_caches() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    other.ask("mset a 1 b 1", "+OK|");
+    let mut opt_in = tracking(&server, "optin");
+    opt_in.ask("get a", "$1|1|");
+    opt_in.ask("client caching yes", "+OK|");
+    assert_eq!(opt_in.call("client trackinginfo")["flags"], json!(["on", "optin", "caching-yes"]));
+    opt_in.ask("get b", "$1|1|");
+    let mut opt_out = tracking(&server, "optout");
+    opt_out.ask("client caching no", "+OK|");
+    opt_out.ask("get a", "$1|1|");
+    opt_out.ask("get b", "$1|1|");
+    other.ask("mset a 2 b 2", "+OK|");
+    opt_in.expect(stale("b"));
+    opt_out.expect(stale("b"));
+    opt_in.ask("ping", "+PONG|");
+    opt_out.ask("ping", "+PONG|");
+}
+
+#[test]
+fn every_way_to_read_counts() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    let mut client = tracking(&server, "optin");
+    let reads: [&[&str]; 6] = [
+        &["sintercard 1 k"],
+        &["zunion 1 k"],
+        &["eval 'return redis.call([[exists]], KEYS[1])' 1 k"],
+        &["eval_ro 'return redis.call([[exists]], KEYS[1])' 1 k"],
+        &["multi", "exists k", "exec"],
+        &["multi", "eval 'return redis.call([[exists]], KEYS[1])' 1 k", "exec"],
+    ];
+    for commands in reads {
+        client.ask("client caching yes", "+OK|");
+        commands.iter().for_each(|command| drop(client.call(command)));
+        other.ask("set k 1", "+OK|");
+        client.expect(stale("k"));
+        other.ask("del k", ":1|");
+    }
+    client.ask("ping", "+PONG|");
+}
+
+#[test]
+fn a_client_can_ignore_its_own_writes() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    let mut own = tracking(&server, "noloop");
+    let mut all = tracking(&server, "bcast noloop prefix k: prefix l:");
+    for _ in 0..20 {
+        own.ask("set k:1 1", "+OK|");
+        own.ask("get k:1", "$1|1|");
+        all.expect(stale("k:1"));
+        all.ask("set k:1 1", "+OK|");
+        own.expect(stale("k:1"));
+        other.ask("set l:1 1", "+OK|");
+        other.ask("set m:1 1", "+OK|");
+        all.expect(stale("l:1"));
+        all.ask("ping", "+PONG|");
+    }
+}
+
+#[test]
+fn a_client_is_told_of_a_key_that_it_has_read_in_a_transaction() {
+    let server = Server::start(Settings::default());
+    let mut client = tracking(&server, "");
+    client.ask("multi", "+OK|");
+    client.ask("get a", "+QUEUED|");
+    client.ask("exec", "*1|_|");
+    server.connect().ask("set a 1", "+OK|");
+    client.expect(stale("a"));
+}
+
+#[test]
+fn all_keys_of_one_write_are_told_in_one_message_for_each_prefix() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    let mut client = tracking(&server, "");
+    client.ask("get k:h", "_|");
+    client.ask("client tracking off", "+OK|");
+    // Earlier reads of the client are not told apart from this one.
+    client.ask("client tracking on bcast noloop prefix k: prefix l:", "+OK|");
+    // A hash changes by one record for each field.
+    other.ask("hset k:h a 1 b 2", ":2|");
+    client.expect(stale("k:h"));
+    client.ask("hset k:h a 3 b 4", ":0|");
+    other.ask("mset k:1 1 l:1 1 m:1 1 k:2 1", "+OK|");
+    client.expect(">2\r\n$10\r\ninvalidate\r\n*2\r\n$3\r\nk:1\r\n$3\r\nk:2\r\n");
+    client.expect(stale("l:1"));
+    client.ask("ping", "+PONG|");
+}
+
+#[test]
+fn a_client_is_told_of_keys_that_are_forgotten_to_make_room() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    let mut client = tracking(&server, "");
+    client.ask("mget a b c", "*3|_|_|_|");
+    other.send("info stats\r\n");
+    let info = String::from_utf8(other.bulk()).unwrap();
+    assert!(info.contains("tracking_total_keys:3\r\ntracking_total_items:3\r\n"), "{info}");
+    other.ask("config set tracking-table-max-keys 2", "+OK|");
+    // Any of the three may be forgotten.
+    client.expect(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\n");
+    other.ask("config get tracking-table-max-keys", "*2|$23|tracking-table-max-keys|$1|2|");
+    other.refused("config set tracking-table-max-keys 0", &["between 1 and 1000000"]);
+}
+
+#[test]
+fn a_client_of_resp2_is_told_on_another_connection() {
+    let server = Server::start(Settings::default());
+    let mut told = server.connect();
+    let id = told.call("client id");
+    told.call("subscribe __redis__:invalidate");
+    let mut client = server.connect();
+    client.ask(&format!("client tracking on redirect {id}"), "+OK|");
+    client.ask("client getredir", &format!(":{id}|"));
+    client.ask("get a", "$-1|");
+    let mut other = server.connect();
+    other.ask("set a 1", "+OK|");
+    told.expect("*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n*1\r\n$1\r\na\r\n");
+    client.ask("get a", "$1|1|");
+    other.ask("flushall", "+OK|");
+    told.expect("*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n");
+    other.ask(
+        "client tracking on redirect 999999",
+        "-ERR The client ID you want redirect to does not exist|",
+    );
+}
+
+#[test]
+fn a_client_hears_that_nobody_is_told_in_its_place() {
+    let server = Server::start(Settings::default());
+    let mut told = server.connect();
+    let id = told.call("client id");
+    let mut client = tracking(&server, &format!("redirect {id}"));
+    client.ask("get a", "_|");
+    // This end of the connection stays open.
+    told.ask("quit", "+OK|");
+    server.connect().ask("set a 1", "+OK|");
+    client.expect(format!(">2\r\n$21\r\ntracking-redir-broken\r\n:{id}\r\n"));
+}
+
+#[test]
+fn options_are_those_of_redis() {
+    let server = Server::start(Settings::default());
+    let mut client = tracking(&server, "bcast prefix a noloop");
+    let flags = json!(["on", "bcast", "noloop"]);
+    let info = json!({ "flags": flags, "redirect": 0, "prefixes": ["a"] });
+    assert_eq!(client.call("client trackinginfo"), info);
+    client
+        .refused("client tracking on bcast prefix ab", &["Prefix 'ab' overlaps with an existing"]);
+    client.refused("client tracking on", &["You can't switch BCAST mode on/off"]);
+    client.refused("client tracking on prefix a", &["PREFIX option requires BCAST"]);
+    client.refused("client caching yes", &["with OPTIN or OPTOUT mode"]);
+    client.refused("client tracking maybe", &["ERR syntax error"]);
+    let mut all = tracking(&server, "bcast");
+    all.ask("client tracking on bcast", "+OK|");
+    assert_eq!(all.call("client trackinginfo")["prefixes"], json!([""]));
+    client.ask("client tracking off", "+OK|");
+    let prefixes: String = (1_000..2_025).map(|number| format!(" prefix {number}")).collect();
+    client.refused(&format!("client tracking on bcast{prefixes}"), &["can track 1024 prefixes"]);
+    let info = json!({ "flags": ["off"], "redirect": -1, "prefixes": [] });
+    assert_eq!(client.call("client trackinginfo"), info);
+}
+
+#[test]
+fn a_client_is_told_of_a_collection_that_it_has_read() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[0], "");
+    let changes = [("h", "hset h a 1"), ("h", "hset h b 1"), ("l", "rpush l a"), ("l", "del l")];
+    for (key, change) in changes {
+        client.call(&format!("type {key}"));
+        other.ask(change, ":1|");
+        client.expect(stale(key));
+    }
+}
+
+#[test]
+fn a_change_is_told_before_the_reply_to_a_later_command() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[1], "bcast");
+    for command in ["set k 1", "incr k", "eval 'redis.call([[del]], [[k]])' 0"].repeat(30) {
+        other.call(command);
+        client.ask("ping", &(stale("k") + "+PONG|"));
+    }
+}
+
+#[test]
+fn only_a_script_that_reads_makes_its_client_a_reader() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[1], "");
+    client.ask("eval 'redis.call([[set]], KEYS[1], 1)' 1 k", "_|");
+    other.ask("set k 2", "+OK|");
+    client.ask("ping", "+PONG|");
+    // The value that the script returns is stale by its own write.
+    let script =
+        "local old = redis.call([[get]], KEYS[1]); redis.call([[del]], KEYS[1]); return old";
+    client.ask(&format!("eval '{script}' 1 k"), &format!("$1|2|{}", stale("k")));
+}
+
+#[test]
+fn a_client_can_ignore_the_write_of_its_own_script() {
+    let servers = pair();
+    let mut other = servers[1].connect();
+    let mut client = tracking(&servers[1], "noloop");
+    client.ask("mget written named", "*2|_|_|");
+    client.ask("eval 'redis.call([[set]], KEYS[1], 1)' 2 written named", "_|");
+    client.ask("ping", "+PONG|");
+    other.ask("set named 1", "+OK|");
+    client.expect(stale("named"));
+}

@@ -1,0 +1,259 @@
+//! Channels over the Redis protocol, on one node and across nodes.
+
+use crate::support::{Client, Server, pair, until, whole};
+use serde_json::json;
+use tombolo_server::resp::Settings;
+
+fn server() -> (Server, Client) {
+    let server = Server::start(Settings::default());
+    let client = server.connect();
+    (server, client)
+}
+
+#[test]
+fn a_message_reaches_the_subscribers_on_every_node() {
+    let one = Server::start(Settings::default());
+    let two = Server::named("n2", &[&one], Settings::default(), false);
+    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let servers = [one, two, three];
+    whole(&servers);
+    let mut subscribers = servers.each_ref().map(Server::connect);
+    for subscriber in &mut subscribers {
+        subscriber.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
+        subscriber.ask("psubscribe n*", "*3|$10|psubscribe|$2|n*|:2|");
+    }
+    // A confirmed subscription is known on every node.
+    for server in &servers {
+        server.connect().ask("publish news hello", ":6|");
+        for subscriber in &mut subscribers {
+            subscriber.expect("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$5\r\nhello\r\n");
+            subscriber.expect("*4\r\n$8\r\npmessage\r\n$2\r\nn*\r\n$4\r\nnews\r\n$5\r\nhello\r\n");
+        }
+    }
+    let mut client = servers[1].connect();
+    client.ask("pubsub numsub news weather", "*4|$4|news|:3|$7|weather|:0|");
+    client.ask("pubsub numpat", ":1|");
+    client.ask("pubsub channels", "*1|$4|news|");
+    client.ask("pubsub channels w*", "*0|");
+    drop(subscribers);
+    until("the end of the subscribers is known", || client.call("publish news x") == 0);
+}
+
+#[test]
+fn subscriptions_are_counted_and_end() {
+    let (_server, mut client) = server();
+    client.ask(
+        "subscribe a b a",
+        "*3|$9|subscribe|$1|a|:1|*3|$9|subscribe|$1|b|:2|*3|$9|subscribe|$1|a|:2|",
+    );
+    client.ask("ssubscribe a", "*3|$10|ssubscribe|$1|a|:1|");
+    client.ask("ping", "*2|$4|pong|$0||");
+    client.ask("ping hi", "*2|$4|pong|$2|hi|");
+    client.refused("get a", &["Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / "]);
+    client.ask("unsubscribe b c", "*3|$11|unsubscribe|$1|b|:1|*3|$11|unsubscribe|$1|c|:1|");
+    client.ask("sunsubscribe", "*3|$12|sunsubscribe|$1|a|:0|");
+    client.ask("unsubscribe", "*3|$11|unsubscribe|$1|a|:0|");
+    client.ask("unsubscribe", "*3|$11|unsubscribe|$-1|:0|");
+    client.ask("punsubscribe", "*3|$12|punsubscribe|$-1|:0|");
+    client.ask("get a", "$-1|");
+    // The name under which other nodes know the shard channel x.
+    client.call(r#"subscribe "\x00shard:x""#);
+    client.call("sunsubscribe x");
+    client.ask("unsubscribe", "*3|$11|unsubscribe|$-1|:0|");
+    client.ask("subscribe a", "*3|$9|subscribe|$1|a|:1|");
+    client.ask("reset", "+RESET|");
+    client.ask("publish a x", ":0|");
+}
+
+#[test]
+fn resp3_clients_go_on_with_commands() {
+    let (server, mut client) = server();
+    client.call("hello 3");
+    client.ask("subscribe news", ">3|$9|subscribe|$4|news|:1|");
+    client.ask("set a 1", "+OK|");
+    client.ask("ping", "+PONG|");
+    // The reply to the publisher comes before its own message.
+    client.ask("publish news x", ":1|>3|$7|message|$4|news|$1|x|");
+    server.connect().ask("publish news y", ":1|");
+    client.expect(">3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\ny\r\n");
+    client.ask("get a", "$1|1|");
+    let list = client.call("client list type pubsub");
+    assert!(list.as_str().unwrap().contains(" flags=P db=0 sub=1 psub=0 ssub=0 "), "{list}");
+}
+
+#[test]
+fn shard_channels_are_apart() {
+    let servers = pair();
+    let mut subscriber = servers[0].connect();
+    subscriber.ask("ssubscribe s", "*3|$10|ssubscribe|$1|s|:1|");
+    subscriber.ask("psubscribe *", "*3|$10|psubscribe|$1|*|:1|");
+    let mut client = servers[1].connect();
+    client.ask("spublish s x", ":1|");
+    subscriber.expect("*3\r\n$8\r\nsmessage\r\n$1\r\ns\r\n$1\r\nx\r\n");
+    client.ask("publish s y", ":1|");
+    subscriber.expect("*4\r\n$8\r\npmessage\r\n$1\r\n*\r\n$1\r\ns\r\n$1\r\ny\r\n");
+    client.ask("pubsub shardchannels", "*1|$1|s|");
+    client.ask("pubsub shardnumsub s", "*2|$1|s|:1|");
+    client.ask("pubsub channels", "*0|");
+}
+
+#[test]
+fn a_client_that_does_not_read_is_disconnected_and_slows_nobody() {
+    let settings = Settings { max_unread: 100_000, ..Settings::default() };
+    let server = Server::start(settings);
+    let mut sleeper = server.connect();
+    sleeper.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
+    let mut reader = server.connect();
+    reader.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
+    let mut publisher = server.connect();
+    let message = "m".repeat(50_000);
+    let expected = format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$50000\r\n{message}\r\n");
+    // The system's buffers take some megabytes before the server's queue fills.
+    until("the sleeper is disconnected", || {
+        publisher.command(&[b"PUBLISH", b"news", message.as_bytes()]);
+        let receivers = publisher.reply();
+        reader.expect(&expected);
+        receivers == json!(1)
+    });
+}
+
+#[test]
+fn notifications_tell_of_keys_on_whichever_node_they_change() {
+    let servers = pair();
+    let mut subscriber = servers[0].connect();
+    let mut client = servers[1].connect();
+    servers[0].connect().ask("config set notify-keyspace-events KEAn", "+OK|");
+    servers[0]
+        .connect()
+        .ask("config get notify-keyspace-events", "*2|$22|notify-keyspace-events|$4|AnKE|");
+    subscriber.call("psubscribe __key*__:*");
+    let mut expect = |channel: &str, message: &str| {
+        let found = subscriber.reply();
+        assert_eq!(found, json!(["pmessage", "__key*__:*", channel, message]));
+    };
+    client.ask("set k 1", "+OK|");
+    expect("__keyspace@0__:k", "new");
+    expect("__keyevent@0__:new", "k");
+    expect("__keyspace@0__:k", "set");
+    expect("__keyevent@0__:set", "k");
+    client.ask("del k", ":1|");
+    expect("__keyspace@0__:k", "del");
+    expect("__keyevent@0__:del", "k");
+    client.ask("hset h f 1", ":1|");
+    expect("__keyspace@0__:h", "hset");
+    expect("__keyevent@0__:hset", "h");
+    client.ask("del h", ":1|");
+    expect("__keyspace@0__:h", "hdel");
+    expect("__keyevent@0__:hdel", "h");
+    expect("__keyspace@0__:h", "del");
+    expect("__keyevent@0__:del", "h");
+    client.ask("incr n", ":1|");
+    expect("__keyspace@0__:n", "new");
+    expect("__keyevent@0__:new", "n");
+    expect("__keyspace@0__:n", "set");
+    expect("__keyevent@0__:set", "n");
+    // A database that is created later is told of from its first key on.
+    client.ask("select 3", "+OK|");
+    client.ask("set k 1", "+OK|");
+    expect("__keyspace@3__:k", "new");
+    expect("__keyevent@3__:new", "k");
+    expect("__keyspace@3__:k", "set");
+    expect("__keyevent@3__:set", "k");
+    client.ask("set k 1 px 1000", "+OK|");
+    expect("__keyspace@3__:k", "set");
+    expect("__keyevent@3__:set", "k");
+    expect("__keyspace@3__:k", "expire");
+    expect("__keyevent@3__:expire", "k");
+    expect("__keyspace@3__:k", "expired");
+    expect("__keyevent@3__:expired", "k");
+}
+
+#[test]
+fn the_expiry_of_a_collection_or_counter_is_told_once() {
+    let server = Server::start(Settings::default());
+    let mut subscriber = server.connect();
+    let mut client = server.connect();
+    client.ask("config set notify-keyspace-events Kgx", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    let table = server.node.raw_table("default").unwrap();
+    for command in ["hset k a 1 b 2", "incr k"] {
+        client.call(command);
+        client.ask("pexpire k 1000", ":1|");
+        assert_eq!(subscriber.reply()[2], "expire");
+        assert_eq!(subscriber.reply()[2], "expired");
+        crate::support::until("its records are gone", || table.collections().is_empty());
+    }
+    subscriber.ask("ping", "*2|$4|pong|$0||");
+}
+
+#[test]
+fn a_subscription_is_confirmed_to_a_client_that_wants_no_replies() {
+    let (_server, mut client) = server();
+    client.send("client reply off\r\nget a\r\n");
+    client.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
+    client.send("ping\r\n");
+    client.ask("unsubscribe", "*3|$11|unsubscribe|$4|news|:0|");
+}
+
+#[test]
+fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
+    let [asked, other] = pair();
+    asked.connect().ask("config set notify-keyspace-events Eg", "+OK|");
+    drop(asked);
+    let mut subscriber = other.connect();
+    subscriber.call("subscribe __keyevent@0__:del");
+    let mut client = other.connect();
+    client.ask("set session 1", "+OK|");
+    client.ask("del session", ":1|");
+    assert_eq!(subscriber.reply()[2], "session");
+}
+
+#[test]
+fn a_command_on_several_members_is_one_event() {
+    let servers = pair();
+    let mut subscriber = servers[1].connect();
+    let mut client = servers[1].connect();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    let steps = [
+        ("sadd k a b c", "sadd"),
+        ("sadd k d e", "sadd"),
+        ("srem k a b", "srem"),
+        ("spop k 3", "srem del"),
+        ("rpush k c d e f", "rpush"),
+        ("lpush k b a", "lpush"),
+        ("linsert k after c x", "linsert"),
+        ("lset k 0 y", "lset"),
+        ("lrem k 0 d", "lrem"),
+        ("rpop k 2", "rpop"),
+        ("lpop k", "lpop"),
+    ];
+    // All are sent first: events must not run together because the subscriber is slow.
+    steps.iter().for_each(|(command, _)| drop(client.call(command)));
+    for (command, events) in steps {
+        events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{command}"));
+    }
+}
+
+#[test]
+fn increments_that_are_taken_away_are_told_once() {
+    let (server, mut client) = server();
+    let mut subscriber = server.connect();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    let table = server.node.raw_table("default").unwrap();
+    let cases = [
+        (["incr k", "del k"], "set del"),
+        (["zincrby k 1 m", "zrem k m"], "zincr zrem del"),
+        (["incr k", "set k 5"], "set set"),
+    ];
+    for (commands, events) in cases {
+        commands.iter().for_each(|command| drop(client.call(command)));
+        events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{events}"));
+        until("the increments are cleaned up", || table.collections().is_empty());
+        // The reply to a write follows the events of all earlier changes.
+        client.ask("set other 1", "+OK|");
+        client.ask("publish __keyspace@0__:k end", ":1|");
+        assert_eq!(subscriber.reply()[2], "end");
+    }
+}

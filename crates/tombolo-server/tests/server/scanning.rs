@@ -1,0 +1,93 @@
+//! SCAN through a load balancer: each call reaches another node.
+
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
+
+use crate::support::{Client, Server, encode, until, whole};
+use tombolo_server::resp::Settings;
+
+const STAYING: usize = 1_000;
+
+/// Scans the selected table, one call on each client in turn. Returns the keys that stay.
+fn scan(clients: &mut [Client], count: usize) -> BTreeSet<String> {
+    let mut seen = BTreeSet::new();
+    let mut cursor = "0".to_owned();
+    let mut turn = 0;
+    loop {
+        let answer = clients[turn].call(&format!("scan {cursor} match stays:* count {count}"));
+        let keys = answer[1].as_array().unwrap();
+        seen.extend(keys.iter().map(|key| key.as_str().unwrap().to_owned()));
+        cursor = answer[0].as_str().unwrap().to_owned();
+        turn = (turn + 1) % clients.len();
+        if cursor == "0" {
+            return seen;
+        }
+    }
+}
+
+/// Writes and deletes other keys until `over`.
+fn disturb(server: &Server, table: &str, over: &AtomicBool) {
+    let mut client = server.connect();
+    let node = server.address.port();
+    client.ask(&format!("select {table}"), "+OK|");
+    for round in 0.. {
+        for number in 0..200 {
+            let key = format!("passing:{node}:{round}:{number}").into_bytes();
+            client.send(encode(&[b"SET", &key, b"v"]));
+            client.send(encode(&[b"DEL", &key]));
+        }
+        client.expect("+OK\r\n:1\r\n".repeat(200));
+        if over.load(Ordering::Relaxed) {
+            return;
+        }
+    }
+}
+
+#[test]
+fn a_scan_over_all_nodes_returns_every_key_that_stays() {
+    let one = Server::start(Settings::default());
+    let two = Server::named("n2", &[&one], Settings::default(), false);
+    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let servers = [one, two, three];
+    whole(&servers);
+    servers[0].connect().ask("tombolo create spread fragments 4", "+OK|");
+    for table in ["default", "spread"] {
+        let mut clients = servers.each_ref().map(Server::connect);
+        until("the table is on every node", || {
+            clients.iter_mut().all(|client| client.call(&format!("select {table}")) == "OK")
+        });
+        for number in 0..STAYING {
+            let key = format!("stays:{number}").into_bytes();
+            clients[number % 3].command(&[b"SET", &key, b"v"]);
+        }
+        for (place, client) in clients.iter_mut().enumerate() {
+            client.expect("+OK\r\n".repeat((STAYING + 2 - place) / 3));
+        }
+        let over = AtomicBool::new(false);
+        thread::scope(|scope| {
+            for server in &servers {
+                scope.spawn(|| disturb(server, table, &over));
+            }
+            let found = [10, 1, 333, 10].map(|count| scan(&mut clients, count).len());
+            over.store(true, Ordering::Relaxed);
+            assert_eq!(found, [STAYING; 4], "in table {table}");
+        });
+    }
+}
+
+/// In tables that can have collections, the records of members begin with these bytes.
+#[test]
+fn a_program_may_begin_keys_with_any_bytes() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.ask("tombolo create bytes fragments 2", "+OK|");
+    client.ask("select bytes", "+OK|");
+    server.node.raw_table("bytes").unwrap().put(b"\xffT\xffkey", b"v", None).unwrap();
+    client.send("keys *\r\n");
+    client.expect(b"*1\r\n$6\r\n\xffT\xffkey\r\n");
+    client.send("randomkey\r\n");
+    client.expect(b"$6\r\n\xffT\xffkey\r\n");
+}

@@ -1,0 +1,167 @@
+//! Collections as readers see them, while they are small, while they grow, and in batches.
+
+#[allow(dead_code, reason = "other tests use the rest")]
+use crate::common::{NOW, Writer, beside};
+use std::collections::BTreeSet;
+use tombolo_core::{CollectionType, PartKey, Store};
+use tombolo_store::{Order, Reader};
+
+/// More fields than a page holds.
+const MANY: usize = 400;
+
+fn field(key: &[u8], name: &[u8]) -> Vec<u8> {
+    PartKey::member(CollectionType::Hash, key, name).to_bytes()
+}
+
+fn value(reader: &Reader, key: &[u8], name: &[u8]) -> Option<Vec<u8>> {
+    let found = reader.collections().get(key, || NOW)?;
+    Some(found.members()?.get(name)?.value().to_vec())
+}
+
+#[test]
+fn a_collection_shows_the_same_in_a_page_and_outside() {
+    for order in [Order::Hashed, Order::Ordered] {
+        let (mut writer, reader) = Writer::open(order);
+        let mut names = BTreeSet::new();
+        for number in 0..MANY {
+            let name = format!("{number:03}").into_bytes();
+            writer.put(&field(b"key", &name), &name);
+            names.insert(name);
+            let found = reader.collections().get(b"key", || NOW).expect("it has members");
+            let members = found.members().expect("it has members");
+            assert_eq!(members.len(), names.len());
+            let shown: BTreeSet<_> = members.iter().map(|member| member.name().to_vec()).collect();
+            assert_eq!(shown, names);
+            assert!(
+                names.iter().all(|name| members.get(name).is_some_and(|it| it.value() == name))
+            );
+            assert_eq!(
+                (reader.collections().len(), reader.collections().records()),
+                (1, number + 1)
+            );
+            let mut records = BTreeSet::new();
+            reader.for_each(NOW, |key, _| assert!(records.insert(key.to_vec())));
+            assert_eq!(records.len(), names.len());
+        }
+        for name in &names {
+            writer.remove(&field(b"key", name));
+        }
+        let collections = reader.collections();
+        assert!(collections.is_empty() && collections.get(b"key", || NOW).is_none());
+        assert_eq!((collections.len(), collections.records(), reader.bytes()), (0, 0, 0));
+    }
+}
+
+#[test]
+fn the_members_keep_their_order_when_the_collection_outgrows_its_page() {
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let names = || {
+        let found = reader.collections().get(b"key", || NOW).expect("it has members");
+        let members = found.members().expect("it has members").iter();
+        let names = members.map(|member| member.name().to_vec());
+        names.filter(|name| name != b"long").collect::<Vec<_>>()
+    };
+    (0..20_u8).for_each(|name| writer.put(&field(b"key", &[name]), b""));
+    let packed = names();
+    writer.put(&field(b"key", b"long"), &[0; 3_000]);
+    assert_eq!(names(), packed);
+}
+
+#[test]
+fn a_scan_shows_small_and_large_collections() {
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    for number in 0..100 {
+        let key = format!("key {number}").into_bytes();
+        let fields = if number % 10 == 0 { MANY } else { 3 };
+        (0..fields).for_each(|name| writer.put(&field(&key, &name.to_be_bytes()), b""));
+    }
+    for count in [1, 7, 1_000] {
+        let mut keys = BTreeSet::new();
+        let mut cursor = 0;
+        loop {
+            cursor = reader.collections().scan(cursor, count, |found| {
+                assert!(keys.insert(found.key().to_vec()));
+            });
+            if cursor == 0 {
+                break;
+            }
+        }
+        assert_eq!(keys.len(), 100);
+    }
+    let drawn = (0..2_000_u64).filter_map(|dice| {
+        // The generator's step spreads the dice over all bits.
+        reader.collections().any(dice.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    });
+    let drawn: BTreeSet<Vec<u8>> = drawn.map(|found| found.key().to_vec()).collect();
+    assert!(drawn.len() > 80, "{}", drawn.len());
+}
+
+#[test]
+fn a_walk_misses_no_member_of_a_collection_that_outgrows_its_page() {
+    let (mut writer, _reader) = Writer::open(Order::Hashed);
+    let keys: Vec<[u8; 2]> = (0..2_000_u16).map(u16::to_be_bytes).collect();
+    keys.iter().for_each(|key| writer.put(&field(key, b"stays"), b"value"));
+    let mut seen = BTreeSet::new();
+    let mut next = Some(0);
+    let mut growing = keys.iter();
+    while let Some(from) = next {
+        next = writer.store.walk(from, &mut |key, _| {
+            seen.insert(key.to_vec());
+        });
+        for key in growing.by_ref().take(20) {
+            writer.put(&field(key, b"long"), &[0; 3_000]);
+        }
+    }
+    assert!(keys.iter().all(|key| seen.contains(&field(key, b"stays"))));
+}
+
+#[test]
+fn a_member_that_stays_is_seen_while_its_collection_outgrows_the_page() {
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let mut write = |round: u64| {
+        let key = round.to_be_bytes();
+        writer.put(&field(&key, b"stays"), b"value");
+        writer.put(b"last", &key);
+        writer.put(&field(&key, b"long"), &[0; 3_000]);
+        if let Some(old) = round.checked_sub(100) {
+            writer.remove(&field(&old.to_be_bytes(), b"stays"));
+            writer.remove(&field(&old.to_be_bytes(), b"long"));
+        }
+    };
+    write(0);
+    beside(write, || {
+        let last = reader.read(b"last", || NOW, |it| it?.value.map(<[u8]>::to_vec));
+        let last = last.expect("it was there throughout");
+        let shown = value(&reader, &last, b"stays");
+        let now = reader.read(b"last", || NOW, |it| it?.value.map(<[u8]>::to_vec));
+        let number = |key: &[u8]| u64::from_be_bytes(key.try_into().expect("eight bytes"));
+        // The writer may have removed it meanwhile.
+        let is_old = number(&now.expect("it is there")) - number(&last) >= 100;
+        assert!(shown.is_some() || is_old, "{last:?}");
+    });
+}
+
+#[test]
+fn members_change_together_with_the_other_keys_of_a_batch() {
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let mut write = |round: u64| {
+        let value = round.to_be_bytes();
+        writer.store.begin();
+        writer.put(&field(b"one", b"a"), &value);
+        writer.put(b"string", &value);
+        writer.put(&field(b"other", b"a"), &value);
+        writer.store.commit();
+    };
+    write(0);
+    beside(write, || {
+        let mut last = value(&reader, b"one", b"a");
+        for now in [
+            reader.read(b"string", || NOW, |it| it?.value.map(<[u8]>::to_vec)),
+            value(&reader, b"other", b"a"),
+            value(&reader, b"one", b"a"),
+        ] {
+            assert!(now >= last, "{now:?} after {last:?}");
+            last = now;
+        }
+    });
+}
