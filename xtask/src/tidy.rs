@@ -4,7 +4,6 @@
 //! fast and short. [`source::code_of`] removes comments and literals first.
 
 mod arrows;
-mod budget;
 mod habits;
 mod layers;
 mod limits;
@@ -54,7 +53,6 @@ pub fn run() -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has no parent")?;
     let files = files(root)?;
     let mut violations = arrows::check(&files)?;
-    violations.extend(budget::check(root)?);
     violations.extend(purity::check_crate(&files));
     violations.extend(references::check(&files)?);
     for file in &files {

@@ -38,6 +38,9 @@ fn play(args: &DemoArgs) -> Result<ExitCode, String> {
     if args.tour && args.nodes < 2 {
         return Err("--tour cuts the cluster in two, so --nodes must be 2 or more".to_owned());
     }
+    if env!("OPT_LEVEL") == "0" {
+        print_line("This build is not optimised. To try the speed: cargo run --release -- demo");
+    }
     let plans = Plan::all(args.nodes, args.base_port);
     // Check all ports first. Otherwise one node could fail while others are already running.
     check_ports(&plans)?;

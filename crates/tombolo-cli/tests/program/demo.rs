@@ -28,6 +28,8 @@ fn all_steps_of_the_tour_succeed() {
     let status = demo.wait();
     let output = demo.output();
     assert_eq!(status.code(), Some(0), "{output}");
+    let warns = output.starts_with("This build is not optimised.");
+    assert_eq!(warns, env!("OPT_LEVEL") == "0", "{output}");
     for text in [
         "all 9 steps held",
         "the write stays",
