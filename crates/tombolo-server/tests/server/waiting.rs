@@ -43,18 +43,18 @@ fn wait_counts_the_nodes_that_have_an_increment_of_the_leader() {
 
 #[test]
 fn a_pop_does_not_go_to_a_client_that_left_with_a_command_behind_it() {
-    let servers = support::pair();
+    let servers = crate::support::pair();
     for server in &servers {
         let mut producer = server.connect();
         let mut worker = server.connect();
         worker.send("brpop jobs 0\r\n");
-        support::until("it waits", || producer.info("clients").contains("blocked_clients:1"));
+        crate::support::until("it waits", || producer.info("clients").contains("blocked_clients:1"));
         worker.send("quit\r\n");
         producer.ask("ping", "+PONG|");
         drop(worker);
         producer.ask("ping", "+PONG|");
         producer.ask("lpush jobs one", ":1|");
-        support::until("it left", || producer.info("clients").contains("blocked_clients:0"));
+        crate::support::until("it left", || producer.info("clients").contains("blocked_clients:0"));
         producer.ask("rpop jobs", "$3|one|");
     }
 }
