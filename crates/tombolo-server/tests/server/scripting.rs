@@ -542,6 +542,30 @@ fn no_library_function_escapes_the_limits_of_a_script() {
 }
 
 #[test]
+fn no_range_of_indices_ends_or_stalls_the_node() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    let keys: Vec<String> = (0..30).map(|power| format!("[{}]=1", 1 << power)).collect();
+    let sparse = format!("local t = {{{}}}", keys.join(","));
+    for script in [
+        "return {unpack({}, 0, 2147483647)}",
+        "return {unpack({}, -2147483648, 2147483647)}",
+        "return {unpack({}, '0', '2147483647')}",
+        "return {unpack({}, 2^32, 2^32 + 2147483647)}",
+        "return {unpack({}, 2^31, 0)}",
+        "table.insert({}, -2147483647, 1)",
+        &format!("{sparse} return {{unpack(t, -2^30)}}"),
+        &format!("{sparse} table.insert(t, 1, 1)"),
+        &format!("{sparse} table.remove(t, 1)"),
+        &format!("{sparse} table.foreachi(t, math.randomseed)"),
+    ] {
+        client.refused(&format!(r#"eval "{script}" 0"#), &["too many"]);
+    }
+    let usual = "local t = {1, 3} table.insert(t, 2, 2) table.insert(t, 4) table.remove(t, 1)";
+    client.ask(&format!(r#"eval "{usual} return {{unpack(t, 2)}}" 0"#), "*2|:3|:4|");
+}
+
+#[test]
 fn a_record_stays_with_its_owner_when_a_script_changes_its_expiry() {
     let [one, two] = crate::support::pair();
     let mut owner = one.connect();

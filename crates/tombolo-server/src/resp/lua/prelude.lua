@@ -78,6 +78,47 @@ function string.rep(text, count)
   return text == '' and '' or rep(text, count)
 end
 
+-- Lua's library trusts ranges of indices. It computes their length in a C `int`, whose overflow ends
+-- the process in `unpack`, and it walks them without a look at the time. The length of a table is no
+-- bound: some thirty well-placed keys make it a billion.
+local unpack_raw, insert, remove, tonumber = unpack, table.insert, table.remove, tonumber
+
+local function check_range(first, last, problem)
+  first, last = tonumber(first), tonumber(last)
+  -- The library refuses what is no number. NaN fails the comparisons.
+  if first and last and not (last - first < 2^24 and first^2 < 2^62 and last^2 < 2^62) then
+    error(problem, 3)
+  end
+end
+
+local function length(list)
+  return type(list) == 'table' and #list or nil
+end
+
+function unpack(list, first, last)
+  check_range(first or 1, last or length(list), 'too many results to unpack')
+  return unpack_raw(list, first, last)
+end
+
+function table.insert(list, ...)
+  if select('#', ...) == 2 then
+    check_range((...), length(list), 'too many elements to move')
+  end
+  return insert(list, ...)
+end
+
+function table.remove(list, position)
+  check_range(position, length(list), 'too many elements to move')
+  return remove(list, position)
+end
+
+local foreachi = table.foreachi
+
+function table.foreachi(list, visit)
+  check_range(1, length(list), 'too many elements to visit')
+  return foreachi(list, visit)
+end
+
 local function has_one_text(...)
   return select('#', ...) == 1 and type((...)) == 'string'
 end
