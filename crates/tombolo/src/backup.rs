@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Change as CoreChange, Declaration, Epochs, Message, Millis};
+use tombolo_core::{Change as CoreChange, Declaration, EntryRef, Epochs, Kind, Lifetime, Message};
+use tombolo_core::{Millis, PartKey, Role};
 use tombolo_wire::MAX_RECORD;
 
 /// Tags that precede a table and a record.
@@ -90,9 +91,11 @@ impl Backup {
         self.cursor = table.scan_while(self.cursor, |stored, found| {
             // Save a number with its increments folded in. Restoring them separately would change
             // the number.
-            table.part(stored).copied(stored, found, |key, record| {
-                write_record(writer.raw(), key, record);
-                writer.settle(out);
+            table.part(stored).copied(stored, found, |key, RawRecord { value, expires }| {
+                if let Some(ends) = end_of_collection(table, key) {
+                    write_record(writer.raw(), &Saved { key, value, expires, ends });
+                    writer.settle(out);
+                }
             });
             records += 1;
             bytes += stored.len() + found.value.len();
@@ -108,34 +111,59 @@ impl Backup {
     }
 }
 
+/// Parses the key of a record that belongs to a collection.
+fn part_key<'k>(table: &RawTable, key: &'k [u8]) -> Option<PartKey<'k>> {
+    PartKey::parse(key).filter(|_| table.declaration().kind != Kind::Bag)
+}
+
+/// Returns the deadline to save with a record. `None` for records that are not saved: lifetimes,
+/// and members that have expired.
+fn end_of_collection(table: &RawTable, key: &[u8]) -> Option<Millis> {
+    let Some(part) = part_key(table, key) else { return Some(Lifetime::NEVER) };
+    let records = &table.part(key).records;
+    let lifetime = records.get(&PartKey::lifetime(part.key).to_bytes(), now);
+    let lifetime = lifetime.and_then(|found| lifetime_in(&found.entry())).unwrap_or_default();
+    let written = records.get(key, now)?.entry().stamp.millis();
+    (part.role != Role::Lifetime && written >= lifetime.cutoff(now())).then_some(lifetime.deadline)
+}
+
+fn lifetime_in(entry: &EntryRef<'_>) -> Option<Lifetime> {
+    Lifetime::parse(record(entry)?.value)
+}
+
 /// Appends a record. The key of a bag's record includes the identity of its object, so that a
 /// restore replaces the same object.
-fn write_record(out: &mut Vec<u8>, key: &[u8], RawRecord { value, expires }: RawRecord<'_>) {
+fn write_record(out: &mut Vec<u8>, &Saved { key, value, expires, ends }: &Saved<'_>) {
     out.push(RECORD);
     // 0 stands for no expiry: a record that expired in 1970 is not saved.
     out.extend_from_slice(&expires.map_or(0, |at| millis_at(at).0).to_le_bytes());
+    out.extend_from_slice(&ends.0.to_le_bytes());
     out.extend_from_slice(&(key.len() as u32).to_le_bytes());
     out.extend_from_slice(&(value.len() as u32).to_le_bytes());
     out.extend_from_slice(key);
     out.extend_from_slice(value);
 }
 
-/// A record, as read from a backup.
+/// A record in a backup.
 struct Saved<'a> {
     key: &'a [u8],
     value: &'a [u8],
     expires: Option<SystemTime>,
+    /// Deadline of the collection that the record is a member of. Each member carries it, because
+    /// the records of a collection lie anywhere in the file.
+    ends: Millis,
 }
 
 /// Decodes the record after a tag. Returns it with the remaining bytes.
 fn read_record(bytes: &[u8]) -> Option<(Saved<'_>, &[u8])> {
     let (expires, rest) = bytes.split_first_chunk()?;
+    let (ends, rest) = rest.split_first_chunk()?;
     let (key, rest) = rest.split_first_chunk()?;
     let (value, rest) = rest.split_first_chunk()?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key) as usize)?;
     let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value) as usize)?;
     let expires = Some(u64::from_le_bytes(*expires)).filter(|at| *at > 0).map(Millis).map(moment);
-    Some((Saved { key, value, expires }, rest))
+    Some((Saved { key, value, expires, ends: Millis(u64::from_le_bytes(*ends)) }, rest))
 }
 
 /// Result of a restore, or of its dry run, for one table.
@@ -298,7 +326,7 @@ impl Restore {
         let Some(report) = self.report.last_mut() else {
             return Err(content("a record is of no table").into());
         };
-        if saved.expires.is_some_and(|at| at <= cluster_time()) {
+        if saved.expires.is_some_and(|at| at <= cluster_time()) || saved.ends <= now() {
             report.expired += 1;
             return Ok(());
         }
@@ -352,6 +380,16 @@ fn merge(table: &RawTable, saved: &Saved<'_>, dry_run: bool) -> Result<Merged, W
         return Err(WriteError::TooLarge { size, limit: MAX_RECORD });
     }
     let part = table.part(saved.key);
+    if let Some(member) = part_key(table, saved.key).filter(|_| !dry_run) {
+        let key = PartKey::lifetime(member.key).to_bytes();
+        let old = part.records.get(&key, now).and_then(|found| lifetime_in(&found.entry()));
+        let old = old.unwrap_or_default();
+        if old.deadline != saved.ends {
+            let value = &old.renewed(now(), Some(saved.ends)).to_bytes();
+            let put = CoreChange::Put { value, expires: None, owner: None };
+            part.decide(&key, |_| (Some(put), ()))?;
+        }
+    }
     let has_ttl = table.declaration().ttl.is_some();
     let (_, done) = part.decide(saved.key, |entry| {
         let there = entry.as_ref().and_then(record);

@@ -167,3 +167,32 @@ async fn a_number_comes_back_with_its_increments() {
     assert_eq!(counts(&restored(&two, &file, false).await[0]), [50, 0, 0, 0]);
     assert_eq!(content(&two.raw_table("t").unwrap()), before);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_revives_no_expired_collection() {
+    let node = start("n1", &[]).await;
+    let shop = node.database("shop").await.unwrap();
+    let far = cluster_time() + Duration::from_secs(1_000);
+    let expire = |key: &'static str, at| {
+        shop.raw().transact(b"", |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
+    };
+    for key in ["before", "again", "after", "later", "never"] {
+        shop.set(key).insert("old").await.unwrap();
+    }
+    expire("before", cluster_time() + Duration::from_millis(5));
+    expire("again", cluster_time() + Duration::from_millis(5));
+    until("two have expired", || shop.set("again").count() == Ok(0)).await;
+    shop.set("again").insert("new").await.unwrap();
+    expire("later", far);
+    expire("after", cluster_time() + Duration::from_millis(500));
+    let file = file(&node, None);
+    until("the third has expired", || shop.set("after").count() == Ok(0)).await;
+
+    let other = start("n2", &[]).await;
+    restored(&other, &file, false).await;
+    let shop = other.database("shop").await.unwrap();
+    let counts = ["before", "again", "after", "later", "never"].map(|key| shop.set(key).count());
+    assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));
+    let expires = |key: &[u8]| shop.raw().collection(key).unwrap().expires();
+    assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
+}
