@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
-  tidy       check sizes, wording, dependencies between crates, and module order in the core
+  tidy       check sizes, wording, dependencies between crates, and the order of modules
   licences   check the licence and the source of every dependency against deny.toml
   simulate   run the core through random faults, or replay one seed with its trace
   mutants    break the core's rules one at a time, and check that the simulator notices";

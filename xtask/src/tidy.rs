@@ -5,6 +5,7 @@
 
 mod arrows;
 mod habits;
+mod imports;
 mod layers;
 mod limits;
 mod purity;
@@ -53,6 +54,7 @@ pub fn run() -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has no parent")?;
     let files = files(root)?;
     let mut violations = arrows::check(&files)?;
+    violations.extend(layers::check(&files));
     violations.extend(purity::check_crate(&files));
     violations.extend(references::check(&files)?);
     for file in &files {
@@ -63,7 +65,6 @@ pub fn run() -> Result<ExitCode> {
             violations.extend(habits::check(file, &code));
             violations.extend(words::check_rust(file, &code));
             violations.extend(purity::check(file, &code));
-            violations.extend(layers::check(file, &code));
         }
     }
     // Sorted by place, because the checks run one after the other over all files.

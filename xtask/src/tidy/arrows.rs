@@ -8,24 +8,43 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: [(&str, &[&str]); 15] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
-    ("tombolo-store", &["tombolo-core"]),
+    ("tombolo-data", &["tombolo-core"]),
+    ("tombolo-store", &["tombolo-core", "tombolo-data"]),
+    ("tombolo-redis", &["tombolo-core", "tombolo-data"]),
     ("tombolo-discovery", &[]),
     ("tombolo-tls", &[]),
     (
         "tombolo",
-        &["tombolo-core", "tombolo-wire", "tombolo-store", "tombolo-discovery", "tombolo-tls"],
+        &[
+            "tombolo-core",
+            "tombolo-wire",
+            "tombolo-data",
+            "tombolo-store",
+            "tombolo-discovery",
+            "tombolo-tls",
+        ],
     ),
-    ("tombolo-server", &["tombolo", "tombolo-tls"]),
+    ("tombolo-server", &["tombolo", "tombolo-data", "tombolo-redis", "tombolo-tls"]),
     ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-discovery", "tombolo-tls"]),
-    ("tombolo-sim", &["tombolo-core", "tombolo-wire", "tombolo-store"]),
+    (
+        "tombolo-sim",
+        &["tombolo-core", "tombolo-wire", "tombolo-data", "tombolo-store", "tombolo-redis"],
+    ),
     ("tombolo-model", &[]),
     ("xtask", &[]),
     (
         "tombolo-fuzz",
-        &["tombolo-core", "tombolo-wire", "tombolo-discovery", "tombolo", "tombolo-server"],
+        &[
+            "tombolo-core",
+            "tombolo-wire",
+            "tombolo-redis",
+            "tombolo-discovery",
+            "tombolo",
+            "tombolo-server",
+        ],
     ),
     ("tombolo-bench", &["tombolo-core", "tombolo-wire", "tombolo-store", "tombolo", "tombolo-sim"]),
 ];
@@ -154,7 +173,8 @@ mod tests {
         assert_eq!(
             check_with("tombolo-server", "[dependencies]\ntombolo-core.workspace = true\n"),
             ["crates/tombolo-server/Cargo.toml:4: `tombolo-server` depends on `tombolo-core` \
-              in [dependencies]. It may depend on tombolo, tombolo-tls."]
+              in [dependencies]. It may depend on tombolo, tombolo-data, tombolo-redis, \
+              tombolo-tls."]
         );
         assert_eq!(
             check_with("tombolo-core", "[dependencies]\n\ntombolo-wire = { path = \"x\" }\n"),

@@ -1,247 +1,188 @@
-//! Layers of a crate: the order of its top-level modules, so that none uses a later one.
+//! The order of the modules of every shipped crate, at every depth.
+//!
+//! There is no list of the layers: the modules are in order if their imports form no circle. Up to
+//! three files may use each other. A circle between the modules of one folder counts all files of
+//! these modules, so that a folder lies wholly above or below each of its neighbours.
 
-use crate::tidy::{File, Violation, line_at, source};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A crate with ordered modules.
-struct Crate {
-    /// The folder of its sources.
-    source: &'static str,
-    /// Its modules, from the lowest to the highest. Each may only use modules before it.
-    modules: &'static [&'static str],
-    /// Pairs of modules that must not use each other although the order allows it.
-    apart: &'static [(&'static str, &'static str)],
-}
+use crate::tidy::imports::{Import, ModulePath, Modules};
+use crate::tidy::{File, Violation};
 
-const CRATES: [Crate; 3] = [
-    Crate {
-        source: "crates/tombolo-core/src/",
-        modules: &[
-            "word",
-            "id",
-            "fragment",
-            "time",
-            "clock",
-            "collection",
-            "entry",
-            "atomic",
-            "declaration",
-            "error",
-            "store",
-            "members",
-            "message",
-            // The parts of a table, and the table that they compose.
-            "replica",
-            "conflict",
-            "feed",
-            "batches",
-            "renewals",
-            "executed",
-            "content",
-            "progress",
-            "stability",
-            "lease",
-            "sync",
-            "table",
-            "node",
-        ],
-        // `node` translates between the members and a table.
-        apart: &[
-            ("members", "replica"),
-            ("members", "conflict"),
-            ("members", "content"),
-            ("members", "progress"),
-            ("members", "stability"),
-            ("members", "lease"),
-            ("members", "sync"),
-            ("members", "table"),
-        ],
-    },
-    Crate {
-        source: "crates/tombolo/src/",
-        modules: &[
-            "clock", "model", "codec", "callback", "swim", "mesh", "topics", "shared", "engine",
-            "table", "typed", "database", "watch", "snapshot", "status", "node", "backup",
-            "builder", "fuzzing", "insider",
-        ],
-        apart: &[],
-    },
-    Crate {
-        source: "crates/tombolo-server/src/",
-        modules: &[
-            "time",
-            "password",
-            "accept",
-            "socket",
-            "collections",
-            "conflicts",
-            "declare",
-            "databases",
-            "operate",
-            "resp",
-            "http",
-        ],
-        apart: &[],
-    },
-];
+/// Limit of the files in a circle.
+const CIRCLE: usize = 3;
 
-/// Checks which modules a Rust file uses. `code` is the text without comments and literals.
-pub fn check(file: &File, code: &str) -> Vec<Violation> {
-    let found = CRATES.iter().find_map(|each| Some((each, file.path.strip_prefix(each.source)?)));
-    let Some((of, inside)) = found else { return Vec::new() };
-    let module = inside.split(['/', '.']).next().unwrap_or(inside);
-    // `lib.rs` may use all modules, because it re-exports them.
-    if module == "lib" {
-        return Vec::new();
-    }
-    let Some(place) = of.place(module) else {
-        let message = format!("`{module}` has no place among the layers of its crate");
-        let remedy = "Put it into CRATES in xtask/src/tidy/layers.rs";
-        return vec![Violation::new(&file.path, 1, message, remedy)];
-    };
+/// Crates that only check the others.
+const NOT_SHIPPED: [&str; 2] = ["crates/tombolo-sim/src/", "crates/tombolo-model/src/"];
+
+/// The imports from one module to another.
+type Edges<'i, 'a> = BTreeMap<(&'i [String], &'i [String]), Vec<&'i Import<'a>>>;
+
+/// Checks every shipped library among `files`.
+pub fn check(files: &[File]) -> Vec<Violation> {
+    let folders = files.iter().filter_map(|file| file.path.strip_suffix("lib.rs"));
+    let is_shipped = |folder: &&str| folder.starts_with("crates/") && !NOT_SHIPPED.contains(folder);
     let mut violations = Vec::new();
-    for (at, used) in paths(code) {
-        if let Some(remedy) = of.objection(place, used) {
-            let message = format!("the module `{module}` uses `{used}`");
-            violations.push(Violation::new(&file.path, line_at(code, at), message, remedy));
+    for folder in folders.filter(is_shipped) {
+        let modules = Modules::read(folder, files);
+        let imports = modules.imports();
+        let mut of_files = Edges::new();
+        let mut of_neighbours = Edges::new();
+        for import in &imports {
+            of_files.entry((&import.from, &import.to)).or_default().push(import);
+            if let Some(pair) = neighbours(&import.from, &import.to) {
+                of_neighbours.entry(pair).or_default().push(import);
+            }
+        }
+        for circle in circles(&of_files).into_iter().filter(|circle| circle.len() > CIRCLE) {
+            violations.extend(report(&of_files, circle, "files"));
+        }
+        for circle in circles(&of_neighbours) {
+            let files: usize = circle.iter().map(|module| modules.files_within(module)).sum();
+            // A circle without a folder is a circle of files.
+            if files > CIRCLE && files > circle.len() {
+                violations.extend(report(&of_neighbours, circle, "modules"));
+            }
         }
     }
     violations
 }
 
-impl Crate {
-    fn place(&self, module: &str) -> Option<usize> {
-        self.modules.iter().position(|other| *other == module)
-    }
-
-    /// The remedy, if the module at `place` must not use `used`.
-    fn objection(&self, place: usize, used: &str) -> Option<String> {
-        let module = self.modules[place];
-        let Some(other) = self.place(used) else {
-            return Some(format!("Name the module that holds `{used}`, or give it a place"));
-        };
-        if other > place {
-            let lower = self.modules[..place].join(", ");
-            let none = "It may use no other module".to_owned();
-            return Some(if place == 0 { none } else { format!("It may use {lower}") });
-        }
-        let is_apart = |&(one, two)| (one, two) == (module, used) || (two, one) == (module, used);
-        self.apart.iter().any(is_apart).then(|| "Let a higher module translate".to_owned())
-    }
+/// The two modules of one folder that contain `from` and `to`. `None` if one contains the other.
+fn neighbours<'i>(
+    from: &'i ModulePath,
+    to: &'i ModulePath,
+) -> Option<(&'i [String], &'i [String])> {
+    let depth = from.iter().zip(to).position(|(one, other)| one != other)?;
+    Some((&from[..=depth], &to[..=depth]))
 }
 
-/// The first segment of every path that begins with `crate::`, with its offset. `crate::{a::B, c}`
-/// has two.
-fn paths(code: &str) -> Vec<(usize, &str)> {
-    let mut found = Vec::new();
-    for at in source::words(code, "crate::") {
-        let start = at + "crate::".len();
-        match code[start..].strip_prefix('{') {
-            None => found.push((start, first_name(&code[start..]))),
-            Some(group) => {
-                let heads = group_heads(group).into_iter();
-                found.extend(heads.map(|head| {
-                    let at = start + 1 + head;
-                    (at, first_name(&code[at..]))
-                }));
-            }
+/// The largest sets of modules in which each one reaches every other.
+fn circles<'i>(edges: &Edges<'i, '_>) -> BTreeSet<Vec<&'i [String]>> {
+    let mut reach: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
+    for (from, to) in edges.keys() {
+        reach.entry(from).or_default().insert(to);
+    }
+    // Warshall's algorithm.
+    for via in reach.keys().copied().collect::<Vec<_>>() {
+        let beyond = reach[via].clone();
+        for reached in reach.values_mut().filter(|reached| reached.contains(via)) {
+            reached.extend(&beyond);
         }
     }
-    found
+    let leads = |from, to| reach.get(from).is_some_and(|reached| reached.contains(to));
+    let circle = |(module, reached): (&&'i [String], &BTreeSet<&'i [String]>)| {
+        reached.iter().copied().filter(|other| leads(*other, *module)).collect::<Vec<_>>()
+    };
+    reach.iter().map(circle).filter(|circle| !circle.is_empty()).collect()
 }
 
-fn first_name(path: &str) -> &str {
-    let end = path.find(|letter: char| !(letter.is_alphanumeric() || letter == '_'));
-    &path[..end.unwrap_or(path.len())]
-}
-
-/// Offsets of the items in an import group, up to its closing brace.
-fn group_heads(group: &str) -> Vec<usize> {
-    let mut heads = Vec::new();
-    let mut depth = 0;
-    let mut expected = true;
-    for (at, letter) in group.char_indices() {
-        match letter {
-            '{' => depth += 1,
-            '}' if depth == 0 => break,
-            '}' => depth -= 1,
-            ',' if depth == 0 => expected = true,
-            _ if expected && !letter.is_whitespace() => {
-                heads.push(at);
-                expected = false;
-            }
-            _ => {}
+/// Orders a circle so that few imports point upwards, and reports those.
+fn report<'i>(edges: &Edges<'i, '_>, mut rest: Vec<&'i [String]>, kind: &str) -> Vec<Violation> {
+    let size = rest.len();
+    let weight = |from, to| edges.get(&(from, to)).map_or(0, Vec::len);
+    let mut violations = Vec::new();
+    // The lowest module uses the others least, compared with their use of it.
+    let height = |module: &'i [String], rest: &[&'i [String]]| {
+        let uses: usize = rest.iter().map(|other| weight(module, *other)).sum();
+        let used: usize = rest.iter().map(|other| weight(*other, module)).sum();
+        1000 * uses / (used + 1)
+    };
+    while let Some(index) = (0..rest.len()).min_by_key(|index| height(rest[*index], &rest)) {
+        let lowest = rest.remove(index);
+        for higher in &rest {
+            let Some(imports) = edges.get(&(lowest, *higher)) else { continue };
+            let Import { file, line, name, .. } = imports[0];
+            let higher = if higher.is_empty() { "lib.rs".to_owned() } else { higher.join("::") };
+            let message = format!("`{name}` from `{higher}` closes a circle of {size} {kind}");
+            let remedy = "Move what both need into a lower module, or pass it in";
+            violations.push(Violation::new(&file.path, *line, message, remedy));
         }
     }
-    heads
+    violations
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const CORE: &str = CRATES[0].source;
-
-    fn check_at(path: &str, text: &str) -> Vec<String> {
-        let file = File { path: path.to_owned(), text: text.to_owned() };
-        let violations = check(&file, &source::code_of(text));
-        violations.iter().map(Violation::to_string).collect()
-    }
-
-    fn check_core(inside: &str, text: &str) -> Vec<String> {
-        check_at(&format!("{CORE}{inside}"), text)
-    }
-
-    #[test]
-    fn a_module_may_use_those_before_it_and_itself() {
-        assert_eq!(check_core("clock/dot.rs", "use crate::id::A;\nuse crate::clock::B;"), [""; 0]);
-        assert_eq!(check_core("node.rs", "use crate::{table::A, members::{B, C}};"), [""; 0]);
-        assert_eq!(check_at("crates/tombolo/src/node/a.rs", "use crate::table::A;"), [""; 0]);
-        assert_eq!(check_at("crates/tombolo-wire/src/a.rs", "use crate::b::C;"), [""; 0]);
-    }
-
-    #[test]
-    fn a_module_must_not_use_those_after_it() {
-        let expected = |line| {
-            [format!(
-                "{CORE}clock/dot.rs:{line}: the module `clock` uses `store`. It may use word, \
-                 id, fragment, time."
-            )]
+    fn messages(sources: &[(&str, &str)]) -> Vec<String> {
+        let file = |(path, text): &(&str, &str)| File {
+            path: format!("crates/x/src/{path}"),
+            text: (*text).to_owned(),
         };
-        assert_eq!(check_core("clock/dot.rs", "\nuse crate::store::Store;"), expected(2));
-        assert_eq!(check_core("clock/dot.rs", "fn a(b: crate::store::Store) {}"), expected(1));
-        assert_eq!(
-            check_core("clock/dot.rs", "use crate::{\n    id::{A, B},\n    store::Store,\n};"),
-            expected(3)
-        );
-        let lowest = check_core("word.rs", "use crate::time::Tick;");
-        assert!(lowest[0].ends_with("uses `time`. It may use no other module."), "{lowest:?}");
-        let library = check_at("crates/tombolo/src/codec/key.rs", "use crate::shared::Value;");
-        assert!(library[0].contains("the module `codec` uses `shared`"), "{library:?}");
+        let files: Vec<File> = sources.iter().map(file).collect();
+        check(&files).into_iter().map(|violation| violation.message).collect()
+    }
+
+    /// Checks a crate in which `d` uses `c`, `c` uses `b`, and `b` uses `a`, which has this text.
+    fn with_lowest(text: &str) -> Vec<String> {
+        messages(&[
+            (
+                "lib.rs",
+                "mod a; mod b; mod c; mod d; pub use d::{D as Top, d}; pub mod all { pub use crate::d::*; }",
+            ),
+            ("a.rs", &format!("pub struct A; {text}")),
+            ("b.rs", "use crate::a::A; pub struct B(A, A, A);"),
+            ("c.rs", "use crate::b::B; pub struct C(B, B, B);"),
+            ("d.rs", "use crate::c::C; pub struct D(C, C, C); pub const fn d() {}"),
+        ])
     }
 
     #[test]
-    fn some_modules_must_not_use_each_other() {
-        for (module, used) in [("members", "table"), ("table", "members")] {
-            let found = check_core(&format!("{module}.rs"), &format!("use crate::{used}::A;"));
-            assert_eq!(found.len(), 1, "{found:?}");
-            assert!(found[0].contains(&format!("the module `{module}` uses `{used}`")));
+    fn a_circle_of_four_files_is_refused_and_one_of_three_is_not() {
+        assert_eq!(with_lowest(""), [""; 0]);
+        assert_eq!(with_lowest("use crate::c::C;"), [""; 0]);
+        assert_eq!(
+            with_lowest("use crate::d::D;"),
+            ["`crate::d::D` from `d` closes a circle of 4 files"]
+        );
+    }
+
+    #[test]
+    fn every_way_to_name_an_item_counts() {
+        for text in [
+            "use super::{b::{self}, d::D as _,};",
+            "use crate::Top;",
+            "use crate::all::D;",
+            "use crate::d::*; fn f(x: D) {}",
+            "use crate::d::{self}; fn f() { let x = X { ..d::D::new() }; }",
+            "fn f() { crate::d(); }",
+            "fn f() { use crate::d::D; }",
+            "pub use crate::d::D; impl D {}",
+            "mod inner { use super::super::d::D; }",
+            "use crate::d::MadeByMacro;",
+        ] {
+            assert_eq!(with_lowest(text).len(), 1, "{text}");
         }
     }
 
     #[test]
-    fn a_path_must_name_a_module_and_not_a_re_export() {
-        let found = check_core("store.rs", "use crate::NodeId;");
-        assert!(found[0].contains("Name the module that holds `NodeId`"), "{found:?}");
+    fn tests_comments_and_re_exports_import_nothing() {
+        for text in [
+            "#[cfg(test)] mod tests { use crate::d::D; }",
+            "#[cfg(test)] use crate::d::D;",
+            "/// [`crate::d::D`]",
+            "pub(crate) use crate::d::D;",
+            "use other::d::D;",
+        ] {
+            assert_eq!(with_lowest(text), [""; 0], "{text}");
+        }
     }
 
     #[test]
-    fn a_new_module_needs_a_place_in_the_order() {
-        let found = check_core("cellar/wine.rs", "");
-        assert!(found[0].contains("`cellar` has no place among the layers"), "{found:?}");
-    }
-
-    #[test]
-    fn the_crate_root_may_use_all_modules() {
-        assert_eq!(check_core("lib.rs", "pub use crate::node::Node;"), [""; 0]);
+    fn a_folder_lies_wholly_above_or_below_its_neighbour_at_every_depth() {
+        let found = messages(&[
+            ("lib.rs", "mod deep;"),
+            ("deep/mod.rs", "mod folder; mod middle;"),
+            ("deep/folder/mod.rs", "mod high; mod low; pub use low::Low;"),
+            ("deep/folder/low.rs", "pub struct Low;"),
+            ("deep/middle.rs", "pub struct Middle(super::folder::Low);"),
+            ("deep/folder/high.rs", "use crate::deep::middle::Middle; struct High(Middle);"),
+        ]);
+        assert_eq!(
+            found,
+            ["`super::folder::Low` from `deep::folder` closes a circle of 2 modules"]
+        );
     }
 }

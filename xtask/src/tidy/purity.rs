@@ -1,21 +1,82 @@
-//! Purity of `tombolo-core`: no standard library, no clock, no order that changes from run to run.
+//! Words that a crate must not use: they show that it knows what belongs to another crate.
 
 use crate::tidy::{File, Violation, line_at, source};
 
-/// Names that the core must not use, with the reason.
-const BANNED: [(&str, &str); 5] = [
-    ("std::", "Use core or alloc: the core has no operating system"),
-    ("HashMap", "Use BTreeMap: the order must be the same in every run of a seed"),
-    ("HashSet", "Use BTreeSet: the order must be the same in every run of a seed"),
-    ("Instant", "Take the time as a value from the event"),
-    ("SystemTime", "Take the time as a value from the event"),
+const CORE: &str = "crates/tombolo-core/src/";
+const DATA: &str = "crates/tombolo-data/src/";
+const STORE: &str = "crates/tombolo-store/";
+const REDIS: &str = "crates/tombolo-redis/src/";
+
+/// Words that the code below some folders must not have.
+struct Ban {
+    within: &'static [&'static str],
+    words: &'static [&'static str],
+    remedy: &'static str,
+}
+
+const BANS: [Ban; 8] = [
+    Ban {
+        within: &[CORE],
+        words: &["std::", "SystemTime"],
+        remedy: "Use core or alloc: the core has no operating system",
+    },
+    Ban {
+        within: &[CORE, DATA],
+        words: &["HashMap", "HashSet", "RandomState", "DefaultHashBuilder", "rand::", "getrandom"],
+        remedy: "A seed must give the same run: use a BTreeMap, or take a seed as an argument",
+    },
+    Ban {
+        within: &[CORE, DATA],
+        words: &["Instant", "SystemTime::now", ".elapsed()"],
+        remedy: "Take the time as an argument",
+    },
+    Ban {
+        within: &[CORE, DATA],
+        words: &[
+            "Mutex",
+            "RwLock",
+            "OnceLock",
+            "LazyLock",
+            "sync::atomic",
+            "static",
+            "thread",
+            "thread_local",
+            "async",
+        ],
+        remedy: "Leave locks, tasks and shared state to the library",
+    },
+    Ban {
+        within: &[DATA],
+        words: &["std::io", "fs::", "env::", "process::", "println", "eprintln", "tracing::"],
+        remedy: "Return what happened, and leave input and output to the library",
+    },
+    Ban {
+        within: &[DATA, REDIS],
+        words: &["tokio", "net::", "socket2", "TcpStream"],
+        remedy: "Leave sockets and tasks to the server",
+    },
+    Ban {
+        within: &[DATA, REDIS],
+        words: &["fragment", "fragments", "Fragment", "Fragments"],
+        remedy: "Work on one table, and let the library choose it",
+    },
+    Ban {
+        within: &[
+            "crates/tombolo-core/src/replica/",
+            "crates/tombolo-core/src/sync/",
+            "crates/tombolo-core/src/table/",
+        ],
+        words: &["members::"],
+        remedy: "Let `node` translate between the members and a table",
+    },
 ];
 
-const SOURCE: &str = "crates/tombolo-core/src/";
+/// Names of the storage encoding, which only the data crate and the store know.
+const ENCODING: [&str; 2] = ["PartKey", "RESERVED"];
 
 /// Checks that the core declares itself `no_std`.
 pub fn check_crate(files: &[File]) -> Option<Violation> {
-    let path = format!("{SOURCE}lib.rs");
+    let path = format!("{CORE}lib.rs");
     let lib = files.iter().find(|file| file.path == path)?;
     let declared = source::code_of(&lib.text).contains("#![no_std]");
     (!declared).then(|| {
@@ -24,19 +85,24 @@ pub fn check_crate(files: &[File]) -> Option<Violation> {
     })
 }
 
-/// Checks a Rust file for names that the core must not use. `code` is the text without comments and
-/// literals.
+/// Checks a Rust file. `code` is the text without comments and literals.
 pub fn check(file: &File, code: &str) -> Vec<Violation> {
     let mut violations = Vec::new();
-    // The core's tests may use everything.
-    if !file.path.starts_with(SOURCE) {
-        return violations;
-    }
-    for (word, remedy) in BANNED {
-        for at in source::words(code, word) {
-            let message = format!("`{word}` in the core");
-            violations.push(Violation::new(&file.path, line_at(code, at), message, remedy));
+    let mut refuse = |words: &[&str], remedy: &str| {
+        for word in words {
+            // The lifetime `'static` is no static.
+            for at in source::words(code, word).filter(|at| !code[..*at].ends_with('\'')) {
+                let message = format!("`{word}` does not belong here");
+                violations.push(Violation::new(&file.path, line_at(code, at), message, remedy));
+            }
         }
+    };
+    let is_within = |folders: &[&str]| folders.iter().any(|folder| file.path.starts_with(folder));
+    for ban in BANS.iter().filter(|ban| is_within(ban.within)) {
+        refuse(ban.words, ban.remedy);
+    }
+    if !is_within(&["crates/tombolo-data/", STORE]) {
+        refuse(&ENCODING, "Use the operations of tombolo-data, which hide the storage encoding");
     }
     violations
 }
@@ -45,34 +111,37 @@ pub fn check(file: &File, code: &str) -> Vec<Violation> {
 mod tests {
     use super::*;
 
-    fn check_at(inside: &str, text: &str) -> Vec<String> {
-        let file = File { path: format!("{SOURCE}{inside}"), text: text.to_owned() };
-        let violations = check(&file, &source::code_of(text));
-        violations.iter().map(Violation::to_string).collect()
+    fn count(folder: &str, text: &str) -> usize {
+        let file = File { path: format!("{folder}a.rs"), text: text.to_owned() };
+        check(&file, &source::code_of(text)).len()
     }
 
     #[test]
     fn the_core_must_be_no_std() {
-        let lib = |text: &str| [File { path: format!("{SOURCE}lib.rs"), text: text.to_owned() }];
+        let lib = |text: &str| [File { path: format!("{CORE}lib.rs"), text: text.to_owned() }];
         assert_eq!(check_crate(&lib("//! docs\n#![no_std]\n")), None);
         assert!(check_crate(&lib("//! #![no_std]\n")).is_some());
     }
 
     #[test]
-    fn the_core_must_not_use_some_names() {
-        for (word, remedy) in BANNED {
-            assert_eq!(
-                check_at("id.rs", &format!("\nuse {word}x")).len(),
-                usize::from(word.ends_with(':')),
-            );
-            assert_eq!(
-                check_at("id.rs", &format!("\nuse {word} ;")),
-                [format!("{SOURCE}id.rs:2: `{word}` in the core. {remedy}.")]
-            );
-            assert_eq!(check_at("lib.rs", &format!("{word} ;")).len(), 1);
-            assert_eq!(check_at("id.rs", &format!("// {word} ;")), [""; 0]);
-        }
-        let elsewhere = File { path: "crates/tombolo/src/a.rs".to_owned(), text: String::new() };
-        assert_eq!(check(&elsewhere, "use std::time::Instant;"), []);
+    fn the_data_crate_may_hold_a_time_but_not_read_a_clock_or_keep_a_static() {
+        assert_eq!(count(DATA, "fn f(at: std::time::SystemTime) -> &'static HashTable<u8> {}"), 0);
+        assert_eq!(count(DATA, "let at = SystemTime::now();"), 1);
+        assert_eq!(count(DATA, "static NEXT: u8 = 0;"), 1);
+        assert_eq!(count(DATA, "use std::sync::Mutex; // Mutex"), 1);
+        assert_eq!(count(CORE, "fn f(at: SystemTime) {}"), 1);
+        assert_eq!(count("crates/tombolo/src/", "static AT: Mutex<Instant>;"), 0);
+    }
+
+    #[test]
+    fn the_redis_crate_knows_neither_sockets_nor_fragments() {
+        assert_eq!(count(REDIS, "use std::net::SocketAddr;"), 1);
+        assert_eq!(count(REDIS, "let count = declaration.fragments;"), 1);
+    }
+
+    #[test]
+    fn only_the_data_crate_and_the_store_know_the_storage_encoding() {
+        let text = "PartKey::parse(&RESERVED)";
+        assert_eq!([DATA, STORE, REDIS, CORE].map(|folder| count(folder, text)), [0, 0, 2, 2]);
     }
 }
