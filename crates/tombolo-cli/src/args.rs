@@ -546,9 +546,9 @@ pub struct DeclaredArgs {
     /// Time to live of records that are written without an expiry. None means for ever.
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]
     pub ttl: Option<u64>,
-    /// Members that an island must have for atomic operations. 0 means any number.
-    #[arg(long, value_name = "MEMBERS")]
-    pub quorum: Option<u16>,
+    /// Node that executes a write: eventual for the one that is asked, ordered for the leader.
+    #[arg(long, value_name = "eventual|ordered", value_parser = word::<tombolo::Consistency>)]
+    pub consistency: Option<String>,
     /// Bytes that the records may take on each node: 100MB, 2GiB, or none.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]
     pub max_memory: Option<u64>,

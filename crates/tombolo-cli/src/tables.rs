@@ -22,9 +22,6 @@ pub fn create(args: &CreateArgs) -> ExitCode {
     if args.declared.ttl == Some(0) {
         body.remove("ttl_ms");
     }
-    if args.declared.quorum == Some(0) {
-        body.remove("quorum");
-    }
     if args.declared.max_memory == Some(0) {
         body.remove("max_memory");
     }
@@ -38,7 +35,7 @@ pub fn alter(args: &AlterArgs) -> ExitCode {
     if body.len() == 1 {
         print_error(
             "nothing to alter. Name what is to change: --policy, --owner-down, --merge, --ttl, \
-             --quorum, --max-memory or --evict",
+             --consistency, --max-memory or --evict",
         );
         return ExitCode::from(2);
     }
@@ -63,6 +60,7 @@ fn declared(table: &str, args: &DeclaredArgs) -> Map<String, Value> {
         ("policy", &args.policy),
         ("owner_down", &args.owner_down),
         ("merge", &args.merge),
+        ("consistency", &args.consistency),
         ("evict", &args.evict),
     ];
     for (name, word) in words {
@@ -72,9 +70,6 @@ fn declared(table: &str, args: &DeclaredArgs) -> Map<String, Value> {
     }
     if let Some(millis) = args.ttl {
         body.insert("ttl_ms".to_owned(), json!(millis));
-    }
-    if let Some(members) = args.quorum {
-        body.insert("quorum".to_owned(), json!(members));
     }
     if let Some(bytes) = args.max_memory {
         body.insert("max_memory".to_owned(), json!(bytes));

@@ -209,14 +209,6 @@ pub enum Refused {
     /// The leader has no memory for a longer value.
     #[error("the memory of the leader is full; delete records, or give every node more memory")]
     Memory,
-    /// The island has too few members.
-    #[error("the island has {members} members, and the table requires {required}")]
-    Quorum {
-        /// Number of members that carry the table in the leader's island.
-        members: u32,
-        /// Number of members that the table requires.
-        required: u32,
-    },
 }
 
 /// Size limit in bytes of a result that travels with its op, so that a later leader can repeat the

@@ -1,9 +1,8 @@
 //! The right of this node to execute atomic operations on a table (rule 12).
 
-use crate::atomic::{Refused, Reply, RequestId};
+use crate::atomic::{Reply, RequestId};
 use crate::clock::Dot;
 use crate::content::Content;
-use crate::declaration::Declaration;
 use crate::executed::Execution;
 use crate::progress::Peers;
 use crate::replica::Written;
@@ -12,13 +11,10 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 
 /// The leases that the leader of a table holds. The node machine requests and grants them.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Lease {
     /// True if this node leads the island, and holds the lease of every member.
     held: bool,
-    /// Number of members that an island must have for atomic operations; 0 if the table requires
-    /// none.
-    quorum: u32,
 }
 
 /// The result of a request at the leader.
@@ -64,16 +60,6 @@ pub enum Committed {
 }
 
 impl Lease {
-    /// Creates the leases of a table: this node holds none yet.
-    pub fn new(declaration: &Declaration) -> Lease {
-        Lease { held: false, quorum: quorum_of(declaration) }
-    }
-
-    /// Applies an altered declaration.
-    pub fn adopt(&mut self, declaration: &Declaration) {
-        self.quorum = quorum_of(declaration);
-    }
-
     /// Returns true if this node holds the lease of every member of its island.
     pub fn is_held(&self) -> bool {
         self.held
@@ -82,19 +68,6 @@ impl Lease {
     /// Sets the flag that this node holds the leases of all members of its island.
     pub fn set_held(&mut self, held: bool) {
         self.held = held;
-    }
-
-    /// Checks that an island with `peers` has as many members as the table requires.
-    ///
-    /// # Errors
-    ///
-    /// If the island has fewer members than the quorum.
-    pub fn check_quorum(&self, peers: &Peers) -> Result<(), Refused> {
-        let members = peers.len() as u32 + 1;
-        if members < self.quorum {
-            return Err(Refused::Quorum { members, required: self.quorum });
-        }
-        Ok(())
     }
 
     /// Returns the result of a request that was executed before, or must not be executed. `None` if
@@ -119,11 +92,6 @@ impl Lease {
             }
             return Some(Served::Known { dot: *dot, told: told.clone(), lost: *lost });
         }
-        let quorum = self.check_quorum(peers);
-        quorum.err().map(|refused| Served::Reply(Reply::Refused(refused)))
+        None
     }
-}
-
-fn quorum_of(declaration: &Declaration) -> u32 {
-    declaration.quorum.map_or(0, u32::from)
 }

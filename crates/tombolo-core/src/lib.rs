@@ -49,8 +49,8 @@ pub use collection::{
 };
 pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
 pub use declaration::{
-    Arguments, Declaration, DeclarationError, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
-    PolicyFacts, Versioned,
+    Arguments, Consistency, Declaration, DeclarationError, Epochs, Evict, Kind, Merge, OwnerDown,
+    Past, Policy, PolicyFacts, Versioned,
 };
 pub use entry::{Change, Entry, EntryRef, Mark, Original, Rank, fingerprint_of};
 pub use error::{AlterError, DeclarationMismatch, DeclareError, DropError};

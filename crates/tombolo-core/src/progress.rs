@@ -47,11 +47,6 @@ impl Peers {
         self.attached.iter().map(|(peer, progress)| (*peer, progress))
     }
 
-    /// Number of peers that our ops go to.
-    pub fn len(&self) -> usize {
-        self.attached.len()
-    }
-
     /// Notes the arrival of the op `seq` from `peer`. Returns true if the op is new, and `None` if
     /// the peer is not attached.
     pub fn on_op<S: Store>(

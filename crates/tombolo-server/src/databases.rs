@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{CreateError, Declaration, Node, Policy};
+use tombolo::{Consistency, CreateError, Declaration, Node};
 
 use crate::declare::declare;
 
@@ -28,15 +28,13 @@ pub(crate) fn usual_name(database: u8) -> String {
 }
 
 /// Opens a numbered database, or creates it. An existing table keeps its declaration.
-///
-/// The policy keeps concurrent values, so that a delete removes only what its writer saw.
 pub(crate) async fn open(
     node: &Node,
     name: &str,
+    consistency: Consistency,
     patience: Duration,
 ) -> Result<RawTable, CreateError> {
-    let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    match declare(node, name, declaration, patience).await {
+    match declare(node, name, Declaration::database(consistency), patience).await {
         // The database already exists with another declaration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {
             node.raw_table(name).ok_or(CreateError::Mismatch(mismatch))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tombolo::UnknownWord;
 use tombolo::raw::RawTable;
-use tombolo::{CreateError, Declaration, Evict, Kind, Merge, Node, OwnerDown, Policy};
+use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Merge, Node, OwnerDown, Policy};
 
 use crate::time::unix_millis;
 
@@ -19,6 +19,7 @@ pub(crate) enum Field {
     Policy,
     OwnerDown,
     Merge,
+    Consistency,
     Evict,
 }
 
@@ -30,13 +31,11 @@ pub(crate) struct DeclarationChanges {
     policy: Option<Policy>,
     owner_down: Option<OwnerDown>,
     merge: Option<Merge>,
+    consistency: Option<Consistency>,
     evict: Option<Evict>,
     /// Time to live in milliseconds. When a table is altered, 0 removes its time to live.
     pub(crate) ttl: Option<u64>,
     pub(crate) fragments: Option<u16>,
-    /// Number of members that must be reachable for atomic operations. In an alteration, 0 removes
-    /// the quorum.
-    pub(crate) quorum: Option<u16>,
     /// Memory limit of the table in bytes. In an alteration, 0 removes the limit.
     pub(crate) max_memory: Option<u64>,
 }
@@ -50,6 +49,7 @@ impl DeclarationChanges {
             Field::Policy => self.policy = Some(policy(word)?),
             Field::OwnerDown => self.owner_down = Some(in_any_case(word)?),
             Field::Merge => self.merge = Some(in_any_case(word)?),
+            Field::Consistency => self.consistency = Some(in_any_case(word)?),
             Field::Evict => self.evict = Some(in_any_case(word)?),
         }
         Ok(())
@@ -58,11 +58,10 @@ impl DeclarationChanges {
     /// The declaration of a new table.
     pub(crate) fn declaration(self) -> Declaration {
         let ttl = self.ttl.map(Duration::from_millis);
-        let quorum = self.quorum;
         let max_memory = self.max_memory;
         // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
         // kept and refused later.
-        Declaration { ttl, quorum, max_memory, ..self.over(Declaration::default()) }
+        Declaration { ttl, max_memory, ..self.over(Declaration::default()) }
     }
 
     /// Applies the changes to an existing declaration. Kind and fragments are applied too, although
@@ -78,10 +77,7 @@ impl DeclarationChanges {
                 given => given.map(Duration::from_millis).or(old.ttl),
             },
             fragments: self.fragments.unwrap_or(old.fragments),
-            quorum: match self.quorum {
-                Some(0) => None,
-                given => given.or(old.quorum),
-            },
+            consistency: self.consistency.unwrap_or(old.consistency),
             max_memory: match self.max_memory {
                 Some(0) => None,
                 given => given.or(old.max_memory),
@@ -201,6 +197,7 @@ mod tests {
             (Field::Policy, "lww", "yield_island"),
             (Field::OwnerDown, "no", "keep or hide"),
             (Field::Merge, "Never", "auto or hold"),
+            (Field::Consistency, "strict", "eventual or ordered"),
             (Field::Evict, "lru", "allkeys-lru"),
         ];
         for (field, word, known) in cases {

@@ -133,7 +133,8 @@ pub(crate) fn alter(
 ) -> Result<(), OperationError> {
     let table = table(node, name)?;
     if changes == DeclarationChanges::default() {
-        let text = "say what to alter: policy, owner_down, merge, ttl, quorum, max_memory or evict";
+        let text = "say what to alter: policy, owner_down, merge, ttl, consistency, max_memory \
+                    or evict";
         return Err(OperationError::Bad(text.to_owned()));
     }
     Ok(node.admin().alter(name, changes.over(table.declaration()))?)

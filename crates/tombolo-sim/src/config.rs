@@ -3,8 +3,8 @@
 use crate::judge::RESOLVERS;
 use crate::rng::Rng;
 use tombolo_core::{
-    BeginRule, Declaration, Evict, Kind, Limits, Merge, NodeId, OwnerDown, Policy, Settings,
-    Versioned,
+    BeginRule, Consistency, Declaration, Evict, Kind, Limits, Merge, NodeId, OwnerDown, Policy,
+    Settings, Versioned,
 };
 
 /// Parameters of a schedule.
@@ -204,7 +204,11 @@ fn some_declaration(rng: &mut Rng) -> Declaration {
         merge: if rng.chance(8) { Merge::Hold } else { Merge::Auto },
         ttl: None,
         fragments: if rng.chance(15) { 2 } else { 1 },
-        quorum: rng.chance(10).then_some(2),
+        consistency: if rng.chance(10) && kind != Kind::Bag {
+            Consistency::Ordered
+        } else {
+            Consistency::Eventual
+        },
         max_memory: None,
         evict: Evict::NoEviction,
     };

@@ -47,7 +47,6 @@ const NOT_AN_INTEGER: u8 = 3;
 const NOT_A_FLOAT: u8 = 4;
 const OUT_OF_RANGE: u8 = 5;
 const TOO_LARGE: u8 = 6;
-const QUORUM: u8 = 7;
 const AGAIN: u8 = 8;
 const UNCERTAIN: u8 = 9;
 const NO_PROCEDURE: u8 = 10;
@@ -282,11 +281,6 @@ fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
         Refused::OutOfRange => out.push(OUT_OF_RANGE),
         Refused::TooLarge => out.push(TOO_LARGE),
         Refused::Memory => out.push(MEMORY),
-        Refused::Quorum { members, required } => {
-            out.push(QUORUM);
-            write::u32(out, *members);
-            write::u32(out, *required);
-        }
         Refused::NoProcedure => out.push(NO_PROCEDURE),
         Refused::Panicked => out.push(PANICKED),
         Refused::Contended => out.push(CONTENDED),
@@ -311,10 +305,6 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
         OUT_OF_RANGE => refused(Refused::OutOfRange),
         TOO_LARGE => refused(Refused::TooLarge),
         MEMORY => refused(Refused::Memory),
-        QUORUM => refused(Refused::Quorum {
-            members: reader.u32("members")?,
-            required: reader.u32("required members")?,
-        }),
         NO_PROCEDURE => refused(Refused::NoProcedure),
         PANICKED => refused(Refused::Panicked),
         CONTENDED => refused(Refused::Contended),

@@ -6,8 +6,8 @@ use crate::read::{Read, Reader};
 use crate::write;
 use std::time::Duration;
 use tombolo_core::{
-    Arguments, Declaration, Epochs, Evict, Kind, Merge, Message, OwnerDown, Past, Policy,
-    is_full_name,
+    Arguments, Consistency, Declaration, Epochs, Evict, Kind, Merge, Message, OwnerDown, Past,
+    Policy, is_full_name,
 };
 
 const KIND_SET: u8 = 1;
@@ -19,6 +19,9 @@ const OWNER_DOWN_HIDE: u8 = 2;
 
 const MERGE_AUTO: u8 = 1;
 const MERGE_HOLD: u8 = 2;
+
+const EVENTUAL: u8 = 0;
+const ORDERED: u8 = 1;
 
 const NO_EVICTION: u8 = 0;
 const EVICT_ALL_KEYS_LRU: u8 = 1;
@@ -59,8 +62,10 @@ pub(crate) fn write_declare(
     // 0 encodes "no time to live". A time to live of 0 cannot be declared.
     write::varint(out, declaration.ttl_millis().unwrap_or(0));
     write::varint(out, declaration.fragments.into());
-    // 0 encodes "no quorum". A quorum of 0 cannot be declared.
-    write::varint(out, declaration.quorum.unwrap_or(0).into());
+    out.push(match declaration.consistency {
+        Consistency::Eventual => EVENTUAL,
+        Consistency::Ordered => ORDERED,
+    });
     // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
     write::varint(out, declaration.max_memory.unwrap_or(0));
     out.push(evict_code(declaration.evict));
@@ -107,7 +112,11 @@ pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
             },
             ttl: Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero()),
             fragments: read_count(reader, "fragments")?,
-            quorum: Some(read_count(reader, "quorum")?).filter(|quorum| *quorum > 0),
+            consistency: match reader.u8("consistency")? {
+                EVENTUAL => Consistency::Eventual,
+                ORDERED => Consistency::Ordered,
+                other => return Err(reader.error("consistency", Problem::Unknown(other.into()))),
+            },
             max_memory: Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0),
             evict: read_evict(reader)?,
         },

@@ -40,8 +40,8 @@ pub use table::dump::DumpError;
 pub use table::ordered::NotOrdered;
 pub use table::pause::PauseGuard;
 pub use tombolo_core::{
-    Declaration, DeclarationError, DeclarationMismatch, Evict, Kind, Merge, OwnerDown, Policy,
-    Refused, UnknownWord, Versioned,
+    Consistency, Declaration, DeclarationError, DeclarationMismatch, Evict, Kind, Merge, OwnerDown,
+    Policy, Refused, UnknownWord, Versioned,
 };
 pub use tombolo_discovery as discovery;
 pub use tombolo_store::CountedSystem;

@@ -8,12 +8,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::Ack;
+use tombolo::{Ack, Consistency};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{
-    ACK, ACL_FILE, COUNT, DISCOVERY, DURATION, FILE, FILTER, FOLDER, HOST_PORT, MEMORY, MaxMemory,
-    NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS, SIZE, SOCKET, TRUTH,
+    ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, FILE, FILTER, FOLDER, HOST_PORT,
+    MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS, SIZE, SOCKET,
+    TRUTH,
 };
 use super::{ConfigError, Setting, Sources};
 
@@ -147,6 +148,10 @@ settings! {
 
     /// Limit of the reply to one Redis command, apart from a single value.
     "max-reply" max_reply: usize = SIZE, default "256MiB";
+
+    /// Consistency of the numbered databases that this node creates: ordered, where the leader
+    /// executes every write, or eventual. An existing database keeps its own.
+    "consistency" consistency: Consistency = CONSISTENCY, default "ordered";
 
     /// Nodes that must have a write before its reply: all, local, or a number that includes this
     /// node.

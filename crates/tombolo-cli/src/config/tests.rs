@@ -131,6 +131,7 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_LISTEN", "example.org:1", value::SOCKET.accepted),
         ("TOMBOLO_ADVERTISE", "10.0.0.1", value::HOST_PORT.accepted),
         ("TOMBOLO_JOIN", "a:1,b", value::SEEDS.accepted),
+        ("TOMBOLO_CONSISTENCY", "strict", value::CONSISTENCY.accepted),
         ("TOMBOLO_ACK", "0", value::ACK.accepted),
         ("TOMBOLO_ACK", "some", value::ACK.accepted),
         ("TOMBOLO_ACK_TIMEOUT", "5", value::DURATION.accepted),

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::Ack;
+use tombolo::{Ack, Consistency};
 use tracing_subscriber::filter::Targets;
 
 use super::setting::{Parse, Value};
@@ -103,6 +103,13 @@ pub(super) const SECRETS: Value<Vec<String>> = Value {
 fn secrets(texts: &[String]) -> Option<Vec<String>> {
     texts.iter().map(|text| password(text)).collect()
 }
+
+pub(super) const CONSISTENCY: Value<Consistency> = Value {
+    placeholder: "ordered|eventual",
+    accepted: "ordered or eventual",
+    parse: Parse::One(|text| text.parse().ok()),
+    is_confidential: false,
+};
 
 pub(super) const ACK: Value<Ack> = Value {
     placeholder: "all|local|N",

@@ -262,6 +262,7 @@ impl Servers {
             acl_file: acl_file.clone(),
             open: config.insecure,
             tls: tls.clone(),
+            consistency: config.consistency,
             ack: config.ack,
             ack_timeout: config.ack_timeout,
             max_connections: connections.redis,

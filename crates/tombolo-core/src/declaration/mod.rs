@@ -30,9 +30,8 @@ pub struct Declaration {
     /// the default is 1. Each fragment is locked, synced and acknowledged separately, so that as
     /// many threads can write in parallel. Readers see one table.
     pub fragments: u16,
-    /// Number of members that an island must have for atomic operations; `None` means any number.
-    /// Plain writes do not need a quorum.
-    pub quorum: Option<u16>,
+    /// The node that executes a write: the one that was asked, or the leader.
+    pub consistency: Consistency,
     /// Memory limit of the records on one node, in bytes. Writes that would exceed the limit are
     /// refused, or make room by eviction.
     pub max_memory: Option<u64>,
@@ -51,7 +50,7 @@ impl Default for Declaration {
             merge: Merge::default(),
             ttl: None,
             fragments: 1,
-            quorum: None,
+            consistency: Consistency::default(),
             max_memory: None,
             evict: Evict::default(),
         }
@@ -95,6 +94,18 @@ pub enum Merge {
     Auto,
     /// The islands join when an operator has approved it.
     Hold,
+}
+
+/// The order of a table's writes. With either choice reads are local, every island of a split goes
+/// on writing, and the islands merge by the policy.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Consistency {
+    /// The node that is asked executes a write. Only atomic operations go to the island's leader.
+    #[default]
+    Eventual,
+    /// The island's leader executes every write, so that the writes have one serial order while the
+    /// cluster is whole.
+    Ordered,
 }
 
 /// The eviction policy: selects the records to delete when a node's memory is full. The names are
@@ -169,9 +180,12 @@ pub enum DeclarationError {
     /// The time to live is not a whole number of milliseconds, the unit in which nodes exchange it.
     #[error("a ttl has whole milliseconds, not {0:?}")]
     Ttl(Duration),
-    /// The quorum is 0, which every island would meet.
-    #[error("a quorum of 0 is none; leave it out for atomic operations in every island")]
-    NoQuorum,
+    /// A bag cannot be ordered: the leader executes no writes of bags.
+    #[error(
+        "kind=bag and consistency=ordered do not go together: the objects of a bag are written \
+         by the node that is asked; declare consistency=eventual"
+    )]
+    BagOrdered,
     /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,
@@ -198,6 +212,12 @@ pub enum DeclarationError {
 }
 
 impl Declaration {
+    /// Returns the declaration of a new database: a table that
+    /// [takes collections](Declaration::takes_collections).
+    pub fn database(consistency: Consistency) -> Declaration {
+        Declaration { policy: Policy::Newest, consistency, ..Declaration::default() }
+    }
+
     /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
     pub fn takes_collections(&self) -> bool {
         self.kind == Kind::Set
@@ -238,8 +258,8 @@ impl Declaration {
         if !(1..=Declaration::MOST_FRAGMENTS).contains(&self.fragments) {
             return Err(DeclarationError::Fragments(self.fragments));
         }
-        if self.quorum == Some(0) {
-            return Err(DeclarationError::NoQuorum);
+        if self.consistency == Consistency::Ordered && self.kind == Kind::Bag {
+            return Err(DeclarationError::BagOrdered);
         }
         if self.max_memory == Some(0) {
             return Err(DeclarationError::NoMemory);
@@ -267,13 +287,6 @@ impl Declaration {
         self.ttl.map(|ttl| ttl.as_millis() as u64)
     }
 
-    /// Returns the declaration with a quorum: islands with fewer than `members` refuse atomic
-    /// operations.
-    #[must_use]
-    pub fn require_quorum(self, members: u16) -> Declaration {
-        Declaration { quorum: Some(members), ..self }
-    }
-
     /// Returns true if two islands that both wrote are kept apart until an operator decides.
     pub fn holds(&self) -> bool {
         self.merge == Merge::Hold || matches!(self.policy, Policy::Ignore | Policy::YieldIsland)
@@ -292,8 +305,8 @@ impl fmt::Display for Declaration {
         if self.fragments != 1 {
             write!(f, " fragments={}", self.fragments)?;
         }
-        if let Some(quorum) = self.quorum {
-            write!(f, " quorum={quorum}")?;
+        if self.consistency != Consistency::Eventual {
+            write!(f, " consistency={}", self.consistency)?;
         }
         if let Some(bytes) = self.max_memory {
             write!(f, " max_memory={bytes}")?;
@@ -310,6 +323,8 @@ words!(Kind, "kind", "set, ordered_set or bag",
 words!(OwnerDown, "choice for owner_down", "keep or hide",
     OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
 words!(Merge, "choice for merge", "auto or hold", Merge::Auto => "auto", Merge::Hold => "hold");
+words!(Consistency, "consistency", "eventual or ordered",
+    Consistency::Eventual => "eventual", Consistency::Ordered => "ordered");
 words!(Evict, "eviction policy",
     "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
      volatile-random or volatile-ttl",

@@ -1,7 +1,7 @@
 //! Atomic operations on a table, executed by its leader (rule 12).
 
 use super::Table;
-use crate::atomic::{Decision, Done, KeyOperation, Refused, Reply, Request, RequestId, Room};
+use crate::atomic::{Decision, Done, KeyOperation, Reply, Request, RequestId, Room};
 use crate::entry::{Change, EntryRef};
 use crate::lease::{Committed, Served};
 use crate::replica::Written;
@@ -20,15 +20,6 @@ impl<S: Store> Table<S> {
     /// this.
     pub fn set_leads(&mut self, leads: bool) {
         self.lease.set_held(leads);
-    }
-
-    /// Checks that the island has as many members as the table requires for atomic operations.
-    ///
-    /// # Errors
-    ///
-    /// If the island has fewer members than the quorum.
-    pub fn quorum(&self) -> Result<(), Refused> {
-        self.lease.check_quorum(&self.peers)
     }
 
     /// Number of executed requests that are remembered.

@@ -100,7 +100,7 @@ impl<S: Store> Table<S> {
             content: Content::new(replica, conflicts, Feed::new(limits.feed_bytes)),
             peers: Peers::default(),
             stability: Stability::default(),
-            lease: Lease::new(declaration),
+            lease: Lease::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),
             upkeep: Upkeep::default(),
@@ -112,7 +112,6 @@ impl<S: Store> Table<S> {
     /// Applies an altered declaration: events written from now on belong to the new epoch.
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.content.adopt(declaration, epochs);
-        self.lease.adopt(declaration);
         if !self.paused {
             // Recheck the siblings: they may date from a concurrent alteration on another island,
             // which lost.

@@ -77,7 +77,7 @@ fn another_policy_is_asked_about_what_the_last_one_left_undecided() {
     let conflict = table.resolvable(NOW, 9).pop().expect("both values are stable");
     assert!(table.alarm(&conflict, NOW, "somebody has to decide"));
     assert!(table.resolvable(NOW, 9).is_empty());
-    table.adopt(&Declaration { quorum: Some(2), ..declared }, Epochs::default());
+    table.adopt(&Declaration { max_memory: Some(1 << 20), ..declared }, Epochs::default());
     assert_eq!(table.alarms(), 1, "the policy is the same");
     alter(&mut table);
     assert_eq!(table.alarms(), 0);

@@ -64,6 +64,7 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
         (Field::Policy, &query.policy),
         (Field::OwnerDown, &query.owner_down),
         (Field::Merge, &query.merge),
+        (Field::Consistency, &query.consistency),
         (Field::Evict, &query.evict),
     ];
     for (field, word) in words {
@@ -73,7 +74,6 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
     }
     changes.ttl = query.ttl_ms.map(declare::check_ttl).transpose().map_err(bad)?;
     changes.fragments = query.fragments;
-    changes.quorum = query.quorum;
     changes.max_memory = query.max_memory;
     Ok(changes)
 }

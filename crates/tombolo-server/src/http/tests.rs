@@ -205,7 +205,7 @@ fn full_status() -> Status {
         policy: "last_version(/v,per=/id)".parse().unwrap(),
         kind: Kind::Bag,
         ttl: Some(Duration::from_millis(5)),
-        quorum: Some(2),
+        consistency: tombolo::Consistency::Ordered,
         max_memory: Some(300),
         fragments: 3,
         ..Declaration::default()

@@ -18,7 +18,7 @@ use tokio::{
     task::JoinSet,
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use tombolo::{Ack, CreateError, Node, status::Latencies};
+use tombolo::{Ack, Consistency, CreateError, Node, status::Latencies};
 
 use crate::accept::Failures;
 use crate::databases::{self, DEFAULT_TABLE};
@@ -92,6 +92,9 @@ pub struct Settings {
     /// Maximum bytes of messages queued for a subscriber. A subscriber that exceeds them is
     /// disconnected.
     pub max_unread: usize,
+    /// Consistency of the numbered databases that this node creates. An existing database keeps
+    /// its own.
+    pub consistency: Consistency,
     /// Nodes that must have acknowledged a write before its reply is sent.
     pub ack: Ack,
     /// Time limit for these acknowledgements. After it the reply is a NOACK error.
@@ -123,6 +126,7 @@ impl Default for Settings {
             max_value: 64 << 20,
             max_reply: 256 << 20,
             max_unread: 32 << 20,
+            consistency: Consistency::Ordered,
             ack: Ack::All,
             ack_timeout: Duration::from_secs(5),
             idle_timeout: None,
@@ -150,7 +154,7 @@ pub async fn run(
     // Every node registers the procedure for calls, because any node may become the leader.
     node.set_procedure(command::procedure);
     // Do not wait for the table's first sync: clients get LOADING until it completes.
-    let table = databases::open(&node, DEFAULT_TABLE, Duration::ZERO).await?;
+    let table = databases::open(&node, DEFAULT_TABLE, settings.consistency, Duration::ZERO).await?;
     let port = listener.local_addr().map_or(0, |address| address.port());
     let shared = Arc::new(Shared::new(node, table, settings, port));
     let cleaning = tokio::spawn(command::clean(Arc::clone(&shared)));

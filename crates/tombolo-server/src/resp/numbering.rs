@@ -21,7 +21,7 @@ impl Shared {
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         self.numbers_known().await?;
-        Ok(open(&self.node, &self.table_name(number), PATIENCE).await?)
+        Ok(open(&self.node, &self.table_name(number), self.settings.consistency, PATIENCE).await?)
     }
 
     /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another

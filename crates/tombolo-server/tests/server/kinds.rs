@@ -248,7 +248,7 @@ fn a_table_of_several_fragments_is_one_to_its_clients() {
 fn a_named_table_has_its_number_on_every_node() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
-    one.ask("tombolo create locks quorum 2 index 7", "+OK|");
+    one.ask("tombolo create locks consistency ordered index 7", "+OK|");
     two.ask("select 7", "+OK|");
     two.ask("set job me nx", "+OK|");
     let line = two.call("client info");
@@ -258,7 +258,7 @@ fn a_named_table_has_its_number_on_every_node() {
     let keyspace = one.call("info keyspace");
     assert!(keyspace.as_str().unwrap().contains("db7:keys=1,"), "{keyspace}");
     // Said again, it changes nothing. The table may also be one that is there already.
-    two.ask("tombolo create locks quorum 2 index 7", "+OK|");
+    two.ask("tombolo create locks consistency ordered index 7", "+OK|");
     two.ask("tombolo create other", "+OK|");
     two.ask("tombolo create other index 8", "+OK|");
     two.refused("tombolo create third index 8", &["database 8 is the table other"]);

@@ -450,16 +450,21 @@ fn corner_cases_match_redis() {
 }
 
 #[test]
-fn a_database_number_can_have_a_quorum() {
+fn numbered_databases_are_ordered_unless_declared_otherwise() {
     let (_server, mut client) = server();
-    client.ask("tombolo create db7 quorum 2", "+OK|");
+    client.ask("tombolo create db7 policy newest consistency eventual", "+OK|");
     client.ask("select 7", "+OK|");
-    client.refused("set lock me nx px 30000", &["NOREPLICAS", "1 members", "requires 2"]);
-    // Somebody was faster, and has selected it with the usual declaration.
     client.ask("select 8", "+OK|");
-    client.refused("tombolo create db8 quorum 2", &["db8", "quorum=2"]);
-    client.ask("tombolo alter db8 quorum 2", "+OK|");
-    client.refused("set lock me nx px 30000", &["NOREPLICAS"]);
+    let mut ordered = |name: &str| {
+        let tables = client.call("tombolo tables").to_string();
+        tables.contains(&format!(
+            r#""{name}","declaration","kind=set policy=newest owner_down=keep consistency=ordered""#
+        ))
+    };
+    assert_eq!(["default", "db7", "db8"].map(&mut ordered), [true, false, true]);
+    client.refused("tombolo create db8 policy newest", &["db8", "consistency=ordered"]);
+    client.ask("tombolo alter db8 consistency eventual", "+OK|");
+    client.ask("tombolo create db8 policy newest", "+OK|");
 }
 
 #[test]

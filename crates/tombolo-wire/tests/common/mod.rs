@@ -6,11 +6,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
-    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, DIGEST_PARTS, Declaration,
-    Done, Dot, DotSet, Dropped, Edit, Entry, Epochs, Evict, Expect, Expiry, FLOAT, INTEGER,
-    Incarnation, JoinState, KeyOperation, Kind, LATEST_START, LiveSet, Mark, Member, Merge,
-    Message, Millis, NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose, Refused,
-    Remembered, Reply, Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId,
+    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Consistency, DIGEST_PARTS,
+    Declaration, Done, Dot, DotSet, Dropped, Edit, Entry, Epochs, Evict, Expect, Expiry, FLOAT,
+    INTEGER, Incarnation, JoinState, KeyOperation, Kind, LATEST_START, LiveSet, Mark, Member,
+    Merge, Message, Millis, NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose,
+    Refused, Remembered, Reply, Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId,
     VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
@@ -104,8 +104,6 @@ fn reply() -> impl Strategy<Value = Reply> {
     let done = (option::of(dot()), told(), any::<bool>(), names(), names()).prop_map(
         |(dot, told, lost, by, missing)| Done { dot, told, lost, by: by.into(), missing },
     );
-    let quorum = (any::<u32>(), any::<u32>())
-        .prop_map(|(members, required)| Refused::Quorum { members, required });
     let refused = prop_oneof![
         Just(Refused::NotANumber(INTEGER)),
         Just(Refused::NotANumber(FLOAT)),
@@ -115,7 +113,6 @@ fn reply() -> impl Strategy<Value = Reply> {
         Just(Refused::Panicked),
         Just(Refused::Contended),
         Just(Refused::Memory),
-        quorum,
     ];
     prop_oneof![
         done.prop_map(Reply::Done),
@@ -346,7 +343,8 @@ fn declaration() -> impl Strategy<Value = Declaration> {
     let owner_down = prop_oneof![Just(OwnerDown::Keep), Just(OwnerDown::Hide)];
     let merge = prop_oneof![Just(Merge::Auto), Just(Merge::Hold)];
     let ttl = option::of(number().prop_map(|ttl| ttl.max(1)));
-    let counts = (any::<u16>(), option::of(1..=u16::MAX), option::of(1..=u64::MAX));
+    let consistency = prop_oneof![Just(Consistency::Eventual), Just(Consistency::Ordered)];
+    let counts = (any::<u16>(), consistency, option::of(1..=u64::MAX));
     let evict = prop_oneof![
         Just(Evict::NoEviction),
         Just(Evict::AllKeysLru),
@@ -359,7 +357,7 @@ fn declaration() -> impl Strategy<Value = Declaration> {
     ];
     let parts = (kind, policy(), owner_down, merge, ttl, counts, evict);
     parts.prop_map(
-        |(kind, policy, owner_down, merge, ttl, (fragments, quorum, max_memory), evict)| {
+        |(kind, policy, owner_down, merge, ttl, (fragments, consistency, max_memory), evict)| {
             Declaration {
                 kind,
                 policy,
@@ -367,7 +365,7 @@ fn declaration() -> impl Strategy<Value = Declaration> {
                 merge,
                 ttl: ttl.map(std::time::Duration::from_millis),
                 fragments,
-                quorum,
+                consistency,
                 max_memory,
                 evict,
             }

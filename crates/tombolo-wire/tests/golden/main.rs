@@ -174,7 +174,7 @@ fn declare_with_everything() {
         merge: Merge::Hold,
         ttl: Some(Duration::from_millis(300)),
         fragments: 8,
-        quorum: Some(3),
+        consistency: tombolo_core::Consistency::Ordered,
         max_memory: Some(300),
         evict: Evict::VolatileTtl,
     };
@@ -184,7 +184,7 @@ fn declare_with_everything() {
     ];
     check(
         declare(declaration, past),
-        "2e000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 08 03 ac02 07 \
+        "2e000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 08 01 ac02 07 \
          02 0102030405060708 01 0a00000000000000 00 01",
     );
 }

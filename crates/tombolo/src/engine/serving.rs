@@ -2,7 +2,7 @@
 
 use crate::engine::Engine;
 use crate::model::receipt::{Ack, AckTimeout, Receipt};
-use crate::shared::acknowledged::atomic_acknowledged;
+use crate::shared::acknowledged::acknowledged;
 use crate::shared::unanswered::Carried;
 use crate::shared::{Served, SharedTable};
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl Engine {
         // Requests that wait for every peer share one task, because one acknowledgement covers
         // many. All others get a task of their own.
         let wants_all = copies.is_none() && receipt.origin == table.me;
-        let apart = if wants_all && table.declaration().quorum.is_none() {
+        let apart = if wants_all {
             match table.unanswered.push(carried) {
                 Ok(crowd) => {
                     self.mesh.batching.note(crowd);
@@ -91,7 +91,7 @@ impl Engine {
     async fn answer_all(self: &Arc<Self>, table: &SharedTable) {
         while let Some((receipt, until)) = table.unanswered.first() {
             let left = until.saturating_duration_since(Instant::now());
-            let acked = atomic_acknowledged(table, receipt, Ack::All, left).await;
+            let acked = acknowledged(table, receipt, Ack::All, left).await;
             // After a timeout only the first request is due, and sequence number 0 matches no
             // other.
             let reach = if acked.is_ok() { table.acked() } else { 0 };
@@ -118,7 +118,7 @@ impl Engine {
 
     async fn answer_one(self: &Arc<Self>, table: &SharedTable, carried: Carried, ack: Ack) {
         let left = carried.until.saturating_duration_since(Instant::now());
-        match atomic_acknowledged(table, carried.receipt, ack, left).await {
+        match acknowledged(table, carried.receipt, ack, left).await {
             Ok(acked) => {
                 self.answer(table, &carried, self.besides(carried.asker, &acked.by), &[]);
             }

@@ -92,7 +92,6 @@ pub enum AtomicError {
     #[error(transparent)]
     Write(#[from] WriteError),
     /// The leader refused the operation. Nothing was changed. Another leader would refuse it, too.
-    /// With [`Refused::Quorum`]: wait for more members.
     #[error("{0}")]
     Refused(#[from] Refused),
     /// The island had no leader in time, because members are coming or going, or because this node

@@ -85,7 +85,7 @@ pub struct Acked {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct AckTimeout {
-    /// Nodes that were waited for. For the quorum of a table, this is an [`Ack::Count`].
+    /// Nodes that were waited for.
     pub wanted: Ack,
     /// Peers that have the write.
     pub by: Vec<String>,

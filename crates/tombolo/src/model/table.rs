@@ -3,7 +3,7 @@
 use super::json;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Declaration, Evict, Kind, Merge, OwnerDown, Policy};
+use tombolo_core::{Consistency, Declaration, Evict, Kind, Merge, OwnerDown, Policy};
 
 /// Declaration and state of one table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -79,7 +79,8 @@ struct DeclarationFields {
     #[serde(rename = "ttl_ms", with = "json::maybe_millis")]
     ttl: Option<Duration>,
     fragments: u16,
-    quorum: Option<u16>,
+    #[serde(with = "json::word")]
+    consistency: Consistency,
     max_memory: Option<u64>,
     #[serde(with = "json::word")]
     evict: Evict,

@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind, Policy,
+    Consistency, Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind,
 };
 
 /// Time that a leaving node spends at most on handing over writes that no other node has.
@@ -234,15 +234,24 @@ impl Node {
     }
 
     /// Opens the database `name`, in which each key holds a counter, a map, a set or a sorted set.
-    /// If the cluster does not have it, creates it on every node.
+    /// If the cluster does not have it, creates it on every node, with [`Consistency::Ordered`]. An
+    /// existing database keeps its declaration.
     ///
     /// # Errors
     ///
-    /// As [`Node::table`].
+    /// As [`Node::table`]. The declaration only mismatches if the table takes no collections.
     pub async fn database(&self, name: &str) -> Result<Database, CreateError> {
-        let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
-        let raw = self.create_table(name, declaration).await?;
-        Ok(Database::new(raw, self.ack.0, self.ack.1))
+        let mut declaration = Declaration::database(Consistency::Ordered);
+        loop {
+            match self.create_table(name, declaration).await {
+                Err(CreateError::Mismatch(found))
+                    if found.table == name && found.theirs.takes_collections() =>
+                {
+                    declaration = found.theirs;
+                }
+                opened => return Ok(Database::new(opened?, self.ack.0, self.ack.1)),
+            }
+        }
     }
 
     /// Opens the bag `name`, which holds any number of distinct objects under one key. If the

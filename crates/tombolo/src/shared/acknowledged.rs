@@ -6,7 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Sleep, sleep};
 
 /// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
 /// in each turn.
@@ -43,21 +43,6 @@ pub(crate) async fn acknowledged(
         ended: table.mesh.has_ended(),
         receipt: Some(receipt),
     })
-}
-
-/// Waits for the write of an atomic operation until the nodes that `ack` requires have it, and a
-/// quorum if the table requires one: the leader may be cut off and not know it yet.
-pub(crate) async fn atomic_acknowledged(
-    table: &SharedTable,
-    receipt: Receipt,
-    ack: Ack,
-    timeout: Duration,
-) -> Result<Acked, AckTimeout> {
-    let deadline = Instant::now() + timeout;
-    let acked = acknowledged(table, receipt, ack, timeout).await?;
-    let Some(quorum) = table.declaration().quorum else { return Ok(acked) };
-    let left = deadline.saturating_duration_since(Instant::now());
-    acknowledged(table, receipt, Ack::Count(quorum.into()), left).await
 }
 
 /// Timeout below which the timer is set at once.

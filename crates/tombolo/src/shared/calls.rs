@@ -149,9 +149,6 @@ impl SharedTable {
         if !machine.table.leads() {
             return None;
         }
-        if let Err(refused) = machine.table.quorum() {
-            return Some((None, Reply::Refused(refused)));
-        }
         if let Some(done) = self.add_to_sum(&mut machine, op) {
             return Some(done);
         }

@@ -317,9 +317,6 @@ impl SharedTable {
         if !machine.table.leads() {
             return None;
         }
-        if let Err(refused) = machine.table.quorum() {
-            return Some((None, Reply::Refused(refused)));
-        }
         let shown = shown.as_ref().map(Kept::entry);
         let room = self.room(&mut machine, time, &op.key, &op.edit);
         let decision = op.edit.decide(&op.expect, op.tell_previous, shown, room);

@@ -4,7 +4,7 @@ use crate::model::atomic::{AtomicError, AtomicOp, AtomicResult, Edit};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::shared::SharedTable;
-use crate::shared::acknowledged::{acknowledged, atomic_acknowledged};
+use crate::shared::acknowledged::acknowledged;
 use crate::table::RawTable;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,12 +39,12 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<(Acked, AtomicResult), AtomicError> {
         let deadline = Instant::now() + timeout.min(LONGEST);
-        if let Some((receipt, outcome)) = self.execute_as_leader(&op)? {
+        if let Some((receipt, outcome)) = self.execute_here(&op)? {
             let Some(receipt) = receipt else { return Ok((Acked::default(), outcome)) };
             // The time spent on the operation counts towards the timeout.
             let left = deadline.saturating_duration_since(Instant::now());
             let part = self.part_of(receipt);
-            return Ok((atomic_acknowledged(part, receipt, ack, left).await?, outcome));
+            return Ok((acknowledged(part, receipt, ack, left).await?, outcome));
         }
         let part = self.part(&op.key);
         self.ask_leader(part, Operation::Key(op.into()), ack, deadline).await
@@ -73,18 +73,13 @@ impl RawTable {
     }
 
     /// Executes an atomic operation if this node is the leader, without waiting for other nodes.
-    /// Returns `None` if this node is not the leader, or if the table requires a quorum, which must
-    /// be waited for ([`RawTable::execute`]). Pass the receipt to [`RawTable::acknowledged`].
+    /// Returns `None` if this node is not the leader. Pass the receipt to
+    /// [`RawTable::acknowledged`].
     ///
     /// # Errors
     ///
     /// [`AtomicError::Write`] and [`AtomicError::Refused`]; nothing is changed then.
     pub fn execute_here(&self, op: &AtomicOp) -> Result<Option<ServedHere>, AtomicError> {
-        let waits = self.shared.declaration().quorum.is_some();
-        if waits { Ok(None) } else { self.execute_as_leader(op) }
-    }
-
-    fn execute_as_leader(&self, op: &AtomicOp) -> Result<Option<ServedHere>, AtomicError> {
         let edit = match &op.edit {
             Edit::Put { value, .. } | Edit::Append(value) => value.len(),
             // The other edits take only a few bytes.
@@ -129,14 +124,10 @@ impl RawTable {
             return Err(AtomicError::Lost);
         }
         let receipt = dot.map(|dot| Receipt { origin: dot.origin, fragment, seq: dot.seq });
-        let count = if let Ack::Count(count) = ack { count } else { 0 };
-        let quorum = self.shared.declaration().quorum;
-        let needed = count.max(quorum.unwrap_or(0).into());
+        let needed = if let Ack::Count(count) = ack { count } else { 0 };
         if !missing.is_empty() {
-            let counts = matches!(ack, Ack::Local | Ack::Count(_));
-            let wanted = if counts { Ack::Count(needed) } else { ack };
             let by = by.to_vec();
-            return Err(AckTimeout { wanted, by, missing, ended: false, receipt }.into());
+            return Err(AckTimeout { wanted: ack, by, missing, ended: false, receipt }.into());
         }
         let Some(receipt) = receipt else {
             return Ok((Acked::default(), AtomicResult::Done(told)));
@@ -150,7 +141,7 @@ impl RawTable {
         // A leader that timed out lists only linked nodes as missing. With too few linked nodes
         // that list is empty, so count the acknowledgements.
         if 1 + by.len() < needed {
-            let acked = atomic_acknowledged(part, receipt, ack, left).await?;
+            let acked = acknowledged(part, receipt, ack, left).await?;
             return Ok((acked, AtomicResult::Done(told)));
         }
         Ok((Acked { by, receipt: Some(receipt) }, AtomicResult::Done(told)))

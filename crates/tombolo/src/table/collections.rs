@@ -63,9 +63,8 @@ impl RawTable {
     }
 
     /// Does the same as [`RawTable::transact`] if this node is the leader (see
-    /// [`RawTable::execute`]). Returns `None` if it is not, or if the table requires a quorum,
-    /// which must be waited for: [`RawTable::call`] works in both cases. Each transaction on an
-    /// island's leader sees all earlier ones.
+    /// [`RawTable::execute`]). Returns `None` if it is not. Each transaction on an island's
+    /// leader sees all earlier ones.
     ///
     /// # Errors
     ///
@@ -75,8 +74,7 @@ impl RawTable {
         run: impl FnOnce(&mut Transaction) -> Result<R, E>,
     ) -> Result<Option<(Option<Receipt>, R)>, E> {
         self.check(0)?;
-        let waits = self.shared.declaration().quorum.is_some();
-        if waits || !self.shared.leads() {
+        if !self.shared.leads() {
             return Ok(None);
         }
         let Some((seq, result)) = self.shared.transact_as_leader(run)? else { return Ok(None) };

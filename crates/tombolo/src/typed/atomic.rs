@@ -44,9 +44,7 @@ pub enum Compared<V> {
 ///
 /// Within one island each operation is executed at most once, and no other atomic operation comes
 /// between its read and its write. During a split both islands may execute theirs, and the join
-/// merges the results like any concurrent writes. Plain writes do not ask the leader. A table
-/// declared with [`Declaration::require_quorum`](crate::Declaration::require_quorum) refuses atomic
-/// operations in islands that are too small.
+/// merges the results like any concurrent writes. Plain writes do not ask the leader.
 ///
 /// The operations wait as [`Table::with_ack`] says; the timeout limits the whole operation.
 /// Dropping the future leaves the operation undone, done or under way, never half-done.

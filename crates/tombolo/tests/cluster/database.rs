@@ -248,3 +248,17 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
     };
     assert!(database.transaction(withdraw).await.unwrap());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
+    use tombolo::{Consistency, Declaration};
+    let a = start("n1", &[]).await;
+    let eventual = Declaration::database(Consistency::Eventual);
+    a.create_table("default", eventual.clone()).await.unwrap();
+    a.create_table("plain", Declaration::default()).await.unwrap();
+    let b = start("n2", &[&a]).await;
+    assert_eq!(b.database("default").await.unwrap().raw().declaration(), eventual);
+    let new = b.database("shop").await.unwrap();
+    assert_eq!(new.raw().declaration().consistency, Consistency::Ordered);
+    assert!(b.database("plain").await.is_err(), "the table takes no collections");
+}

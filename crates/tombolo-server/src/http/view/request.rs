@@ -115,7 +115,7 @@ pub(in crate::http) struct DeclareQuery {
     pub(in crate::http) merge: Option<String>,
     pub(in crate::http) ttl_ms: Option<u64>,
     pub(in crate::http) fragments: Option<u16>,
-    pub(in crate::http) quorum: Option<u16>,
+    pub(in crate::http) consistency: Option<String>,
     pub(in crate::http) max_memory: Option<u64>,
     pub(in crate::http) evict: Option<String>,
 }

@@ -225,7 +225,6 @@ impl From<AtomicError> for Failure {
                 return Failure::other("ERR increment or decrement would overflow");
             }
             AtomicError::Refused(Refused::Memory) => return Failure::MemoryFull,
-            AtomicError::Refused(Refused::Quorum { .. }) => "NOREPLICAS",
             AtomicError::NoLeader => "TRYAGAIN",
             AtomicError::Uncertain { .. } | AtomicError::Lost => "UNCERTAIN",
             AtomicError::Timeout(_) => "NOACK",

@@ -33,11 +33,11 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
     sub("tombolo|create", -3, ADMIN,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
          [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] \
-         [QUORUM members] [MAX_MEMORY bytes] [EVICT policy] [INDEX number]",
+         [CONSISTENCY eventual|ordered] [MAX_MEMORY bytes] [EVICT policy] [INDEX number]",
         "Creates a table on every node.", create),
     sub("tombolo|alter", -3, ADMIN,
         "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
-         [QUORUM members|0] [MAX_MEMORY bytes|0] [EVICT policy]",
+         [CONSISTENCY eventual|ordered] [MAX_MEMORY bytes|0] [EVICT policy]",
         "Alters a table on every node.", alter),
     sub("tombolo|drop", 3, ADMIN, "table",
         "Drops a table with all its records, on every node.", drop),
@@ -318,7 +318,7 @@ pub(crate) fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Options of CREATE and ALTER.
-const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS, QUORUM, MAX_MEMORY, \
+const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS, CONSISTENCY, MAX_MEMORY, \
                        EVICT or INDEX, each with a value";
 
 /// Parses the options of CREATE and ALTER. The database number is returned separately, because it
@@ -334,16 +334,14 @@ fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Fai
             b"policy" => Some(Field::Policy),
             b"owner_down" => Some(Field::OwnerDown),
             b"merge" => Some(Field::Merge),
+            b"consistency" => Some(Field::Consistency),
             b"evict" => Some(Field::Evict),
-            b"ttl" | b"fragments" | b"quorum" | b"max_memory" | b"index" => None,
+            b"ttl" | b"fragments" | b"max_memory" | b"index" => None,
             _ => return Err(Failure::option(word, OPTIONS)),
         };
         let value = words.next().ok_or_else(|| Failure::option(word, OPTIONS))?;
         match field {
             None if word.eq_ignore_ascii_case(b"ttl") => changes.ttl = Some(parse_ttl(value)?),
-            None if word.eq_ignore_ascii_case(b"quorum") => {
-                changes.quorum = Some(parse_count(value, "QUORUM", "members")?);
-            }
             None if word.eq_ignore_ascii_case(b"max_memory") => {
                 changes.max_memory = Some(parse_size(value)?);
             }
@@ -442,8 +440,8 @@ mod tests {
             ("tombolo create a index 0", "INDEX is a number from 1 to 15"),
             ("tombolo create a fragments 0", "a table has 1 to 64 fragments, not 0"),
             ("tombolo create a fragments many", "FRAGMENTS 'many' is not a number"),
-            ("tombolo create a quorum 0", "a quorum of 0 is none"),
-            ("tombolo create a quorum all", "QUORUM 'all' is not a number of members"),
+            ("tombolo create a consistency strict", "eventual or ordered"),
+            ("tombolo create a kind bag consistency ordered", "declare consistency=eventual"),
             ("tombolo create a max_memory 0", "a max_memory of 0 leaves no room"),
             ("tombolo create a max_memory all", "MAX_MEMORY 'all' is not a memory value"),
             ("tombolo create a ttl 0", "a ttl of 0 would end every record at once"),
