@@ -11,9 +11,10 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 /// Memory limit of the remembered batches, in bytes. The oldest batches are forgotten first. A node
-/// that still lacks a forgotten batch receives its records one by one.
+/// that still lacks a forgotten batch, or one above this limit, receives its records one by one.
 const REMEMBERED: usize = 4 << 20;
 
 /// Memory in bytes of a remembered batch, and of each of its keys, without the bytes of the key
@@ -40,10 +41,46 @@ impl Batch {
     }
 
     fn bytes(&self) -> usize {
-        let of_key =
-            |(key, replaces): &KeyWrite| OVERHEAD + key.len() + size_of::<Dot>() * replaces.len();
-        OVERHEAD + self.keys.iter().map(of_key).sum::<usize>()
+        OVERHEAD + self.keys.iter().map(|(key, replaces)| bytes_of(key, replaces)).sum::<usize>()
     }
+}
+
+/// The writes of a batch that is being applied, as long as it is small enough to be remembered.
+#[derive(Default)]
+pub struct Writes<'k> {
+    /// Each key, with the place of the dots that it replaced in `replaces`.
+    keys: Vec<(&'k [u8], Range<usize>)>,
+    replaces: Vec<Dot>,
+    bytes: usize,
+}
+
+impl<'k> Writes<'k> {
+    /// Adds a write of `key` that replaced the dots `replaces`.
+    pub fn add(&mut self, key: &'k [u8], replaces: &[Dot]) {
+        self.bytes += bytes_of(key, replaces);
+        if self.fit() {
+            let start = self.replaces.len();
+            self.replaces.extend(replaces);
+            self.keys.push((key, start..self.replaces.len()));
+        }
+    }
+
+    fn fit(&self) -> bool {
+        OVERHEAD + self.bytes <= REMEMBERED
+    }
+}
+
+impl<'k> FromIterator<(&'k [u8], &'k [Dot])> for Writes<'k> {
+    fn from_iter<I: IntoIterator<Item = (&'k [u8], &'k [Dot])>>(all: I) -> Writes<'k> {
+        let mut writes = Writes::default();
+        all.into_iter().for_each(|(key, replaces)| writes.add(key, replaces));
+        writes
+    }
+}
+
+/// Returns the memory that one key of a remembered batch takes.
+fn bytes_of(key: &[u8], replaces: &[Dot]) -> usize {
+    OVERHEAD + key.len() + size_of_val(replaces)
 }
 
 /// The batches that are not stable yet.
@@ -70,26 +107,21 @@ impl Batches {
     }
 
     /// Remembers a batch of `count` writes that begins with the dot `first`.
-    pub fn remember<'k>(
-        &mut self,
-        first: Dot,
-        count: u64,
-        writes: impl Iterator<Item = (&'k [u8], &'k [Dot])>,
-    ) {
-        let mut keys: BTreeMap<&[u8], Vec<Dot>> = BTreeMap::new();
-        for (key, replaces) in writes {
-            // A batch may write a key several times.
-            keys.entry(key).or_default().extend(replaces);
-        }
+    pub fn remember(&mut self, first: Dot, count: u64, mut writes: Writes<'_>) {
         // A single key is replicated atomically anyway. Syncs may repeat a batch that is known
         // already.
-        if keys.len() < 2 || self.by_first.contains_key(&first) {
+        let has_one_key = writes.keys.iter().all(|(key, _)| *key == writes.keys[0].0);
+        if !writes.fit() || has_one_key || self.by_first.contains_key(&first) {
             return;
         }
-        // Batches that wrote the same key share its bytes.
-        let known = |key: &[u8]| self.by_key.get_key_value(key).map(|(key, _)| Arc::clone(key));
-        let keys = keys.into_iter().map(|(key, replaces)| {
-            (known(key).unwrap_or_else(|| key.into()), replaces.into_boxed_slice())
+        // A batch may write a key several times.
+        writes.keys.sort_by_key(|(key, _)| *key);
+        let keys = writes.keys.chunk_by(|(one, _), (next, _)| one == next).map(|same| {
+            let key = same[0].0;
+            // Batches that wrote the same key share its bytes.
+            let known = self.by_key.get_key_value(key).map(|(key, _)| Arc::clone(key));
+            let replaces = same.iter().flat_map(|(_, place)| &writes.replaces[place.clone()]);
+            (known.unwrap_or_else(|| key.into()), replaces.copied().collect())
         });
         let batch = Batch { first, count, keys: keys.collect() };
         self.bytes += batch.bytes();
@@ -111,7 +143,7 @@ impl Batches {
             let writes = keys.iter().filter_map(|(number, replaces)| {
                 Some((&*chunk.keys.get(*number as usize)?.key, &replaces[..]))
             });
-            self.remember(*first, *count, writes);
+            self.remember(*first, *count, writes.collect());
         }
     }
 
@@ -158,7 +190,11 @@ mod tests {
 
     fn remember(batches: &mut Batches, seq: u64, keys: &[&[u8]]) {
         let first = Dot { origin: Incarnation(1), seq };
-        batches.remember(first, keys.len() as u64, keys.iter().map(|key| (*key, &[][..])));
+        batches.remember(
+            first,
+            keys.len() as u64,
+            keys.iter().map(|key| (*key, &[][..])).collect(),
+        );
     }
 
     #[test]
@@ -178,6 +214,14 @@ mod tests {
         let ages: Vec<u64> = batches.by_age.keys().copied().collect();
         ages.into_iter().for_each(|age| batches.forget(age));
         assert_eq!((batches.bytes, batches.by_key.len(), batches.by_first.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn a_batch_that_cannot_be_kept_displaces_no_other() {
+        let mut batches = Batches::default();
+        remember(&mut batches, 1, &[b"a", b"b"]);
+        remember(&mut batches, 3, &[b"a", &alloc::vec![7; REMEMBERED]]);
+        assert_eq!(batches.iter().map(|batch| batch.first.seq).collect::<Vec<_>>(), [1]);
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl<S: Store + Default> World<S> {
         table: TableId,
         done: &[DoneWrite],
     ) -> Vec<(usize, u64)> {
-        let mut bytes = Vec::new();
+        let mut ops = tombolo_wire::Ops::default();
         for done in done {
             let entry = EntryRef {
                 dot: done.dot,
@@ -81,17 +81,9 @@ impl<S: Store + Default> World<S> {
                 lost: known.lost,
             });
             let op = OpRef { key: &done.key, entry, replaces: &done.replaces, request };
-            tombolo_wire::encode_op(&mut bytes, table, &op);
+            ops.add(table, &op);
         }
-        if done.len() > 1 {
-            let ops = std::mem::take(&mut bytes);
-            tombolo_wire::encode_batch(&mut bytes, table, done.len() as u32, &ops);
-        }
-        let mut packet = Vec::new();
-        if !bytes.is_empty() {
-            tombolo_wire::packet(&mut packet, |out| out.append(&mut bytes));
-        }
-        let bytes: Rc<[u8]> = packet.into();
+        let bytes: Rc<[u8]> = ops.finish(true).into();
         let mut linked = Vec::new();
         for (_, peer) in self.fan_out_of(process, table) {
             let to = self.procs[peer].incarnation;

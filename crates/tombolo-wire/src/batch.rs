@@ -1,42 +1,74 @@
 //! Batches: ops that are applied together.
 //!
-//! The frame of a batch has a header, followed by the complete frames of its ops.
+//! The frame of a batch holds the complete frames of its ops, however many they are.
 
 use crate::error::Problem;
-use crate::frame::{LENGTH_BYTES, framed};
-use crate::op::{OP, read_op};
+use crate::frame::{LENGTH_BYTES, length_of};
+use crate::op::{OP, encode_op, read_op};
+use crate::packet::{LARGE_PACKET, PACKET_HEAD, seal};
 use crate::read::{Read, Reader};
-use crate::write;
+use std::borrow::Cow;
 use tombolo_core::{Dot, Incarnation, OpRef, TableId};
 
 /// Frame kind of a batch.
 pub(crate) const BATCH: u8 = 12;
 
-/// Maximum number of writes in a batch.
-pub const MAX_BATCH_WRITES: usize = 16_384;
+/// Length of the header of a batch: the length prefix, the kind and the number of ops.
+const HEAD: usize = LENGTH_BYTES + 9;
 
-/// Maximum total size of the keys and values in a batch, in bytes.
-pub const MAX_BATCH_BYTES: usize = 4 << 20;
-
-/// Length of the batch header, including the kind and excluding the length prefix.
-const HEAD: usize = 13;
-
-/// Appends a frame with a batch. `ops` contains `count` frames, as [`encode_op`](crate::encode_op)
-/// writes them. `count` must be between two and [`MAX_BATCH_WRITES`].
-pub fn encode_batch(out: &mut Vec<u8>, table: TableId, count: u32, ops: &[u8]) {
-    out.reserve(LENGTH_BYTES + HEAD + ops.len());
-    framed(out, BATCH, |out| {
-        write::u64(out, table.0);
-        write::u32(out, count);
-        out.extend_from_slice(ops);
-    });
+/// Encoder of the ops that travel in one packet. Keep it between packets, so that small ones need
+/// no allocation.
+#[derive(Default, Debug)]
+pub struct Ops {
+    /// Room for the headers of a packet and of a batch, followed by the frames of the ops.
+    bytes: Vec<u8>,
+    count: u64,
 }
 
-/// The table of a batch. `None` if the frame is of another kind, or incomplete.
-pub fn batch_table(frame: &[u8]) -> Option<TableId> {
-    let (kind, rest) = frame.split_first()?;
-    let table = rest.first_chunk().filter(|_| *kind == BATCH)?;
-    Some(TableId(u64::from_le_bytes(*table)))
+impl Ops {
+    /// Appends an op, as [`encode_op`] writes it.
+    #[inline]
+    pub fn add(&mut self, table: TableId, op: &OpRef<'_>) {
+        if self.count == 0 {
+            self.bytes.clear();
+            self.bytes.extend_from_slice(&[0; PACKET_HEAD + HEAD]);
+        }
+        encode_op(&mut self.bytes, table, op);
+        self.count += 1;
+    }
+
+    /// Returns the number of ops since the last [`Ops::finish`].
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns the packet with the ops, or no bytes if there are none, and begins anew. A packet
+    /// above [`LARGE_PACKET`] is given away, so that links can share it without a copy.
+    ///
+    /// With `as_batch`, receivers show all ops at once. The ops must then be of one table, and have
+    /// consecutive dots.
+    pub fn finish(&mut self, as_batch: bool) -> Cow<'_, [u8]> {
+        let start = match std::mem::take(&mut self.count) {
+            0 => return Cow::Borrowed(&[]),
+            count @ 2.. if as_batch => {
+                let frame = &mut self.bytes[PACKET_HEAD..];
+                let length = length_of(frame.len() - LENGTH_BYTES);
+                frame[..LENGTH_BYTES].copy_from_slice(&length);
+                frame[LENGTH_BYTES] = BATCH;
+                frame[LENGTH_BYTES + 1..HEAD].copy_from_slice(&count.to_le_bytes());
+                0
+            }
+            _ => HEAD,
+        };
+        seal(&mut self.bytes[start..]);
+        if self.bytes.len() - start <= LARGE_PACKET {
+            return Cow::Borrowed(&self.bytes[start..]);
+        }
+        let mut packet = std::mem::take(&mut self.bytes);
+        packet.drain(..start);
+        packet.shrink_to_fit();
+        Cow::Owned(packet)
+    }
 }
 
 /// Decodes a complete frame with a batch. Overwrites `replaces`.
@@ -48,19 +80,15 @@ pub(crate) fn decode_batch<'a>(
     let mut reader = Reader::new("batch", frame);
     // Skip the kind byte, which `decode_frame` has checked already.
     reader.u8("kind")?;
-    let table = TableId(reader.u64("table")?);
-    let count = reader.u32("count")? as usize;
+    let count = reader.u64("count")?;
     if count < 2 {
         // A single op must be sent without a batch, so that each message has one encoding.
-        return Err(reader.error("count", Problem::Unknown(count as u64)));
-    }
-    if count > MAX_BATCH_WRITES {
-        let limit = MAX_BATCH_WRITES;
-        return Err(reader.error("count", Problem::Many { count, limit }));
+        return Err(reader.error("count", Problem::Unknown(count)));
     }
     replaces.clear();
-    // The limit above keeps a forged count from reserving much memory.
-    let mut ops: Vec<(OpRef<'a>, usize)> = Vec::with_capacity(count);
+    let mut table = None;
+    // The list grows with the ops that are there, so that a forged count reserves no memory.
+    let mut ops: Vec<(OpRef<'a>, usize)> = Vec::new();
     for _ in 0..count {
         let length = reader.u32("length of an op")? as usize;
         let op = reader.take("op", length)?;
@@ -69,7 +97,7 @@ pub(crate) fn decode_batch<'a>(
             return Err(reader.error("kind of an op", Problem::Unknown(kind.into())));
         }
         let (of, op) = read_op(op, from, replaces)?;
-        if of != table {
+        if of != *table.get_or_insert(of) {
             return Err(reader.error("table of an op", Problem::Unknown(of.0)));
         }
         // An origin numbers the writes of a batch without a gap.
@@ -88,5 +116,5 @@ pub(crate) fn decode_batch<'a>(
         start = end;
         op
     });
-    Ok((table, ops.collect()))
+    Ok((table.expect("the batch has ops"), ops.collect()))
 }

@@ -3,7 +3,8 @@
 /// Largest record (key and value together) in an op or a chunk.
 pub const MAX_RECORD: usize = 64 << 20;
 
-/// Largest frame on a link: the largest record with its metadata.
+/// Largest frame that states its length: the largest record with its metadata. A longer frame, such
+/// as a large batch, ends with its packet.
 pub const MAX_FRAME: usize = MAX_RECORD + (1 << 20);
 
 /// Largest frame before the sender has proved that it knows the secret.
@@ -15,6 +16,9 @@ pub const MAX_MEMBERS_FRAME: usize = 1 << 20;
 
 /// Size of the length prefix of each frame, in bytes.
 pub const LENGTH_BYTES: usize = 4;
+
+/// Length prefix of a frame above [`MAX_FRAME`].
+pub(crate) const TO_THE_END: [u8; LENGTH_BYTES] = [0xff; LENGTH_BYTES];
 
 /// A frame that is refused because of its length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -62,11 +66,9 @@ pub(crate) fn framed(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8
     out[start..start + LENGTH_BYTES].copy_from_slice(&length);
 }
 
-/// Encodes a length. If it exceeds `u32`, the largest `u32` is sent, so that the receiver refuses
-/// the frame instead of misreading the rest of the stream.
+/// Encodes the length of a frame. One above [`MAX_FRAME`] must be the last of its packet.
 pub(crate) fn length_of(length: usize) -> [u8; LENGTH_BYTES] {
-    debug_assert!(length <= MAX_FRAME, "a frame of {length} bytes would be refused");
-    u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes()
+    if length > MAX_FRAME { TO_THE_END } else { (length as u32).to_le_bytes() }
 }
 
 #[cfg(test)]

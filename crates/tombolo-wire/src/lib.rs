@@ -2,6 +2,7 @@
 //! numbers.
 //!
 //! Between linked nodes, frames travel in packets with a checksum: [`packet`] and [`split_packet`].
+//! [`Ops`] makes the packets of ops and batches.
 //!
 //! Every frame is `u32 length of the rest | u8 kind | body`, little-endian. [`split`] splits frames
 //! off a read buffer, and refuses a length above the limit before the body has arrived.
@@ -54,7 +55,7 @@ mod sync;
 mod topics;
 mod write;
 
-pub use batch::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, batch_table, encode_batch};
+pub use batch::Ops;
 pub use dump::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_dump_ask, encode_dump_part};
 pub use error::{DecodeError, Problem};
 pub use frame::{
@@ -63,6 +64,6 @@ pub use frame::{
 pub use message::{Frame, decode_frame, encode_message, encode_ping, encode_pong, encode_taken};
 pub use op::{decode_op, encode_op, op_key};
 pub use packet::{
-    MAX_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, seal, split_packet,
+    LARGE_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, packet_size, split_packet,
 };
 pub use topics::{Subscribers, encode_published, encode_subscribers};

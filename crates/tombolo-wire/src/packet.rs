@@ -6,20 +6,20 @@
 //!
 //! A packet contains the frames that were queued together. Ops are encoded once for all links, and
 //! so is their checksum.
+//!
+//! The format does not limit the size of a packet. The receiver decides how much it buffers.
 
-use crate::frame::{MAX_FRAME, split};
+use crate::frame::{MAX_FRAME, TO_THE_END, split};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Length of a packet's header: the length of the frames, that length with every bit inverted, and
-/// the checksum.
+/// Length of a packet's header: the length of the frames, a check of that length, and the checksum.
 ///
-/// The length is sent twice, because a receiver with a wrong length would wait for bytes that never
-/// come, instead of finding the error.
-pub const PACKET_HEAD: usize = 12;
+/// The length has its own check, because a receiver with a wrong length would wait for bytes that
+/// never come, instead of finding the error.
+pub const PACKET_HEAD: usize = 16;
 
-/// Maximum total size of the frames in a packet: a group of frames that ends with a record of the
-/// largest size.
-pub const MAX_PACKET: usize = MAX_FRAME + (1 << 20);
+/// Size in bytes above which a packet is worth sharing between links instead of being copied.
+pub const LARGE_PACKET: usize = 512 << 10;
 
 /// Error for a corrupt or invalid packet. The connection cannot be used any further.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -34,9 +34,6 @@ pub enum PacketError {
     /// fault.
     #[error("a packet's frames are longer or shorter than the packet")]
     Frames,
-    /// The packet's length is intact, but above the limit.
-    #[error("a packet of {0} bytes was announced, more than the {MAX_PACKET} allowed")]
-    TooLong(usize),
 }
 
 /// Appends a packet with the frames that `write` appends. Returns their size in bytes.
@@ -50,15 +47,31 @@ pub fn packet(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
 }
 
 /// Fills in the header of a packet: the first [`PACKET_HEAD`] bytes of `packet`, before its frames.
-pub fn seal(packet: &mut [u8]) {
-    let Some((head, frames)) = packet.split_first_chunk_mut::<PACKET_HEAD>() else { return };
-    debug_assert!(frames.len() <= MAX_PACKET, "{} bytes would be refused", frames.len());
-    // Saturate on overflow: the receiver rejects the maximum length, instead of misreading the
-    // stream.
-    let length = u32::try_from(frames.len()).unwrap_or(u32::MAX);
-    head[0..4].copy_from_slice(&length.to_le_bytes());
-    head[4..8].copy_from_slice(&(!length).to_le_bytes());
-    head[8..12].copy_from_slice(&checksum(frames).to_le_bytes());
+pub(crate) fn seal(packet: &mut [u8]) {
+    let (head, frames) = packet.split_at_mut(PACKET_HEAD);
+    let length = frames.len() as u64;
+    head[0..8].copy_from_slice(&length.to_le_bytes());
+    head[8..12].copy_from_slice(&check_of(length));
+    head[12..16].copy_from_slice(&checksum(frames).to_le_bytes());
+}
+
+fn check_of(length: u64) -> [u8; 4] {
+    (!(length ^ (length >> 32)) as u32).to_le_bytes()
+}
+
+/// Returns the size of the first packet of `buffer` with its header. `None` if the header is not
+/// complete yet.
+///
+/// # Errors
+///
+/// [`PacketError::Damaged`] if the length was changed on its way.
+pub fn packet_size(buffer: &[u8]) -> Result<Option<usize>, PacketError> {
+    let Some(head) = buffer.first_chunk::<PACKET_HEAD>() else { return Ok(None) };
+    let length = u64::from_le_bytes(std::array::from_fn(|at| head[at]));
+    if head[8..12] != check_of(length) {
+        return Err(PacketError::Damaged);
+    }
+    Ok(Some(usize::try_from(length).unwrap_or(usize::MAX).saturating_add(PACKET_HEAD)))
 }
 
 /// Splits the first packet off `buffer`. Returns its frames, and its size with the header. `None`
@@ -66,33 +79,26 @@ pub fn seal(packet: &mut [u8]) {
 ///
 /// # Errors
 ///
-/// [`PacketError`] if the packet is damaged or too large. Close the connection then.
+/// [`PacketError`] if the packet is damaged. Close the connection then.
 pub fn split_packet(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, PacketError> {
-    let Some((head, rest)) = buffer.split_first_chunk::<PACKET_HEAD>() else { return Ok(None) };
-    let word = |at| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let length = word(0);
-    let inverted = word(4);
-    let sum = word(8);
-    // Check this before the limit, so that corruption in transit is not blamed on the sender.
-    if length != !inverted {
+    let packet = packet_size(buffer)?.and_then(|size| buffer.get(..size));
+    let Some(packet) = packet else { return Ok(None) };
+    let (head, frames) = packet.split_at(PACKET_HEAD);
+    // The checksum need not cover the length, which has its own check.
+    if head[12..16] != checksum(frames).to_le_bytes() {
         return Err(PacketError::Damaged);
     }
-    let length = length as usize;
-    if length > MAX_PACKET {
-        return Err(PacketError::TooLong(length));
-    }
-    let Some(frames) = rest.get(..length) else { return Ok(None) };
-    // The checksum need not cover the length, which its inverted copy has verified.
-    if checksum(frames) != sum {
-        return Err(PacketError::Damaged);
-    }
-    Ok(Some((frames, PACKET_HEAD + length)))
+    Ok(Some((frames, packet.len())))
 }
 
 /// Calls `each` with every frame of a packet. An incomplete frame at the end is an error:
 /// [`PacketError::Frames`].
 pub fn frames<'a>(mut packet: &'a [u8], mut each: impl FnMut(&'a [u8])) -> Result<(), PacketError> {
     while !packet.is_empty() {
+        if let Some(frame) = packet.strip_prefix(&TO_THE_END).filter(|it| it.len() > MAX_FRAME) {
+            each(frame);
+            break;
+        }
         // The checksum was right, so whatever is wrong here is the sender's fault.
         let (frame, length) = split(packet, MAX_FRAME).ok().flatten().ok_or(PacketError::Frames)?;
         each(frame);
@@ -109,6 +115,7 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::frame::framed;
     use crate::{encode_ping, encode_pong};
 
     fn two_frames() -> Vec<u8> {
@@ -146,11 +153,19 @@ mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_before_the_frames_are_there() {
-        let length = MAX_PACKET as u32 + 1;
-        let mut head = [0; PACKET_HEAD];
-        head[0..4].copy_from_slice(&length.to_le_bytes());
-        head[4..8].copy_from_slice(&(!length).to_le_bytes());
-        assert_eq!(split_packet(&head), Err(PacketError::TooLong(MAX_PACKET + 1)));
+    fn a_frame_of_any_size_ends_with_its_packet() {
+        for size in [MAX_FRAME, MAX_FRAME + 1] {
+            let mut out = Vec::new();
+            packet(&mut out, |out| {
+                encode_ping(out, 1);
+                framed(out, 8, |out| out.extend_from_slice(&vec![0; size - 1]));
+            });
+            assert_eq!(packet_size(&out[..PACKET_HEAD]), Ok(Some(out.len())));
+            let mut sizes = Vec::new();
+            frames(&out[PACKET_HEAD..], |frame| sizes.push(frame.len())).unwrap();
+            assert_eq!(sizes, [9, size]);
+        }
+        let short = [&TO_THE_END[..], &[8]].concat();
+        assert_eq!(frames(&short, |_| ()), Err(PacketError::Frames), "it has one encoding");
     }
 }

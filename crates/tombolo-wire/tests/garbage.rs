@@ -14,9 +14,8 @@ use tombolo_core::{
 };
 use tombolo_wire::hello::{Handshake, decode_handshake, encode_handshake};
 use tombolo_wire::{
-    DecodeError, MAX_BATCH_WRITES, Problem, Subscribers, decode_frame, encode_batch,
-    encode_dump_ask, encode_dump_part, encode_message, encode_op, encode_published,
-    encode_subscribers, op_key,
+    DecodeError, Problem, Subscribers, decode_frame, encode_dump_ask, encode_dump_part,
+    encode_message, encode_op, encode_published, encode_subscribers, op_key,
 };
 
 /// Policies with unchecked words. Most of them are valid.
@@ -391,8 +390,8 @@ fn a_name_above_the_limit_is_refused_in_apart() {
 
 /// Encodes a batch with ops of these tables and sequence numbers, and `count` as their announced
 /// number.
-fn batch_of(count: u32, ops: &[(u64, u64)]) -> Vec<u8> {
-    let mut frames = Vec::new();
+fn batch_of(count: u64, ops: &[(u64, u64)]) -> Vec<u8> {
+    let mut frames = [&[12][..], &count.to_le_bytes()].concat();
     for (table, seq) in ops {
         let dot = Dot { origin: SENDER, seq: *seq };
         let mark = Mark::default();
@@ -400,9 +399,7 @@ fn batch_of(count: u32, ops: &[(u64, u64)]) -> Vec<u8> {
         let op = OpRef { key: b"k", entry, replaces: &[], request: None };
         encode_op(&mut frames, TableId(*table), &op);
     }
-    let mut out = Vec::new();
-    encode_batch(&mut out, TableId(1), count, &frames);
-    out.split_off(4)
+    frames
 }
 
 #[test]
@@ -411,23 +408,18 @@ fn an_invalid_batch_is_refused() {
         let error = refusal_of(&batch_of(count, ops));
         (error.field, error.problem)
     };
-    assert!(decode_frame(&batch_of(2, &[(1, 7), (1, 8)]), SENDER, &mut Vec::new()).is_ok());
+    let valid = batch_of(2, &[(1, 7), (1, 8)]);
+    assert!(decode_frame(&valid, SENDER, &mut Vec::new()).is_ok());
     assert_eq!(refused(1, &[(1, 7)]), ("count", Problem::Unknown(1)));
     assert_eq!(refused(0, &[]), ("count", Problem::Unknown(0)));
-    assert_eq!(refused(3, &[(1, 7), (1, 8)]), ("length of an op", Problem::Ends));
+    for count in [3, u64::MAX] {
+        assert_eq!(refused(count, &[(1, 7), (1, 8)]), ("length of an op", Problem::Ends));
+    }
     assert_eq!(refused(2, &[(1, 7), (2, 8)]), ("table of an op", Problem::Unknown(2)));
     for second in [6, 7, 9] {
         let ops = [(1, 7), (1, second)];
         assert_eq!(refused(2, &ops), ("sequence numbers", Problem::Order));
     }
-    let many = MAX_BATCH_WRITES + 1;
-    let limit = MAX_BATCH_WRITES;
-    let ops: Vec<(u64, u64)> = (1..=many as u64).map(|seq| (1, seq)).collect();
-    assert_eq!(refused(many as u32, &ops), ("count", Problem::Many { count: many, limit }));
-    assert_eq!(refused(u32::MAX, &[]).0, "count");
-    let nested = batch_of(2, &[(1, 7), (1, 8)]);
-    let mut out = Vec::new();
-    let framed = [&(nested.len() as u32).to_le_bytes()[..], &nested].concat();
-    encode_batch(&mut out, TableId(1), 2, &framed);
-    assert_eq!(refusal_of(&out[4..]).problem, Problem::Unknown(12));
+    let nested = [&batch_of(2, &[])[..], &(valid.len() as u32).to_le_bytes(), &valid].concat();
+    assert_eq!(refusal_of(&nested).problem, Problem::Unknown(12));
 }

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use tombolo_core::{Dot, TableId};
 use tombolo_wire::hello::{decode_handshake, encode_handshake, encode_opening, split_opening};
 use tombolo_wire::{
-    Frame, MAX_FRAME, Subscribers, batch_table, decode_frame, encode_dump_ask, encode_dump_part,
-    encode_message, encode_op, encode_ping, encode_pong, encode_published, encode_subscribers,
-    op_key, split,
+    Frame, MAX_FRAME, Subscribers, decode_frame, encode_dump_ask, encode_dump_part, encode_message,
+    encode_op, encode_ping, encode_pong, encode_published, encode_subscribers, op_key, split,
 };
 
 fn encode(op: &Op) -> Vec<u8> {
@@ -49,7 +48,7 @@ proptest! {
     ) {
         let frame = only(&bytes);
         let table = ops[0].table;
-        prop_assert_eq!((op_key(frame), batch_table(frame)), (None, Some(table)));
+        prop_assert_eq!(op_key(frame), None);
         let expected = Frame::Batch { table, ops: ops.iter().map(Op::as_ref).collect() };
         prop_assert_eq!(decode_frame(frame, SENDER, &mut replaces), Ok(expected));
     }

@@ -1,8 +1,10 @@
 //! Local writes (rule 2) and the outcomes of conflicts (rule 8).
 
 use super::Replica;
+use crate::atomic::RequestRef;
 use crate::clock::Dot;
 use crate::entry::{Change, EntryRef, Mark, fingerprint_of};
+use crate::message::OpRef;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
 use alloc::vec::Vec;
@@ -20,6 +22,20 @@ pub struct Written<'a> {
     pub expires: Option<Millis>,
     /// The dots that the write supersedes.
     pub replaces: &'a [Dot],
+}
+
+impl<'a> Written<'a> {
+    /// Returns the op that tells the peers of this write of `value` under `key`.
+    #[inline]
+    pub fn op(
+        &self,
+        key: &'a [u8],
+        value: Option<&'a [u8]>,
+        request: Option<RequestRef<'a>>,
+    ) -> OpRef<'a> {
+        let Written { dot, stamp, mark, expires, replaces } = *self;
+        OpRef { key, entry: EntryRef { dot, stamp, mark, expires, value }, replaces, request }
+    }
 }
 
 impl<S: Store> Replica<S> {

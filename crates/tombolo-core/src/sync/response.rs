@@ -15,7 +15,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// Size limit in bytes of data that must stay in one chunk: the siblings of a key, or the keys of
-/// connected batches. A batch has at most half of this size when it is written.
+/// connected batches.
 const GROUP: usize = 8 << 20;
 
 /// The responses that a table is sending, by peer.

@@ -11,6 +11,7 @@ mod view;
 pub use snapshot::Replayed;
 pub use upkeep::Sweep;
 
+use crate::batches::Writes;
 use crate::clock::Dot;
 use crate::conflict::Conflicts;
 use crate::content::Content;
@@ -26,7 +27,6 @@ use crate::stability::Stability;
 use crate::store::Store;
 use crate::sync::{Responses, Syncs};
 use crate::time::Millis;
-use alloc::vec::Vec;
 use upkeep::Upkeep;
 
 /// Limits of a table's work and memory.
@@ -148,19 +148,18 @@ impl<S: Store> Table<S> {
         mut wrote: impl FnMut(usize, &Written<'_>),
     ) {
         let first = Dot { origin: self.me(), seq: self.last_written() + 1 };
-        let mut writes: Vec<(&[u8], Vec<Dot>)> = Vec::new();
+        let mut writes = Writes::default();
         self.content.replica_mut().begin();
         for (number, (key, change)) in changes.into_iter().enumerate() {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.
             if let Some(written) = self.content.write(now, key, change) {
                 wrote(number, &written);
-                writes.push((key, written.replaces.to_vec()));
+                writes.add(key, written.replaces);
             }
         }
         self.content.replica_mut().commit();
-        let count = writes.len() as u64;
-        let writes = writes.iter().map(|(key, replaces)| (*key, &replaces[..]));
+        let count = self.last_written() + 1 - first.seq;
         self.content.batches_mut().remember(first, count, writes);
     }
 
@@ -201,7 +200,7 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().commit();
         // If the peer is not attached, no op was taken in, and there is no batch to remember.
         if let Some(first) = ops.first().filter(|_| self.is_attached(from)) {
-            let writes = ops.iter().map(|op| (op.key, op.replaces));
+            let writes = ops.iter().map(|op| (op.key, op.replaces)).collect();
             self.content.batches_mut().remember(first.entry.dot, ops.len() as u64, writes);
         }
         arrival

@@ -3,9 +3,8 @@
 use tombolo_core::{Ask, Chunk, Declaration, Epochs, Incarnation, Message, Purpose, SyncBody};
 use tombolo_wire::hello::{decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
-    Frame, MAX_BATCH_WRITES, MAX_FRAME, batch_table, decode_frame, encode_batch, encode_dump_ask,
-    encode_dump_part, encode_message, encode_op, encode_published, encode_subscribers, op_key,
-    split,
+    Frame, MAX_FRAME, Ops, PACKET_HEAD, decode_frame, encode_dump_ask, encode_dump_part,
+    encode_message, encode_op, encode_published, encode_subscribers, op_key, split,
 };
 
 /// Passes `bytes` to every decoder. Checks that whatever is accepted has only one encoding, except
@@ -30,12 +29,9 @@ pub fn decode_frames(frame: &[u8]) {
             assert_eq!(&again[4..], frame);
         }
         Ok(Frame::Batch { table, ops }) => {
-            assert_eq!(batch_table(frame), Some(table));
-            assert!((2..=MAX_BATCH_WRITES).contains(&ops.len()));
-            let mut frames = Vec::new();
-            ops.iter().for_each(|op| encode_op(&mut frames, table, op));
-            encode_batch(&mut again, table, ops.len() as u32, &frames);
-            assert_eq!(&again[4..], frame);
+            let mut batch = Ops::default();
+            ops.iter().for_each(|op| batch.add(table, op));
+            assert_eq!(&batch.finish(true)[PACKET_HEAD + 4..], frame);
         }
         Ok(Frame::Message(message)) => {
             encode_message(&mut again, &message);

@@ -14,7 +14,7 @@ use tombolo_core::{
     VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
-use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_batch, encode_op};
+use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
 
 /// An op that owns the data of its `OpRef`.
 #[derive(Clone, Debug)]
@@ -247,16 +247,14 @@ fn chunk() -> impl Strategy<Value = Chunk> {
 /// Ops of one table with consecutive dots, as a batch contains them, and their encoding.
 pub fn batch() -> impl Strategy<Value = (Vec<Op>, Vec<u8>)> {
     (number(), seq(), vec(op(), 2..6)).prop_map(|(table, first, mut ops)| {
-        let mut frames = Vec::new();
+        let mut batch = Ops::default();
         let first = first / 2;
         for (op, seq) in ops.iter_mut().zip(first..) {
             op.table = TableId(table);
             op.entry.dot = Dot { origin: SENDER, seq };
-            encode_op(&mut frames, op.table, &op.as_ref());
+            batch.add(op.table, &op.as_ref());
         }
-        let mut out = Vec::new();
-        encode_batch(&mut out, TableId(table), ops.len() as u32, &frames);
-        (ops, out)
+        (ops, batch.finish(true)[PACKET_HEAD..].to_vec())
     })
 }
 

@@ -15,9 +15,9 @@ use tombolo_core::{
     Rest, Stamp, SyncBody, TableId, VersionVector, Versioned,
 };
 use tombolo_wire::{
-    DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, decode_frame, encode_batch,
-    encode_dump_ask, encode_dump_part, encode_message, encode_op, encode_ping, encode_pong,
-    encode_taken, split,
+    DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
+    encode_dump_part, encode_message, encode_op, encode_ping, encode_pong, encode_taken, split,
+    split_packet,
 };
 
 const TABLE: TableId = TableId(0xa1);
@@ -135,13 +135,14 @@ fn a_batch_of_two() {
         OpRef { key: b"a", entry: entry(9, Some(b"v")), replaces: &[], request: None },
         OpRef { key: b"b", entry: entry(10, None), replaces: &replaces, request: None },
     ];
-    let mut frames = Vec::new();
-    let mut out = Vec::new();
-    ops.iter().for_each(|op| encode_op(&mut frames, TABLE, op));
-    encode_batch(&mut out, TABLE, 2, &frames);
+    let mut batch = Ops::default();
+    ops.iter().for_each(|op| batch.add(TABLE, op));
+    let packet = batch.finish(true);
+    assert_bytes(&packet[..12], "7e00000000000000 81ffffff");
+    let out = split_packet(&packet).unwrap().unwrap().0.to_vec();
     assert_bytes(
         &out,
-        "7e000000 0c a100000000000000 02000000 \
+        "7a000000 0c 0200000000000000 \
          2d000000 01 01 00000000 01000000 a100000000000000 0900000000000000 0900000000000000 \
          0000000000000000 00 61 76 \
          3c000000 01 00 01000000 01000000 a100000000000000 0a00000000000000 0a00000000000000 \

@@ -4,17 +4,23 @@ use crate::clock::steady;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::mesh::noise::{Forged, MAX_CLEAR};
 use crate::mesh::security::Opener;
+use crate::shared::memory::Memory;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::AsyncReadExt;
 use tokio::net::tcp::OwnedReadHalf;
-use tombolo_wire::{MAX_PACKET, PACKET_HEAD, PacketError};
+use tombolo_wire::{DecodeError, MAX_FRAME, PacketError, packet_size};
 
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
 const READ: usize = 64 * 1024;
 
 /// Minimum number of bytes in a read that counts as progress on a large encrypted record.
 const SEGMENT: usize = 512;
+
+/// Size of the packets that a node takes however low its memory limit is: they may hold a record of
+/// the largest size.
+const ALWAYS_TAKEN: usize = MAX_FRAME + (1 << 20);
 
 /// Reasons for the end of a lane.
 #[derive(Debug, thiserror::Error)]
@@ -29,14 +35,24 @@ pub(crate) enum LaneError {
     Forged(#[from] Forged),
     #[error("the peer sent what this version cannot read: {0}")]
     Unreadable(String),
+    #[error(
+        "the peer sends {0} bytes in one transaction, request or reply, more than this node's \
+         memory holds; a sync brings the writes one by one. Give all nodes the same memory limit"
+    )]
+    TooLarge(usize),
+}
+
+impl From<DecodeError> for LaneError {
+    fn from(error: DecodeError) -> LaneError {
+        LaneError::Unreadable(error.to_string())
+    }
 }
 
 impl LaneError {
     /// Returns true if the peer itself is at fault. The checksum was valid, so neither the network
     /// nor a timeout can have caused the error.
     pub(crate) fn is_fault(&self) -> bool {
-        use PacketError::{Frames, TooLong};
-        matches!(self, LaneError::Unreadable(_) | LaneError::Packet(Frames | TooLong(_)))
+        matches!(self, LaneError::Unreadable(_) | LaneError::Packet(PacketError::Frames))
     }
 }
 
@@ -45,6 +61,8 @@ pub(crate) struct Input {
     stream: OwnedReadHalf,
     /// Decryption, if the link is encrypted.
     opening: Option<Opening>,
+    /// The memory limit of the node, which is also the limit of a packet.
+    memory: Arc<Memory>,
     bytes: Vec<u8>,
     /// Normal size of the buffer, to which it shrinks after a large packet.
     usual: usize,
@@ -60,7 +78,7 @@ struct Opening {
 }
 
 impl Input {
-    pub(crate) fn new((stream, opener): ReadingEnd) -> Input {
+    pub(crate) fn new((stream, opener): ReadingEnd, memory: Arc<Memory>) -> Input {
         // Leave extra room: one read may complete a buffered record and bring further ones.
         let usual = if opener.is_some() { READ + 2 * MAX_CLEAR } else { READ };
         let mut bytes = vec![0; usual];
@@ -71,7 +89,7 @@ impl Input {
             _ = opener.open(&[], &mut bytes, &mut end);
             Opening { opener, sealed: Vec::new() }
         });
-        Input { stream, opening, bytes, usual, start: 0, end }
+        Input { stream, opening, memory, bytes, usual, start: 0, end }
     }
 
     /// Reads once from the socket. The buffer grows only for a packet that does not fit, up to the
@@ -89,24 +107,20 @@ impl Input {
     }
 
     async fn read_some(&mut self, link: &Link) -> Result<usize, LaneError> {
-        if self.start == self.end {
-            self.start = 0;
-            self.end = 0;
-            if self.bytes.len() > self.usual {
-                self.bytes = vec![0; self.usual];
-            }
-        } else if self.start > 0 {
-            // A packet must be contiguous, so move the unread bytes to the front to make room for
-            // the rest.
+        // A packet must be contiguous, so move the unread bytes to the front to make room for the
+        // rest.
+        if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
+            if self.bytes.len() > self.usual && self.end < self.usual {
+                self.bytes.truncate(self.usual);
+                self.bytes.shrink_to_fit();
+            }
         }
-        if self.end == self.bytes.len() {
-            // Allow more than the largest packet, so that there is always room after an incomplete
-            // one. A read into no room returns 0, which looks like a closed connection.
-            let grown = (self.bytes.len() * 2).min(MAX_PACKET + PACKET_HEAD + READ);
-            self.bytes.resize(grown, 0);
+        // Decryption grows the buffer by itself, so it must never find the buffer nearly full.
+        if self.bytes.len() - self.end <= self.usual - READ {
+            self.grow()?;
         }
         let count = match &mut self.opening {
             None => {
@@ -126,6 +140,21 @@ impl Input {
         link.counters.bytes_in.fetch_add(count as u64, Relaxed);
         link.counters.heard.store(steady().0, Relaxed);
         Ok(count)
+    }
+
+    /// Makes room for more of an incomplete packet. The buffer at most doubles, so that a peer
+    /// cannot reserve memory by announcing a size.
+    fn grow(&mut self) -> Result<(), LaneError> {
+        let size = packet_size(self.unread())?.unwrap_or_default();
+        let limit = self.memory.limit().unwrap_or(u64::MAX);
+        if size > ALWAYS_TAKEN && size as u64 > limit {
+            return Err(LaneError::TooLarge(size));
+        }
+        let grown = size.saturating_add(self.usual).min(2 * self.bytes.len());
+        let more = grown.saturating_sub(self.bytes.len());
+        self.bytes.try_reserve_exact(more).map_err(|_| LaneError::TooLarge(size))?;
+        self.bytes.resize(self.bytes.len() + more, 0);
+        Ok(())
     }
 
     pub(crate) fn unread(&self) -> &[u8] {

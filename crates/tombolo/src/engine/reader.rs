@@ -8,7 +8,7 @@ use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
-use tombolo_core::{Arrival, AtomicMessage, Dot, Event, Message, SyncBody, TableId};
+use tombolo_core::{Arrival, AtomicMessage, Dot, Event, Message, OpRef, SyncBody, TableId};
 use tombolo_wire::{Frame, LENGTH_BYTES};
 
 /// Largest number of ops that are applied under one hold of a table's lock.
@@ -31,7 +31,7 @@ fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), LaneError> {
 
 /// Reads the data lane until it ends. Returns the reason.
 pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: ReadingEnd) -> LaneError {
-    let mut input = Input::new(end);
+    let mut input = Input::new(end, Arc::clone(&engine.memory));
     let mut told = Instant::now();
     loop {
         // Process before reading, because the first bytes may have arrived with the handshake.
@@ -85,11 +85,24 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
         rest = after;
         let taken = if count > 0 {
             take_in_ops(engine, link, ops)?
-        } else if tombolo_wire::batch_table(first).is_some() {
-            take_in_batch(engine, link, first)?
         } else {
-            answers |= on_data_frame(engine, link, first)?;
-            None
+            let mut replaces = Vec::new();
+            match decode(link, first, &mut replaces)? {
+                Frame::Batch { table, ops } => take_in_batch(engine, link, table, &ops),
+                Frame::Ping { sent } => {
+                    link.say_fresh(sent);
+                    answers = true;
+                    continue;
+                }
+                Frame::Pong { sent } => {
+                    link.on_fresh(sent);
+                    continue;
+                }
+                other => {
+                    on_frame(engine, link, other, first.len())?;
+                    continue;
+                }
+            }
         };
         let Some(table) = taken else { continue };
         if !touched.iter().any(|known| Arc::ptr_eq(known, &table)) {
@@ -129,8 +142,7 @@ fn take_in_ops(
     let arrival = table.take_in(from, |take| -> Result<(), LaneError> {
         let mut replaces: Vec<Dot> = Vec::new();
         for frame in frames {
-            let (_, op) = tombolo_wire::decode_op(frame, from, &mut replaces)
-                .map_err(|error| LaneError::Unreadable(error.to_string()))?;
+            let (_, op) = tombolo_wire::decode_op(frame, from, &mut replaces)?;
             take(&op);
         }
         Ok(())
@@ -143,19 +155,16 @@ fn take_in_ops(
 fn take_in_batch(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
-    frame: &[u8],
-) -> Result<Option<Arc<SharedTable>>, LaneError> {
-    let mut replaces: Vec<Dot> = Vec::new();
-    let decoded = tombolo_wire::decode_frame(frame, link.incarnation, &mut replaces)
-        .map_err(|error| LaneError::Unreadable(error.to_string()))?;
-    // The caller passes only batches.
-    let Frame::Batch { table, ops } = decoded else { return Ok(None) };
-    let Some(table) = engine.table(table) else { return Ok(None) };
+    table: TableId,
+    ops: &[OpRef<'_>],
+) -> Option<Arc<SharedTable>> {
+    let table = engine.table(table)?;
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
-    table.records.touch(ops.iter().map(|op| op.key));
-    let arrival = table.take_in_batch(link.incarnation, &ops);
+    // More records would displace each other from the cache before they are used.
+    table.records.touch(ops.iter().take(BATCH).map(|op| op.key));
+    let arrival = table.take_in_batch(link.incarnation, ops);
     arrived(engine, link, &table, arrival);
-    Ok(Some(table))
+    Some(table)
 }
 
 /// Requests a sync if ops of this link are missing.
@@ -168,24 +177,21 @@ fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &Arc<SharedTable>, arr
     }
 }
 
-/// Handles a frame of the data lane that is not an op. Returns true if the answer is to be flushed.
-fn on_data_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<bool, LaneError> {
-    match tombolo_wire::decode_frame(frame, link.incarnation, &mut Vec::new()) {
-        Ok(Frame::Ping { sent }) => {
-            link.say_fresh(sent);
-            return Ok(true);
-        }
-        Ok(Frame::Pong { sent }) => link.on_fresh(sent),
-        _ => on_frame(engine, link, frame)?,
-    }
-    Ok(false)
+fn decode<'a>(
+    link: &Link,
+    frame: &'a [u8],
+    replaces: &'a mut Vec<Dot>,
+) -> Result<Frame<'a>, LaneError> {
+    Ok(tombolo_wire::decode_frame(frame, link.incarnation, replaces)?)
 }
 
-/// Handles a frame that is not an op.
-fn on_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<(), LaneError> {
-    let mut replaces = Vec::new();
-    let decoded = tombolo_wire::decode_frame(frame, link.incarnation, &mut replaces)
-        .map_err(|error| LaneError::Unreadable(error.to_string()))?;
+/// Handles a frame of `length` bytes that is not an op.
+fn on_frame(
+    engine: &Arc<Engine>,
+    link: &Arc<Link>,
+    decoded: Frame<'_>,
+    length: usize,
+) -> Result<(), LaneError> {
     if let Frame::Message(message) = &decoded {
         let table = message.table().map(|id| id.0);
         tracing::trace!(peer = link.peer.name, table, "receive: {message}");
@@ -222,7 +228,7 @@ fn on_frame(engine: &Arc<Engine>, link: &Arc<Link>, frame: &[u8]) -> Result<(), 
             touch(engine, &message);
             engine.handle(Event::Received { from: link.incarnation, message });
             if is_piece {
-                link.took_piece((LENGTH_BYTES + frame.len()) as u64);
+                link.took_piece((LENGTH_BYTES + length) as u64);
             }
         }
     }
@@ -250,7 +256,10 @@ pub(crate) async fn run_control(
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> LaneError {
-    run_frames(link, end, |frame| on_frame(engine, link, frame)).await
+    run_frames(engine, link, end, |frame| {
+        on_frame(engine, link, decode(link, frame, &mut Vec::new())?, frame.len())
+    })
+    .await
 }
 
 /// Reads the topics lane until it ends. Returns the reason.
@@ -261,28 +270,25 @@ pub(crate) async fn run_topics(
 ) -> LaneError {
     // The link was replaced before this task began.
     let Some(peer) = engine.topics.peer(link) else { return LaneError::Closed };
-    let on_frame = |frame: &[u8]| {
-        let mut replaces = Vec::new();
-        match tombolo_wire::decode_frame(frame, link.incarnation, &mut replaces) {
-            Ok(Frame::Published { topic, message }) => {
-                engine.topics.publish_here(topic, message);
-                Ok(())
-            }
-            Ok(other) if peer.on_frame(&other) => Ok(()),
-            Ok(_) => Err(LaneError::Unreadable("a frame of another lane".to_owned())),
-            Err(error) => Err(LaneError::Unreadable(error.to_string())),
+    let on_frame = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
+        Frame::Published { topic, message } => {
+            engine.topics.publish_here(topic, message);
+            Ok(())
         }
+        other if peer.on_frame(&other) => Ok(()),
+        _ => Err(LaneError::Unreadable("a frame of another lane".to_owned())),
     };
-    run_frames(link, end, on_frame).await
+    run_frames(engine, link, end, on_frame).await
 }
 
 /// Passes every frame of a lane to `take_in`, until the lane ends or a frame is refused.
 async fn run_frames(
+    engine: &Engine,
     link: &Arc<Link>,
     end: ReadingEnd,
     take_in: impl Fn(&[u8]) -> Result<(), LaneError>,
 ) -> LaneError {
-    let mut input = Input::new(end);
+    let mut input = Input::new(end, Arc::clone(&engine.memory));
     loop {
         // A read may end within a frame. The partial frame stays buffered for the next read.
         let consumed = match frames(input.unread()) {

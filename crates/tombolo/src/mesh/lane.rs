@@ -2,6 +2,7 @@
 //! block.
 
 use crate::mesh::noise::MAX_CLEAR;
+use crate::mesh::packets::{Packet, Packets};
 use crate::mesh::security::Sealer;
 use parking_lot::Mutex;
 use std::io;
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-/// Largest number of bytes of ops that wait for a peer. If there are more, all are dropped, and a
-/// sync makes up for them (rule 13).
+/// Largest number of bytes of ops that wait for a peer, besides [`Queue::allowance`]. If there are
+/// more, all are dropped, and a sync makes up for them (rule 13).
 pub(crate) const QUEUE_LIMIT: usize = 8 * 1024 * 1024;
 
 /// Largest number of bytes of messages that wait for a peer. A well-behaved peer stays far below
@@ -20,9 +21,6 @@ const MESSAGE_LIMIT: usize = 128 * 1024 * 1024;
 
 /// Queue size in bytes at which no more sync pieces are added.
 pub(crate) const ROOM: usize = 256 * 1024;
-
-/// Capacity beyond which a buffer is freed once it is empty.
-const KEPT_CAPACITY: usize = 1024 * 1024;
 
 /// Largest number of bytes that are encrypted before the socket takes them.
 const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
@@ -58,9 +56,11 @@ struct Queue {
     /// Messages that must arrive: declarations, attachments, acknowledgements, syncs. They go
     /// before the waiting ops. So an attachment may overtake older ops, but no op overtakes its
     /// attachment. Otherwise the peer would mistake dropped ops for ops from before the link.
-    messages: Vec<u8>,
+    messages: Packets,
     /// Queued ops. They can be dropped, because a sync makes up for them.
-    ops: Vec<u8>,
+    ops: Packets,
+    /// Size of the largest packet of ops since the lane had nothing to write.
+    largest: usize,
     /// Number of pushes that are in the queue. Each stands for a writer or a request.
     entries: usize,
     /// True after an overflow. All further ops are dropped until the rest of the queue is written.
@@ -78,6 +78,12 @@ pub(crate) struct Tally {
 }
 
 impl Queue {
+    /// Returns the bytes by which the limits are raised. A large packet needs room for itself, and
+    /// for the ops that pile up while the peer receives and applies it.
+    fn allowance(&self) -> usize {
+        2 * self.largest
+    }
+
     fn bytes(&self) -> u64 {
         (self.messages.len() + self.ops.len()) as u64
     }
@@ -86,9 +92,8 @@ impl Queue {
 /// Outgoing buffer: bytes that were taken from the queue and are being written to the socket.
 #[derive(Default)]
 struct Out {
-    bytes: Vec<u8>,
-    /// The part of `bytes` that was written, or encrypted.
-    written: usize,
+    /// Bytes that are neither written nor encrypted yet.
+    packets: Packets,
     sealing: Option<Sealing>,
 }
 
@@ -103,19 +108,20 @@ impl Out {
     /// Returns the number of bytes that the socket has not taken yet.
     fn left(&self) -> usize {
         let sealed = self.sealing.as_ref().map_or(0, |out| out.bytes.len() - out.written);
-        self.bytes.len() - self.written + sealed
+        self.packets.len() + sealed
     }
 
     /// Returns the next bytes for the socket, encrypted if the link is.
     fn next(&mut self) -> &[u8] {
-        let Some(sealing) = &mut self.sealing else { return &self.bytes[self.written..] };
+        let Some(sealing) = &mut self.sealing else { return self.packets.front() };
         // Encrypt the next portion only after the socket has taken the previous one.
         if sealing.written == sealing.bytes.len() {
             sealing.bytes.clear();
             sealing.written = 0;
-            let end = self.bytes.len().min(self.written + SEALED_AT_ONCE);
-            sealing.sealer.seal(&self.bytes[self.written..end], &mut sealing.bytes);
-            self.written = end;
+            let clear = self.packets.front();
+            let count = clear.len().min(SEALED_AT_ONCE);
+            sealing.sealer.seal(&clear[..count], &mut sealing.bytes);
+            self.packets.consume(count);
         }
         &sealing.bytes[sealing.written..]
     }
@@ -124,7 +130,7 @@ impl Out {
     fn took(&mut self, count: usize) {
         match &mut self.sealing {
             Some(sealing) => sealing.written += count,
-            None => self.written += count,
+            None => self.packets.consume(count),
         }
     }
 }
@@ -168,13 +174,13 @@ impl Lane {
     pub(crate) fn push_message(&self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let mut queue = self.queue.lock();
         // Messages cannot be dropped like ops, because no sync makes up for them.
-        if queue.messages.len() > MESSAGE_LIMIT {
+        if queue.messages.len() > MESSAGE_LIMIT + queue.allowance() {
             self.failed.store(true, Relaxed);
             // The lane's own task sees the failure and ends the link.
             self.blocked.notify_one();
             return 0;
         }
-        let length = tombolo_wire::packet(&mut queue.messages, encode);
+        let length = queue.messages.encode(encode);
         queue.entries += 1;
         self.show(&queue);
         length
@@ -189,23 +195,22 @@ impl Lane {
 
     /// Queues a packet of `count` encoded ops. If there is no room, it drops them and all ops that
     /// wait.
-    pub(crate) fn push_ops(&self, ops: &[u8], count: u32) {
+    pub(crate) fn push_ops(&self, packet: &Packet<'_>, count: u64) {
         let mut queue = self.queue.lock();
-        queue.tally.queued += u64::from(count);
+        queue.tally.queued += count;
         // The peer has to sync after the overflow, which also brings these ops.
         if queue.overflowed {
             return;
         }
-        // An empty queue takes a packet of any size. Otherwise a packet above the limit could never
-        // be sent.
-        if queue.ops.len() + ops.len() > QUEUE_LIMIT.max(ops.len()) {
+        queue.largest = queue.largest.max(packet.len());
+        if queue.ops.len() + packet.len() > QUEUE_LIMIT + queue.allowance() {
             // All waiting ops are dropped. If one is missing, a sync is needed anyway, and brings
             // all of them.
-            queue.ops = Vec::new();
+            queue.ops = Packets::default();
             queue.overflowed = true;
             queue.tally.overflows += 1;
         } else {
-            queue.ops.extend_from_slice(ops);
+            queue.ops.push(packet);
             queue.entries += 1;
         }
         self.show(&queue);
@@ -268,12 +273,10 @@ impl Lane {
 
     fn write_out(&self, out: &mut Out) -> Flushed {
         loop {
-            if out.left() == 0 {
-                out.written = 0;
-                out.bytes.clear();
-                if let Some(flushed) = self.refill(out) {
-                    return flushed;
-                }
+            if out.left() == 0
+                && let Some(flushed) = self.refill(out)
+            {
+                return flushed;
             }
             match self.stream.try_write(out.next()) {
                 Ok(count) if count > 0 => {
@@ -330,26 +333,16 @@ impl Lane {
     /// Moves the queue into the empty buffer `out`, messages first. Returns the result of the flush
     /// if the queue was empty.
     fn refill(&self, out: &mut Out) -> Option<Flushed> {
-        if out.bytes.capacity() > KEPT_CAPACITY {
-            out.bytes = Vec::new();
-        }
         let mut queue = self.queue.lock();
-        if queue.messages.is_empty() {
-            // Writers wait for this lock, so the buffers are swapped and not copied.
-            std::mem::swap(&mut out.bytes, &mut queue.ops);
-        } else {
-            std::mem::swap(&mut out.bytes, &mut queue.messages);
-            if !queue.ops.is_empty() {
-                out.bytes.extend_from_slice(&queue.ops);
-                queue.ops.clear();
-            }
-        }
+        out.packets.append(&mut queue.messages);
+        out.packets.append(&mut queue.ops);
         queue.entries = 0;
         self.show(&queue);
-        if !out.bytes.is_empty() {
-            self.leaving.store(out.bytes.len() as u64, Relaxed);
+        if !out.packets.is_empty() {
+            self.leaving.store(out.packets.len() as u64, Relaxed);
             return None;
         }
+        queue.largest = 0;
         // Everything from before an overflow is written by now, so new attachments may follow.
         let resumed = std::mem::take(&mut queue.overflowed);
         Some(if resumed { Flushed::Resumed } else { Flushed::Empty })
@@ -387,16 +380,39 @@ mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
 
-    #[tokio::test]
-    async fn a_message_overtakes_the_waiting_ops_unless_they_are_kept_ahead() {
+    async fn lane() -> (Lane, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (mut peer, _) = listener.accept().await.unwrap();
+        let (peer, _) = listener.accept().await.unwrap();
         stream.writable().await.unwrap();
-        let lane = Lane::new(stream.into_split().1, None);
-        lane.push_ops(b"<kept>", 1);
+        (Lane::new(stream.into_split().1, None), peer)
+    }
+
+    #[tokio::test]
+    async fn a_large_packet_makes_room_for_the_ops_behind_it_but_not_without_bound() {
+        let (lane, _peer) = lane().await;
+        let large = 2 * QUEUE_LIMIT;
+        let small = Packet::Copied(vec![0; QUEUE_LIMIT / 16].into());
+        lane.push_ops(&small, 1);
+        lane.push_ops(&Packet::Shared(vec![0; large].into()), 1);
+        (1..48).for_each(|_| lane.push_ops(&small, 1));
+        assert_eq!(lane.tally().overflows, 0);
+        assert_eq!(lane.waiting() as usize, QUEUE_LIMIT + 2 * large);
+        lane.push_ops(&small, 1);
+        assert_eq!((lane.tally().overflows, lane.waiting()), (1, 0));
+        assert_eq!(lane.flush(), Flushed::Resumed);
+        (0..18).for_each(|_| lane.push_ops(&small, 1));
+        assert_eq!(lane.tally().overflows, 1);
+        lane.push_ops(&small, 1);
+        assert_eq!(lane.tally().overflows, 2, "the room is gone with the large packet");
+    }
+
+    #[tokio::test]
+    async fn a_message_overtakes_the_waiting_ops_unless_they_are_kept_ahead() {
+        let (lane, mut peer) = lane().await;
+        lane.push_ops(&Packet::Copied(b"<kept>"[..].into()), 1);
         lane.keep_ops_ahead();
-        lane.push_ops(b"<overtaken>", 1);
+        lane.push_ops(&Packet::Copied(b"<overtaken>"[..].into()), 1);
         lane.push_message(|out| out.extend_from_slice(b"<message>"));
         assert_eq!(lane.flush(), Flushed::Empty);
         lane.shut();

@@ -4,10 +4,12 @@ use super::dumps::Dumps;
 use super::handshake::Outdated;
 use super::in_flight::InFlight;
 use super::lane::{Flushed, Lane};
+use super::packets::Packet;
 use super::security::{Connection, Opener};
 use super::slowest::Slowest;
 use crate::clock::{steady, steady_micros};
 use parking_lot::Mutex;
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::net::tcp::OwnedReadHalf;
@@ -175,13 +177,7 @@ impl Link {
         tracing::trace!(peer = self.peer.name, table, "send: {message}");
         let encode = |out: &mut Vec<u8>| tombolo_wire::encode_message(out, message);
         match message {
-            message if message.goes_with_ops() => {
-                let mut bytes = Vec::with_capacity(USUAL_MESSAGE);
-                let length = tombolo_wire::packet(&mut bytes, encode);
-                // Pass a count of 0, because the statistics count only real ops.
-                self.data.push_ops(&bytes, 0);
-                length
-            }
+            message if message.goes_with_ops() => self.push_behind_ops(encode),
             // Membership messages and reports must arrive in time, even while a large sync fills
             // the data lane.
             Message::Members(_) | Message::Report { .. } | Message::Swim(_) => {
@@ -209,6 +205,16 @@ impl Link {
             | Message::Atomic { .. }
             | Message::Sync { .. } => self.data.push_message(encode),
         }
+    }
+
+    /// Queues a frame that keeps its place among the ops, and is dropped with them. Returns its
+    /// length.
+    fn push_behind_ops(&self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+        let mut bytes = Vec::with_capacity(USUAL_MESSAGE);
+        let length = tombolo_wire::packet(&mut bytes, encode);
+        // Pass a count of 0, because the statistics count only real ops.
+        self.data.push_ops(&Packet::from(Cow::Owned(bytes)), 0);
+        length
     }
 
     /// Returns true if a flush is due at once: many bytes wait, or half of the usual waiting
@@ -277,9 +283,7 @@ impl Link {
     /// because it would falsely imply that all earlier ops arrived.
     pub(crate) fn say_fresh(&self, sent: u64) {
         if !self.resumes.load(Relaxed) {
-            let mut pong = Vec::new();
-            tombolo_wire::packet(&mut pong, |out| tombolo_wire::encode_pong(out, sent));
-            self.data.push_ops(&pong, 0);
+            self.push_behind_ops(|out| tombolo_wire::encode_pong(out, sent));
         }
     }
 
@@ -354,7 +358,7 @@ impl Link {
     /// Queues a packet with a published message. If the peer is too slow, the packet is dropped
     /// with all others that wait.
     pub(crate) fn publish(&self, packet: &[u8]) {
-        self.topics.push_ops(packet, 1);
+        self.topics.push_ops(&Packet::Copied(packet.into()), 1);
         if self.topics.waiting() > MUCH_PUBLISHED {
             self.flush_topics();
         }

@@ -7,6 +7,7 @@ pub(crate) mod in_flight;
 pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod noise;
+mod packets;
 pub(crate) mod security;
 mod slowest;
 pub(crate) mod throttle;
@@ -15,6 +16,7 @@ use arc_swap::ArcSwap;
 use batching::Batching;
 use lane::Flushed;
 use link::Link;
+use packets::Packet;
 use socket2::TcpKeepalive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +24,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tombolo_core::Incarnation;
+use tombolo_wire::Ops;
 
 /// Longest time for which a writer with `Ack::Local` is held up.
 const PACE: Duration = Duration::from_millis(5);
@@ -38,6 +41,16 @@ pub(crate) fn tune(stream: &TcpStream, silence: Duration) {
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keepalive);
     let _ = socket.set_tcp_user_timeout(Some(silence));
+}
+
+/// Finishes the packet of `ops`, and queues it on each of `links`. With `as_batch`, the peers show
+/// all its ops at once.
+pub(crate) fn send_ops(ops: &mut Ops, as_batch: bool, links: &[Arc<Link>]) {
+    let count = ops.count();
+    if count > 0 {
+        let packet = Packet::from(ops.finish(as_batch));
+        links.iter().for_each(|link| link.data.push_ops(&packet, count));
+    }
 }
 
 /// Every link that is up.

@@ -297,12 +297,14 @@ impl SharedTable {
         let committed = table.commit(now(), request, reads, each, answer, |number, written| {
             let (key, change) = changes[number];
             // Only the first op carries the request: receivers take in a batch as a whole.
-            outgoing.add(self.id, links, key, change.value(), written, carried.take());
+            if !links.is_empty() {
+                outgoing.add(self.id, &written.op(key, change.value(), carried.take()));
+            }
         });
         let told = answer.cloned();
         match committed {
             Committed::Wrote(dot) => {
-                outgoing.wrap_as_batch(self.id);
+                crate::mesh::send_ops(outgoing, true, links);
                 self.send(machine, dot.seq);
                 self.note_emptied(&mut machine.emptied, now(), &changes, dot.seq);
                 Some(Served::Done { dot, told, lost: false })

@@ -7,11 +7,11 @@
 use super::plan::STEP;
 use super::{Machine, SharedTable};
 use crate::clock::millis_at;
+use crate::shared::MAX_BATCH_WRITES;
 use std::sync::atomic::Ordering::Relaxed;
 use std::vec::IntoIter;
 use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey, Sum};
 use tombolo_store::{Reader, SHARDS};
-use tombolo_wire::MAX_BATCH_WRITES;
 
 /// Number of records that are sampled to choose victims. Redis samples 5 for each eviction.
 const SAMPLE: usize = 64;

@@ -21,7 +21,7 @@ pub(crate) mod unanswered;
 mod waiters;
 mod write;
 
-pub(crate) use write::Served;
+pub(crate) use write::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, Served};
 
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
@@ -52,7 +52,7 @@ use tombolo_core::{
     Sweep, Table, TableId, TooOld, full_name,
 };
 use tombolo_store::{Collection, ConcurrentStore, Reader};
-use write::Outgoing;
+use tombolo_wire::Ops;
 
 /// Parts of the node that all its tables use.
 #[derive(Clone)]
@@ -153,7 +153,7 @@ struct Machine {
     names: Arc<[String]>,
     /// Ops written under the current hold of the lock. They are queued on the links before
     /// unlocking.
-    outgoing: Outgoing,
+    outgoing: Ops,
     /// Time to live of values without an expiry of their own, in milliseconds.
     ttl: Option<u64>,
     evictor: Evictor,
@@ -199,7 +199,7 @@ impl SharedTable {
             table,
             links: Vec::new(),
             names: Arc::default(),
-            outgoing: Outgoing::default(),
+            outgoing: Ops::default(),
             ttl: declaration.ttl_millis(),
             evictor: Evictor::default(),
             emptied: emptied::Emptied::default(),

@@ -8,6 +8,7 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
 use crate::model::record::{RawRecord, record};
+use crate::shared::{MAX_BATCH_BYTES, MAX_BATCH_WRITES};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tombolo_core::{
     fragment_of,
 };
 use tombolo_store::Kept;
-use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, MAX_RECORD};
+use tombolo_wire::MAX_RECORD;
 
 /// Maximum number of keys that one transaction may read. Each is validated before the commit.
 const MOST_READS: usize = 64 * 1024;

@@ -4,24 +4,27 @@ use super::{Machine, SharedTable};
 use crate::callback::prepared::{self, Prepared};
 use crate::clock::now;
 use crate::mesh::link::Link;
+use crate::mesh::send_ops;
 use crate::model::atomic::AtomicOp;
 use crate::model::error::WriteError;
 use crate::shared::lock::BellGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tombolo_core::{
-    Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, KeyOperation, Millis, OpRef,
-    Operation, PartKey, Reply, Request, RequestRef, Resolvable, Resolved, Role, Room, TOLD_BYTES,
-    Table, TableId, Written,
+    Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, KeyOperation, Millis, Operation,
+    PartKey, Reply, Request, RequestRef, Resolvable, Resolved, Role, Room, TOLD_BYTES, Table,
 };
 use tombolo_store::{ConcurrentStore, Kept};
-use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, MAX_RECORD, PACKET_HEAD};
+use tombolo_wire::MAX_RECORD;
 
 /// Largest number of records that are written under one hold of the lock.
 const HOLD: usize = 64;
 
-/// Capacity beyond which the buffer for ops is freed after use.
-const KEPT_CAPACITY: usize = 1024 * 1024;
+/// Maximum number of writes in a batch.
+pub(crate) const MAX_BATCH_WRITES: usize = 16_384;
+
+/// Maximum total size of the keys and values in a batch, in bytes.
+pub(crate) const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// Result of a request that this node was asked to execute.
 pub(crate) enum Served {
@@ -185,7 +188,9 @@ impl SharedTable {
         let Machine { table, links, outgoing, .. } = machine;
         let written = table.write(time, key, change)?;
         let seq = written.dot.seq;
-        outgoing.add(self.id, links, key, change.value(), &written, None);
+        if !links.is_empty() {
+            outgoing.add(self.id, &written.op(key, change.value(), None));
+        }
         self.send(machine, seq);
         Some(seq)
     }
@@ -251,8 +256,9 @@ impl SharedTable {
                 let put = Change::Put { value, expires, owner: None };
                 if let Some(written) = table.write(time, key, put) {
                     last = Some(written.dot.seq);
-                    outgoing.add(self.id, links, key, Some(value), &written, None);
-                    outgoing.send_if_large(links);
+                    if !links.is_empty() {
+                        outgoing.add(self.id, &written.op(key, Some(value), None));
+                    }
                 }
             }
             if let Some(seq) = last {
@@ -292,7 +298,9 @@ impl SharedTable {
                 let lost = told.is_some() && kept.is_none();
                 let carried = RequestRef { id, floor, told: kept, lost };
                 let value = value.as_deref();
-                outgoing.add(self.id, links, key, value, &written, Some(carried));
+                if !links.is_empty() {
+                    outgoing.add(self.id, &written.op(key, value, Some(carried)));
+                }
                 self.send(&mut machine, dot.seq);
                 Served::Done { dot, told, lost: false }
             }
@@ -417,11 +425,13 @@ impl SharedTable {
         let mut last = None;
         table.write_batch(time, changes.iter().copied(), |number, written| {
             let (key, change) = changes[number];
-            outgoing.add(self.id, links, key, change.value(), written, None);
+            if !links.is_empty() {
+                outgoing.add(self.id, &written.op(key, change.value(), None));
+            }
             last = Some(written.dot.seq);
         });
         let seq = last?;
-        outgoing.wrap_as_batch(self.id);
+        send_ops(outgoing, true, links);
         self.send(machine, seq);
         self.note_emptied(&mut machine.emptied, time, changes, seq);
         Some(seq)
@@ -441,7 +451,7 @@ impl SharedTable {
     /// Queues the ops of the writes up to `seq` on every link.
     pub(super) fn send(&self, machine: &mut Machine, seq: u64) {
         let Machine { table, links, outgoing, .. } = machine;
-        outgoing.send(links);
+        send_ops(outgoing, false, links);
         self.written.store(seq, Ordering::Release);
         let is_awaited = |link: &Arc<Link>| table.is_awaited(link.incarnation);
         // Without a peer to wait for, no acknowledgement will come, so the write counts as
@@ -462,7 +472,9 @@ impl SharedTable {
         };
         if let Some(written) = table.resolve(now(), resolvable, resolved) {
             let seq = written.dot.seq;
-            outgoing.add(self.id, links, &resolvable.key, value, &written, None);
+            if !links.is_empty() {
+                outgoing.add(self.id, &written.op(&resolvable.key, value, None));
+            }
             self.send(&mut machine, seq);
         }
     }
@@ -474,7 +486,9 @@ impl SharedTable {
         let mut last = None;
         while let Some((key, written)) = table.delete_overtaken(time) {
             last = Some(written.dot.seq);
-            outgoing.add(self.id, links, &key, None, &written, None);
+            if !links.is_empty() {
+                outgoing.add(self.id, &written.op(&key, None, None));
+            }
         }
         last.inspect(|seq| self.send(machine, *seq)).is_some()
     }
@@ -488,7 +502,9 @@ impl SharedTable {
             if let Some((written, shown)) = table.override_writes(now(), key, writes) {
                 let value = shown.as_ref().and_then(|entry| entry.value.as_deref());
                 let seq = written.dot.seq;
-                outgoing.add(self.id, links, key, value, &written, None);
+                if !links.is_empty() {
+                    outgoing.add(self.id, &written.op(key, value, None));
+                }
                 self.send(&mut machine, seq);
             }
         }
@@ -511,67 +527,6 @@ impl Machine {
                 Change::Renew { value, expires: self.expires(time), owner }
             }
             other => other,
-        }
-    }
-}
-
-/// The ops that were written under one hold of the lock, encoded once for all links.
-#[derive(Default)]
-pub(super) struct Outgoing {
-    /// A packet whose head is filled in when it is sent; empty without ops.
-    packet: Vec<u8>,
-    count: u32,
-}
-
-impl Outgoing {
-    pub(super) fn add(
-        &mut self,
-        table: TableId,
-        links: &[Arc<Link>],
-        key: &[u8],
-        value: Option<&[u8]>,
-        written: &Written<'_>,
-        request: Option<RequestRef<'_>>,
-    ) {
-        // Without peers, the op need not be encoded.
-        if !links.is_empty() {
-            let Written { dot, stamp, mark, expires, replaces } = *written;
-            let entry = EntryRef { dot, stamp, mark, expires, value };
-            let op = OpRef { key, entry, replaces, request };
-            // Reserve space for the packet header, which is known only after the last op.
-            if self.packet.is_empty() {
-                self.packet.extend_from_slice(&[0; PACKET_HEAD]);
-            }
-            tombolo_wire::encode_op(&mut self.packet, table, &op);
-            self.count += 1;
-        }
-    }
-
-    /// Joins several ops into one batch, which its receivers show as a whole.
-    pub(super) fn wrap_as_batch(&mut self, table: TableId) {
-        // Receivers refuse a batch of one op.
-        if self.count > 1 {
-            let ops = self.packet.split_off(PACKET_HEAD);
-            tombolo_wire::encode_batch(&mut self.packet, table, self.count, &ops);
-        }
-    }
-
-    /// Sends the ops early if they are large, so that they do not pile up in this buffer.
-    fn send_if_large(&mut self, links: &[Arc<Link>]) {
-        if self.packet.len() > KEPT_CAPACITY / 4 {
-            self.send(links);
-        }
-    }
-
-    fn send(&mut self, links: &[Arc<Link>]) {
-        if self.count > 0 {
-            tombolo_wire::seal(&mut self.packet);
-            links.iter().for_each(|link| link.data.push_ops(&self.packet, self.count));
-        }
-        self.count = 0;
-        self.packet.clear();
-        if self.packet.capacity() > KEPT_CAPACITY {
-            self.packet = Vec::new();
         }
     }
 }

@@ -9,7 +9,6 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::{Change as CoreChange, Kind};
-use tombolo_wire::{MAX_BATCH_BYTES, MAX_BATCH_WRITES};
 
 /// Error of [`RawBatch::write`]. The batch changed nothing on any node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -18,23 +17,6 @@ pub enum BatchError {
     /// A write of the batch is refused. It would also be refused outside of a batch.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The batch has too many writes. Make several batches. Deleting a key of a bag counts as one
-    /// write for each of its objects.
-    #[error("the batch has {count} writes, and at most {limit} are allowed")]
-    TooMany {
-        /// Number of writes in the batch.
-        count: usize,
-        /// Maximum number of writes in a batch.
-        limit: usize,
-    },
-    /// The keys and values of the batch are too large together. Make several batches.
-    #[error("the batch has {size} bytes of keys and values, and at most {limit} are allowed")]
-    TooLarge {
-        /// Size of all keys and values, in bytes.
-        size: usize,
-        /// Maximum size of a batch, in bytes.
-        limit: usize,
-    },
     /// The keys lie in different fragments of the table, which cannot be written in one step.
     /// Declare the table without fragments, or write the keys one by one.
     #[error("the keys of the batch lie in different fragments of the table")]
@@ -67,8 +49,8 @@ pub enum Renamed {
 ///   missed too many batches. Too many are more than 4 MiB of keys in this table, or more than 8
 ///   MiB of keys and values in batches that share keys. All other members get whole batches.
 ///
-/// A batch may have 16,384 writes and 4 MiB of keys and values. It costs as much as its writes one
-/// by one, and a few hundred bytes of memory for each key until every member has the batch.
+/// A batch has no limit but memory. It holds the table's lock on every node for as long as its
+/// writes take. It costs a few hundred bytes of memory for each key until every member has the batch.
 #[must_use = "nothing is written before `write`"]
 #[derive(Clone)]
 pub struct RawBatch {
@@ -143,7 +125,6 @@ impl RawTable {
             let put = CoreChange::Put { value: found, expires, owner: None };
             // The delete comes first, so that a value that is renamed to its own key stays.
             let changes = vec![(from.to_vec(), CoreChange::Delete), (to.to_vec(), put)];
-            within_limits(&changes)?;
             Ok::<_, BatchError>(changes)
         })?;
         part.mesh.schedule_flush();
@@ -226,7 +207,6 @@ impl RawBatch {
             || drop(plan()),
             || {
                 let changes = plan();
-                within_limits(&changes)?;
                 Ok::<_, BatchError>(changes)
             },
         )?;
@@ -277,21 +257,4 @@ impl RawBatch {
         composites.dedup();
         changes.extend(composites.into_iter().map(|composite| (composite, CoreChange::Delete)));
     }
-}
-
-fn within_limits(changes: &[(Vec<u8>, CoreChange<'_>)]) -> Result<(), BatchError> {
-    let count = changes.len();
-    let limit = MAX_BATCH_WRITES;
-    if count > limit {
-        return Err(BatchError::TooMany { count, limit });
-    }
-    let size = |(key, change): &(Vec<u8>, CoreChange<'_>)| {
-        key.len() + change.value().map_or(0, <[u8]>::len)
-    };
-    let size = changes.iter().map(size).sum();
-    let limit = MAX_BATCH_BYTES;
-    if size > limit {
-        return Err(BatchError::TooLarge { size, limit });
-    }
-    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Batches: a reader that has seen one record of a batch sees all of them from then on.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, value, while_held, whole,
+    PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, while_held, whole,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,8 +11,8 @@ use tombolo::{Ack, Declaration, Kind, WriteError};
 const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 
 fn number(table: &RawTable, key: &[u8]) -> u64 {
-    let eight = |value: Vec<u8>| value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-    value(table, key).and_then(eight).unwrap_or(0)
+    let eight = |value: &[u8]| value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
+    table.read(key, |record| eight(record?.value)).unwrap_or(0)
 }
 
 fn write(table: &RawTable, number: u64, padding: usize) -> tombolo::Receipt {
@@ -121,14 +121,47 @@ async fn batches_that_a_full_queue_dropped_come_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_batch_of_any_size_is_seen_whole_and_the_writes_behind_it_need_no_sync() {
+    let (nodes, tables) = cluster(3).await;
+    beside_readers(&tables, async || {
+        let value = [&1u64.to_be_bytes()[..], &vec![0; 24 << 20]].concat();
+        let mut batch = tables[0].batch();
+        for key in KEYS {
+            batch = batch.put(key, &value, None);
+            for number in 0..6_000u32 {
+                batch = batch.put(&[key, &number.to_be_bytes()].concat(), b"", None);
+            }
+        }
+        // The peer takes in nothing, so all of this waits in the queue together.
+        while_held(&tables[1], || {
+            batch.write().unwrap();
+            (2..6).for_each(|number| _ = write(&tables[0], number, 1 << 20));
+        });
+        tables[0].acknowledged(write(&tables[0], 6, 0), Ack::All, PATIENCE).await.unwrap();
+    })
+    .await;
+    assert_eq!(tables[1].len(), 18_003);
+    assert!(nodes[0].status().links.iter().all(|link| link.overflows == 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_record_by_record() {
+    let a = start("a", &[]).await;
+    let b = builder("b").max_memory(1 << 20).join([a.status().address]).start().await.unwrap();
+    let nodes = [a, b];
+    whole(&nodes).await;
+    let tables = crate::common::tables(&nodes, "t").await;
+    write(&tables[0], 1, 24 << 20);
+    until("it is there", || tables[1].len() == 3).await;
+    let status = nodes[1].status();
+    assert_eq!(status.links[0].ops_in, 0, "a sync brought it");
+    assert!(status.refusals.is_empty(), "the writer is not at fault");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_is_refused_changes_nothing() {
     let (_nodes, tables) = cluster(1).await;
     let table = &tables[0];
-    let many = (0..16_385u32).fold(table.batch(), |b, key| b.put(&key.to_be_bytes(), b"", None));
-    assert_eq!(many.write(), Err(BatchError::TooMany { count: 16_385, limit: 16_384 }));
-    let large = vec![7; 3 << 20];
-    let batch = table.batch().put(b"a", b"", None).put(b"b", &large, None).put(b"c", &large, None);
-    assert!(matches!(batch.write(), Err(BatchError::TooLarge { .. })));
     let wrong = table.batch().put(b"a", b"", None).add(b"b", b"object", None);
     assert_eq!(wrong.write(), Err(BatchError::Write(WriteError::Kind(Kind::Set))));
     assert!(table.is_empty());

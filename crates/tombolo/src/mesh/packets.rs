@@ -1,0 +1,141 @@
+//! Packets that wait for a socket. Small ones are copied into one buffer, large ones are shared.
+
+use bytes::Bytes;
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use tombolo_wire::LARGE_PACKET;
+
+/// Capacity beyond which a buffer is freed once it is empty.
+const KEPT_CAPACITY: usize = 1024 * 1024;
+
+/// A packet that can be queued for several peers.
+pub(crate) enum Packet<'a> {
+    /// Each queue makes a copy.
+    Copied(Cow<'a, [u8]>),
+    /// All queues hold the same bytes.
+    Shared(Bytes),
+}
+
+impl<'a> From<Cow<'a, [u8]>> for Packet<'a> {
+    fn from(bytes: Cow<'a, [u8]>) -> Packet<'a> {
+        match bytes {
+            Cow::Owned(bytes) if bytes.len() > LARGE_PACKET => Packet::Shared(bytes.into()),
+            bytes => Packet::Copied(bytes),
+        }
+    }
+}
+
+impl Packet<'_> {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Packet::Copied(bytes) => bytes.len(),
+            Packet::Shared(bytes) => bytes.len(),
+        }
+    }
+}
+
+/// A queue of bytes: those of `parts`, followed by those of `tail`.
+#[derive(Default)]
+pub(super) struct Packets {
+    parts: VecDeque<Bytes>,
+    /// Total length of `parts`.
+    in_parts: usize,
+    tail: Vec<u8>,
+    /// Number of bytes at the start of `tail` that were consumed.
+    consumed: usize,
+}
+
+impl Packets {
+    pub(super) fn len(&self) -> usize {
+        self.in_parts + self.tail.len() - self.consumed
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(super) fn push(&mut self, packet: &Packet<'_>) {
+        match packet {
+            Packet::Copied(bytes) => self.tail.extend_from_slice(bytes),
+            Packet::Shared(bytes) => self.push_part(bytes.clone()),
+        }
+    }
+
+    /// Appends a packet with the frames that `encode` writes. Returns their length.
+    pub(super) fn encode(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+        tombolo_wire::packet(&mut self.tail, encode)
+    }
+
+    /// Moves all bytes of `other`, none of which were consumed, to the end.
+    pub(super) fn append(&mut self, other: &mut Packets) {
+        if self.is_empty() {
+            // Writers wait for the lock of a lane's queue, so the buffers are swapped, not copied.
+            return std::mem::swap(self, other);
+        }
+        other.parts.drain(..).for_each(|part| self.push_part(part));
+        other.in_parts = 0;
+        self.tail.append(&mut other.tail);
+    }
+
+    fn push_part(&mut self, part: Bytes) {
+        let tail = Bytes::from(std::mem::take(&mut self.tail));
+        for part in [tail.slice(std::mem::take(&mut self.consumed)..), part] {
+            if !part.is_empty() {
+                self.in_parts += part.len();
+                self.parts.push_back(part);
+            }
+        }
+    }
+
+    /// Returns some of the first bytes; none only if the queue is empty.
+    pub(super) fn front(&self) -> &[u8] {
+        self.parts.front().map_or(&self.tail[self.consumed..], |part| part)
+    }
+
+    /// Removes `count` bytes of those that [`Packets::front`] returned.
+    pub(super) fn consume(&mut self, count: usize) {
+        if let Some(part) = self.parts.front_mut() {
+            self.in_parts -= count;
+            bytes::Buf::advance(part, count);
+            if part.is_empty() {
+                self.parts.pop_front();
+            }
+            return;
+        }
+        self.consumed += count;
+        if self.consumed == self.tail.len() {
+            self.consumed = 0;
+            self.tail.clear();
+            if self.tail.capacity() > KEPT_CAPACITY {
+                self.tail = Vec::new();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_leave_in_their_order_and_shared_ones_are_not_copied() {
+        let shared = Bytes::from_static(b"SHARED");
+        let mut queues = [Packets::default(), Packets::default()];
+        for queue in &mut queues {
+            queue.push(&Packet::Copied(b"<"[..].into()));
+            queue.push(&Packet::Shared(shared.clone()));
+            queue.push(&Packet::Copied(b">"[..].into()));
+        }
+        let [mut queue, mut other] = queues;
+        queue.append(&mut other);
+        assert_eq!((queue.len(), other.len()), (16, 0));
+        queue.consume(1);
+        assert_eq!(queue.front().as_ptr(), shared.as_ptr());
+        let mut rest = Vec::new();
+        while let Some(byte) = queue.front().first() {
+            rest.push(*byte);
+            queue.consume(1);
+        }
+        assert_eq!((&rest[..], queue.len()), (&b"SHARED><SHARED>"[..], 0));
+    }
+}
