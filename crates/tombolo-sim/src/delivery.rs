@@ -102,6 +102,7 @@ impl<S: Store + Default> World<S> {
             // The connection layer handles these frames itself. The core never sees them.
             Frame::Ping { .. }
             | Frame::Pong { .. }
+            | Frame::Busy
             | Frame::Taken { .. }
             | Frame::DumpAsk(_)
             | Frame::DumpPart(_)

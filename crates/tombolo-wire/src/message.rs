@@ -35,6 +35,7 @@ const ASK_CLOCK: u8 = 17;
 const CLOCK: u8 = 18;
 const JOIN: u8 = 19;
 const DROPPED: u8 = 22;
+const BUSY: u8 = 23;
 
 /// Shortest encoding of a dropped table: an empty name and a number.
 const LEAST_DROPPED: usize = 2;
@@ -68,6 +69,8 @@ pub enum Frame<'a> {
         /// The time that the ping contained.
         sent: u64,
     },
+    /// A sign of life from a peer that is at work on something large, and answers late.
+    Busy,
     /// Flow control of syncs: the amount of sync data that the peer has processed.
     Taken {
         /// Number of bytes since the link came up, including the length of each frame.
@@ -156,6 +159,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
         SWIM => Frame::Message(Message::Swim(reader.remainder().to_vec())),
         PING => Frame::Ping { sent: read_number(&mut reader, "ping", "sent")? },
         PONG => Frame::Pong { sent: read_number(&mut reader, "pong", "sent")? },
+        BUSY => Frame::Busy,
         TAKEN => Frame::Taken { bytes: read_number(&mut reader, "taken", "bytes")? },
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,
@@ -236,6 +240,11 @@ pub fn encode_ping(out: &mut Vec<u8>, sent: u64) {
 /// Appends a frame with a pong.
 pub fn encode_pong(out: &mut Vec<u8>, sent: u64) {
     framed(out, PONG, |out| write::u64(out, sent));
+}
+
+/// Appends a frame that says that the sender is busy.
+pub fn encode_busy(out: &mut Vec<u8>) {
+    framed(out, BUSY, |_| ());
 }
 
 /// Appends a frame with the number of bytes of sync data that were processed.

@@ -37,7 +37,7 @@ pub enum Event {
         /// The message that arrived.
         message: Message,
     },
-    /// A part of a message has arrived. The message is large, or its path is slow.
+    /// Messages of a peer are late but not lost: one is large, or one of the two nodes is busy.
     Arriving {
         /// The peer.
         from: Incarnation,

@@ -433,6 +433,14 @@ fn taken() {
 }
 
 #[test]
+fn busy() {
+    let mut out = Vec::new();
+    tombolo_wire::encode_busy(&mut out);
+    assert_bytes(&out, "01000000 17");
+    assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(Frame::Busy));
+}
+
+#[test]
 fn dumps() {
     let ask = DumpAsk { table: TABLE, call: 300, cursor: 7 };
     let mut out = Vec::new();

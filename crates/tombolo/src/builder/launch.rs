@@ -13,6 +13,7 @@ use crate::engine::memory;
 use crate::engine::registry::{Host, Registry};
 use crate::engine::{Engine, Parts};
 use crate::mesh::handshake::Local;
+use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::node::Node;
 use crate::shared::Common;
@@ -94,8 +95,9 @@ impl NodeBuilder {
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
             load_snapshots(&engine, keeper, found).await?;
         }
+        let pulse = Pulse::start(Arc::clone(&engine.mesh), detector).map_err(StartError::Thread)?;
         spawn_hooks(&engine, self.hooks);
-        spawn_tasks(&engine, listener, due);
+        spawn_tasks(&engine, listener, due, pulse);
         discovery::spawn(&engine, backends);
         let ack = (self.ack, self.ack_timeout);
         Ok(Node { handle: Handle::new(engine, thread), ack, snapshots })
@@ -180,12 +182,12 @@ fn spawn_hooks(engine: &Arc<Engine>, hooks: Vec<Hook>) {
     }
 }
 
-fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, due: Timers) {
+fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, due: Timers, pulse: Pulse) {
     let mesh = Arc::clone(&engine.mesh);
     spawn(engine, accept::run(Arc::clone(engine), listener));
     spawn(engine, async move { mesh.run_flusher().await });
     spawn(engine, driver::run_swim_timers(Arc::clone(engine), due));
-    spawn(engine, driver::run_ticker(Arc::clone(engine)));
+    spawn(engine, driver::run_ticker(Arc::clone(engine), pulse));
     spawn(engine, driver::run_syncs(Arc::clone(engine)));
     spawn(engine, driver::run_upkeep(Arc::clone(engine)));
     spawn(engine, memory::run(Arc::clone(engine)));

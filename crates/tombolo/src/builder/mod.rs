@@ -269,6 +269,7 @@ impl NodeBuilder {
     }
 
     /// Sets the time that a write to a typed table waits for acknowledgements. Default: 5 s.
+    /// While a node is busy with a large transaction, the wait lasts up to two minutes longer.
     #[must_use]
     pub fn ack_timeout(mut self, timeout: Duration) -> Self {
         self.ack_timeout = timeout;

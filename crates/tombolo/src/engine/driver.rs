@@ -2,19 +2,18 @@
 
 use crate::clock::{after_epoch, now, steady, wall};
 use crate::engine::{Engine, rounds};
+use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::swim::Token;
+use crate::swim::detector::TICK;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{AcqRel, Relaxed};
+use std::sync::atomic::Ordering::AcqRel;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tombolo_core::{Answer, Event};
 use tombolo_wire::hello::Refusal;
-
-/// Interval of the node machine's ticks.
-const TICK: Duration = Duration::from_millis(50);
 
 /// Interval of additional pings on the data lane while the program asks how old the data is.
 const FRESH: Duration = Duration::from_millis(200);
@@ -28,12 +27,13 @@ const STALL: Duration = Duration::from_secs(10);
 const REFUSAL_OVER: Duration = Duration::from_secs(6);
 
 /// Ticks the node machine, and gives up links that are silent.
-pub(crate) async fn run_ticker(engine: Arc<Engine>) {
+pub(crate) async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
     let rest = engine.detector.rest();
     let mut last = Instant::now();
     let mut last_fresh = last;
     loop {
         rounds::next(TICK, rest, busy(&engine)).await;
+        pulse.note_round();
         let paused = last.elapsed();
         last = Instant::now();
         watch_links(&engine, paused);
@@ -42,7 +42,8 @@ pub(crate) async fn run_ticker(engine: Arc<Engine>) {
             engine.refresh_ages();
         }
         engine.forget_name_refusal(REFUSAL_OVER);
-        engine.handle(Event::Tick { wall: wall() });
+        // A reading from before a long wait for the lock would look like a jump of the clock.
+        engine.handle_with(|| Event::Tick { wall: wall() });
         // Writers that have waited since the last tick set their timeouts only now.
         let awaited = engine.registry.tables(&engine.lists.awaited.take());
         awaited.iter().for_each(|table| table.nudge());
@@ -61,13 +62,14 @@ async fn busy(engine: &Engine) {
 }
 
 /// Gives up links on which nothing arrives, or whose peer takes no bytes. `paused` is the time
-/// since the last call. If it is long, this process was suspended and read nothing, so it is not
-/// counted as the peers' silence.
+/// since the last call. If it is long, this process was suspended or busy and read nothing, so it
+/// is not counted as the peers' silence.
 fn watch_links(engine: &Arc<Engine>, paused: Duration) {
     let detector = &engine.detector;
     for link in engine.mesh.links().iter() {
         if paused > detector.ping_interval {
             link.discount_suspension(paused.as_millis() as u64);
+            engine.handle(Event::Arriving { from: link.incarnation });
         }
         // In a large cluster at rest, a healthy peer is silent until its turn comes.
         let silent = link.silent_millis();
@@ -76,13 +78,16 @@ fn watch_links(engine: &Arc<Engine>, paused: Duration) {
         {
             engine.link_down(link, &format!("nothing was heard for {silent} ms"));
         }
-        let quiet = steady().0.saturating_sub(link.counters.heard_data.load(Relaxed));
-        if Duration::from_millis(quiet) >= STALL + detector.silence_timeout
+        let stalled = link.data.stalled();
+        if link.excuse.holds() {
+            continue;
+        }
+        if link.data_silence() >= STALL + detector.silence_timeout
             && Duration::from_millis(link.unanswered_millis()) >= STALL
         {
             engine.link_down(link, "the data lane brings nothing that can be read");
         }
-        if link.data.stalled() >= STALL {
+        if stalled >= STALL {
             engine.link_down(link, "the data lane takes nothing");
         }
     }
@@ -111,7 +116,12 @@ pub(crate) async fn run_swim_timers(engine: Arc<Engine>, mut timers: Timers) {
                 waiting.insert((due, count), token);
             }
             () = due => {
-                if let Some(((due, _), token)) = waiting.pop_first() {
+                let Some(((due, number), token)) = waiting.pop_first() else { continue };
+                let suspect = token.suspect().and_then(|name| engine.mesh.named(name));
+                // A busy peer objects to the suspicion as soon as it reads again.
+                if suspect.is_some_and(|link| link.excuse.holds()) {
+                    waiting.insert((Instant::now() + engine.detector.beat(), number), token);
+                } else {
                     engine.with_swim(|swim| swim.timer(token, due.elapsed()));
                 }
             }

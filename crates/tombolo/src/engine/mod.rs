@@ -198,7 +198,13 @@ impl Engine {
 
     /// Hands an event to the node machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
+        self.handle_with(|| event);
+    }
+
+    /// Handles an event that is made once the node machine is locked.
+    pub(crate) fn handle_with(self: &Arc<Self>, event: impl FnOnce() -> Event) {
         let mut node = self.node.lock();
+        let event = event();
         trace::event(&event);
         let effects = node.handle(steady(), event);
         clock::follow(node.clock());

@@ -1,5 +1,6 @@
 //! Reading side of a link's lanes.
 
+use crate::clock::millis;
 use crate::engine::Engine;
 use crate::engine::driver::give_way;
 use crate::engine::input::{Input, LaneError};
@@ -7,15 +8,12 @@ use crate::mesh::link::{Link, ReadingEnd};
 use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
-use tombolo_core::{Arrival, AtomicMessage, Dot, Event, Message, OpRef, SyncBody, TableId};
+use std::time::Instant;
+use tombolo_core::{Arrival, AtomicMessage, Dot, Event, Message, Millis, OpRef, SyncBody, TableId};
 use tombolo_wire::{Frame, LENGTH_BYTES};
 
 /// Largest number of ops that are applied under one hold of a table's lock.
 const BATCH: usize = 64;
-
-/// Interval at which the node machine is told that a large message is still arriving.
-const ARRIVING: Duration = Duration::from_secs(1);
 
 /// Returns the frames of all complete packets at the front of `bytes`, and the length of these
 /// packets.
@@ -32,7 +30,8 @@ fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), LaneError> {
 /// Reads the data lane until it ends. Returns the reason.
 pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: ReadingEnd) -> LaneError {
     let mut input = Input::new(end, Arc::clone(&engine.memory));
-    let mut told = Instant::now();
+    // Time at which the incomplete packet began to arrive, or was last reported.
+    let mut arriving = None;
     loop {
         // Process before reading, because the first bytes may have arrived with the handshake.
         if link.closed.is_cancelled() {
@@ -41,15 +40,14 @@ pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: Readin
             return LaneError::Closed;
         }
         let pieces = link.counters.pieces_in.load(Relaxed);
-        match take_in(engine, link, input.unread()) {
-            Ok(0) if told.elapsed() >= ARRIVING => {
-                told = Instant::now();
-                engine.handle(Event::Arriving { from: link.incarnation });
-            }
+        link.counters.applying.store(true, Relaxed);
+        let consumed = take_in(engine, link, input.unread());
+        link.counters.applying.store(false, Relaxed);
+        match consumed {
             Ok(0) => {}
             Ok(consumed) => {
                 input.consume(consumed);
-                told = Instant::now();
+                arriving = None;
             }
             Err(error) => return error,
         }
@@ -59,11 +57,24 @@ pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: Readin
             give_way().await;
         }
         match input.read(link).await {
-            Ok(true) => link.counters.heard_data.store(link.counters.heard.load(Relaxed), Relaxed),
-            Ok(false) => {}
+            Ok(true) => {}
+            Ok(false) => continue,
             Err(error) => return error,
         }
+        let now = Millis(link.counters.heard.load(Relaxed));
+        link.counters.heard_data.store(now.0, Relaxed);
+        if now.since(*arriving.get_or_insert(now)) >= millis(engine.detector.clock_interval()) {
+            arriving = Some(now);
+            link.say_busy();
+            excuse(engine, link);
+        }
     }
+}
+
+/// Notes that the messages of a link are late, because one of its nodes is busy.
+fn excuse(engine: &Arc<Engine>, link: &Link) {
+    engine.mesh.excuse(link, engine.detector.silence_timeout);
+    engine.handle(Event::Arriving { from: link.incarnation });
 }
 
 /// Processes every complete frame of `bytes`. Returns the number of bytes consumed.
@@ -204,6 +215,7 @@ fn on_frame(
         Frame::Published { .. } | Frame::Subscribers(_) => {}
         Frame::Ping { sent } => link.pong(sent),
         Frame::Pong { sent } => link.on_pong(sent),
+        Frame::Busy => excuse(engine, link),
         Frame::DumpAsk(ask) => link.dumps.on_ask(ask),
         Frame::DumpPart(part) => link.dumps.on_part(part),
         Frame::Message(Message::Ack { table, seq }) => {

@@ -59,10 +59,10 @@ impl UnderWay<'_> {
     /// Waits for the reply until `deadline` or the end of the node. Returns it with the name of the
     /// node that was asked last, if that node still owes its reply.
     pub(crate) async fn reply(mut self, deadline: Instant) -> (Reply, Option<String>) {
-        let answer = tokio::time::timeout_at(deadline, &mut self.answer);
         let came = tokio::select! {
             biased;
-            came = answer => came.ok().and_then(Result::ok),
+            came = &mut self.answer => came.ok(),
+            () = self.engine.mesh.overdue(deadline) => None,
             () = self.engine.running.cancelled() => None,
         };
         if let Some(reply) = came {
@@ -109,7 +109,11 @@ impl Engine {
             }
             Some(permit)
         };
-        let permit = tokio::time::timeout_at(deadline, admitted).await.ok()??;
+        let permit = tokio::select! {
+            biased;
+            permit = admitted => permit?,
+            () = self.mesh.overdue(deadline) => return None,
+        };
         let copies = match ack {
             Ack::All | Ack::Stable => None,
             // The leader's own copy is enough.

@@ -359,6 +359,12 @@ impl Lane {
         progress.1.elapsed()
     }
 
+    /// Sets the time after which the system gives up the connection if the peer takes nothing.
+    pub(crate) fn set_timeout(&self, timeout: Option<Duration>) {
+        // An error means that the connection is closed already.
+        let _ = socket2::SockRef::from(self.stream.as_ref()).set_tcp_user_timeout(timeout);
+    }
+
     /// Closes the connection in both directions, even if other owners still hold the lane. Bytes
     /// that the socket has taken are still sent.
     pub(crate) fn shut(&self) {

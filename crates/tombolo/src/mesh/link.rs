@@ -1,6 +1,7 @@
 //! Link to one peer: its three lanes.
 
 use super::dumps::Dumps;
+use super::excuse::Excuse;
 use super::handshake::Outdated;
 use super::in_flight::InFlight;
 use super::lane::{Flushed, Lane};
@@ -50,6 +51,10 @@ pub(crate) struct Link {
     pub(crate) closed: CancellationToken,
     /// True once the queue is empty again after an overflow, so that each table can attach again.
     pub(crate) resumes: AtomicBool,
+    /// Holds while one of the two nodes is busy.
+    pub(crate) excuse: Excuse,
+    /// True while the system's timeout of the connections is lifted.
+    untimed: AtomicBool,
     pub(crate) counters: Counters,
     /// The slowest recent answer of the peer.
     pub(crate) slowest: Slowest,
@@ -90,6 +95,8 @@ pub(crate) struct Counters {
     probed: AtomicU64,
     /// The time at which the data lane last made progress. Each probe includes a ping there.
     pub(crate) heard_data: AtomicU64,
+    /// True while what arrived at `heard_data` is being applied.
+    pub(crate) applying: AtomicBool,
     /// Time at which the last answered ping was sent on the data lane. The answer follows the
     /// peer's ops. So this node has all that the peer had written until then, unless ops are
     /// missing in between. 0 before the first answer.
@@ -132,6 +139,8 @@ impl Link {
             topics,
             closed: CancellationToken::new(),
             resumes: AtomicBool::new(false),
+            excuse: Excuse::default(),
+            untimed: AtomicBool::new(false),
             counters,
             slowest: Slowest::default(),
             in_flight: InFlight::default(),
@@ -169,6 +178,28 @@ impl Link {
         self.counters.heard.fetch_add(paused.min(self.silent_millis()), Relaxed);
         self.counters.probed.store(0, Relaxed);
         self.counters.heard_data.store(steady().0, Relaxed);
+    }
+
+    /// Returns the time since the data lane last made progress.
+    pub(crate) fn data_silence(&self) -> Duration {
+        Duration::from_millis(steady().0.saturating_sub(self.counters.heard_data.load(Relaxed)))
+    }
+
+    /// Tells the peer that this node is alive, but answers late.
+    pub(crate) fn say_busy(&self) {
+        self.control.push_message(tombolo_wire::encode_busy);
+        self.flush_control();
+    }
+
+    /// Lifts the system's `timeout` of the connections while the link is excused, and restores it
+    /// afterwards. The system also gives up a connection whose receiver is alive but does not read.
+    pub(crate) fn follow_excuse(&self, timeout: Duration) {
+        let is_excused = self.excuse.holds();
+        if self.untimed.swap(is_excused, Relaxed) != is_excused {
+            for lane in [&self.data, &self.control, &self.topics] {
+                lane.set_timeout((!is_excused).then_some(timeout));
+            }
+        }
     }
 
     /// Queues a message on its lane. Returns the length of its frame.

@@ -2,18 +2,21 @@
 
 mod batching;
 pub(crate) mod dumps;
+pub(crate) mod excuse;
 pub(crate) mod handshake;
 pub(crate) mod in_flight;
 pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod noise;
 mod packets;
+pub(crate) mod pulse;
 pub(crate) mod security;
 mod slowest;
 pub(crate) mod throttle;
 
 use arc_swap::ArcSwap;
 use batching::Batching;
+use excuse::Excuse;
 use lane::Flushed;
 use link::Link;
 use packets::Packet;
@@ -66,6 +69,8 @@ pub(crate) struct Mesh {
     pub(crate) room: Notify,
     /// Wakes writers that were too fast for every peer.
     pub(crate) drained: Notify,
+    /// Holds while this node or a linked peer is busy.
+    excuse: Excuse,
     /// True once the node has ended. Links that close after that say nothing about what the peers
     /// have.
     ended: AtomicBool,
@@ -78,6 +83,19 @@ impl Mesh {
 
     pub(crate) fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
+    }
+
+    /// Notes that one end of `link` is busy. For `span`, its late answers break no link and end no
+    /// wait.
+    pub(crate) fn excuse(&self, link: &Link, span: Duration) {
+        link.excuse.extend(span);
+        self.excuse.extend(span);
+    }
+
+    /// Resolves when a wait for peers has timed out: at `deadline`, or later if this node or a
+    /// linked peer is busy then.
+    pub(crate) async fn overdue(&self, deadline: tokio::time::Instant) {
+        self.excuse.outlast(deadline).await;
     }
 
     pub(crate) fn links(&self) -> Arc<Vec<Arc<Link>>> {

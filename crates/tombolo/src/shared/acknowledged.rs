@@ -6,14 +6,14 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, sleep};
 
 /// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
 /// in each turn.
 const LOCAL_WORK: usize = 16;
 
 /// Waits until the nodes that `ack` requires have a write. After a timeout the write stays, and the
-/// error names the peers that have it.
+/// error names the peers that have it. The timeout is extended while a node is busy.
 pub(crate) async fn acknowledged(
     table: &SharedTable,
     receipt: Receipt,
@@ -59,13 +59,21 @@ struct Acknowledged<'a> {
     /// Timer of the timeout. Most writes are acknowledged within microseconds, and a timer costs
     /// more than the write. So it is set only if the wait lasts (`Waiters::nudge`), and a long
     /// timeout ends up to 100 ms late.
-    timer: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>>,
 }
 
-impl Acknowledged<'_> {
-    fn new(table: &SharedTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Acknowledged<'_> {
-        let timer = (timeout < SHORT).then(|| Box::pin(sleep(timeout)));
-        Acknowledged { table, receipt, ack, polled: false, timeout, timer }
+impl<'a> Acknowledged<'a> {
+    fn new(table: &'a SharedTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Self {
+        Acknowledged { table, receipt, ack, polled: false, timeout, timer: None }
+    }
+
+    fn set_timer(&mut self) {
+        let mesh = &self.table.mesh;
+        let timeout = sleep(self.timeout);
+        self.timer = Some(Box::pin(async move {
+            timeout.await;
+            mesh.overdue(Instant::now()).await;
+        }));
     }
 
     fn outcome(&self) -> Option<bool> {
@@ -107,6 +115,9 @@ impl Future for Acknowledged<'_> {
             &self.table.for_some
         };
         if !std::mem::replace(&mut self.polled, true) {
+            if self.timeout < SHORT {
+                self.set_timer();
+            }
             if self.is_ours()
                 && self.table.acked() + 1 >= self.receipt.seq
                 && !self.table.for_all.is_crowd()
@@ -118,7 +129,7 @@ impl Future for Acknowledged<'_> {
         } else if self.timer.is_none() {
             // A second poll means that the wait is long, or that only some peers have acknowledged.
             // Set the timer now.
-            self.timer = Some(Box::pin(sleep(self.timeout)));
+            self.set_timer();
         }
         if let Some(timer) = &mut self.timer
             && timer.as_mut().poll(context).is_ready()

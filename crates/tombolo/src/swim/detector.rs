@@ -4,8 +4,11 @@ use crate::swim;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+/// Interval of the node machine's ticks.
+pub(crate) const TICK: Duration = Duration::from_millis(50);
+
 /// Allowed range of each time. The driver checks links too rarely for a shorter one.
-const RANGE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(3_600);
+const RANGE: RangeInclusive<Duration> = TICK..=Duration::from_secs(3_600);
 
 /// Time by which the system's timeout of a connection exceeds that of a silent link.
 const LINGER: Duration = Duration::from_secs(2);
@@ -55,6 +58,16 @@ impl Detector {
     /// Returns the interval at which a node at rest looks after its links and tables.
     pub(crate) fn rest(&self) -> Duration {
         self.clock_interval() / 4
+    }
+
+    /// Returns the interval at which a busy node says so.
+    pub(crate) fn beat(&self) -> Duration {
+        self.ping_interval / 2
+    }
+
+    /// Returns the time that one step must hold up a node before the node counts as busy.
+    pub(crate) fn busy_after(&self) -> Duration {
+        self.beat().max(2 * TICK)
     }
 
     /// Returns the time in which a probe must be answered. For a peer that is probed in every

@@ -64,6 +64,18 @@ pub(crate) enum Output {
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Token(Wake);
 
+impl Token {
+    /// Returns the name of the member that the timer declares down, if it is such a timer.
+    pub(crate) fn suspect(&self) -> Option<&str> {
+        match &self.0 {
+            Wake::Foca { timer: Timer::ChangeSuspectToDown { member_id, .. }, .. } => {
+                Some(&member_id.name)
+            }
+            _ => None,
+        }
+    }
+}
+
 #[derive(Clone, PartialEq, Debug)]
 enum Wake {
     Foca {

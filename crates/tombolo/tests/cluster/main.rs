@@ -5,6 +5,7 @@ mod atomic;
 mod backups;
 mod batches;
 mod beginning;
+mod busy;
 #[cfg(feature = "tls")]
 mod certificates;
 mod common;

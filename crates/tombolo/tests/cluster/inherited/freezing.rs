@@ -3,6 +3,7 @@
 
 use crate::common::builder;
 use std::sync::mpsc;
+use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tombolo::{Node, NodeBuilder};
@@ -50,10 +51,13 @@ impl Freezer {
 
 pub async fn freezable(name: &str, join: &[&Node]) -> (Node, Freezer) {
     let join: Vec<String> = join.iter().map(|node| node.status().address).collect();
-    start(builder(name).join(join)).await
+    // With such an interval the node does not notice the freeze, and does not say that it is busy.
+    let rarely = Duration::from_secs(600);
+    on_own_runtime(builder(name).join(join).ping_interval(rarely).silence_timeout(2 * rarely)).await
 }
 
-async fn start(described: NodeBuilder) -> (Node, Freezer) {
+/// Starts a node on a runtime with one thread, as the daemon does.
+pub async fn on_own_runtime(described: NodeBuilder) -> (Node, Freezer) {
     let (orders, mut taken) = unbounded_channel::<Freeze>();
     let (started, starting) = oneshot::channel();
     std::thread::spawn(move || {

@@ -5,7 +5,7 @@ mod counters;
 mod deciding;
 mod deletes;
 mod discovering;
-mod freezing;
+pub mod freezing;
 mod joining;
 mod leading;
 mod lifetimes;

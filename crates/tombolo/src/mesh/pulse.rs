@@ -1,0 +1,61 @@
+//! Signs of life of a busy node, from a thread that takes no lock of the node or of a table.
+//!
+//! A large transaction holds its table's lock, and often the only thread of the runtime, for
+//! seconds. The node then reads nothing and answers no ping. This thread notices that, and tells
+//! the peers. It stops with the process, so a frozen node is silent.
+
+use super::Mesh;
+use super::excuse::LONGEST;
+use crate::clock::steady;
+use crate::swim::detector::Detector;
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use tombolo_core::Millis;
+
+/// Handle of the thread, which ends when the handle is dropped.
+pub(crate) struct Pulse {
+    /// Time of the last [`Pulse::note_round`], by the steady clock.
+    round: Arc<AtomicU64>,
+    _alive: mpsc::Sender<Infallible>,
+}
+
+impl Pulse {
+    /// Starts the thread.
+    pub(crate) fn start(mesh: Arc<Mesh>, detector: Detector) -> io::Result<Pulse> {
+        let round = Arc::new(AtomicU64::new(steady().0));
+        let (alive, ended) = mpsc::channel();
+        let pulse = Pulse { round: Arc::clone(&round), _alive: alive };
+        std::thread::Builder::new().name("tombolo-pulse".to_owned()).spawn(move || {
+            while ended.recv_timeout(detector.beat()) == Err(RecvTimeoutError::Timeout) {
+                let stalled = Duration::from_millis(steady().since(Millis(round.load(Relaxed))));
+                beat(&mesh, &detector, stalled);
+            }
+        })?;
+        Ok(pulse)
+    }
+
+    /// Notes that the node's tasks run, and get the node's lock.
+    pub(crate) fn note_round(&self) {
+        self.round.store(steady().0, Relaxed);
+    }
+}
+
+/// Tells the peers if the node is busy. `stalled` is the time since its last round.
+fn beat(mesh: &Mesh, detector: &Detector, stalled: Duration) {
+    let links = mesh.links();
+    // On a runtime with several threads the rounds go on while a link waits for a table.
+    let applying = links.iter().filter(|link| link.counters.applying.load(Relaxed));
+    let longest = applying.map(|link| link.data_silence()).fold(stalled, Duration::max);
+    let is_busy = (detector.busy_after()..LONGEST).contains(&longest);
+    for link in links.iter() {
+        if is_busy {
+            mesh.excuse(link, detector.silence_timeout);
+            link.say_busy();
+        }
+        link.follow_excuse(detector.tcp_timeout());
+    }
+}

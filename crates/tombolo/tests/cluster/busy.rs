@@ -1,0 +1,113 @@
+//! Busy nodes: a step that outlasts every timeout breaks no link and ends no wait.
+
+use crate::common::{builder, equal, start, tables, while_held, whole};
+use crate::inherited::freezing::on_own_runtime;
+use crate::relay::relayed;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tombolo::raw::RawTable;
+use tombolo::{Ack, Node, NodeBuilder, NodeEvent};
+
+/// Longer than all limits of a link: 3 s of silence, 5 s of full sockets, 13 s without data.
+const LONG: Duration = Duration::from_secs(15);
+
+/// The default timeout of a write.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Events of the nodes of a test.
+#[derive(Clone, Default)]
+struct Events(Arc<Mutex<Vec<NodeEvent>>>);
+
+impl Events {
+    fn node(&self, name: &str, join: &[&Node]) -> NodeBuilder {
+        let events = self.clone();
+        let note = move |event: &NodeEvent| events.0.lock().unwrap().push(event.clone());
+        builder(name).join(join.iter().map(|node| node.status().address)).on_event(note)
+    }
+
+    fn assert_none_is_down(&self) {
+        let events = self.0.lock().unwrap();
+        assert!(!events.is_empty());
+        assert!(!events.iter().any(|it| matches!(it, NodeEvent::NodeDown { .. })), "{events:?}");
+    }
+}
+
+/// Writes more than the sockets hold. The task returns the peers that acknowledged it in time.
+fn write_much(table: &RawTable, key: &[u8]) -> JoinHandle<Vec<String>> {
+    let receipt = table.put(key, &vec![7; 16 << 20], None).unwrap();
+    let table = table.clone();
+    let acked = async move { table.acknowledged(receipt, Ack::All, TIMEOUT).await };
+    tokio::spawn(async move { acked.await.unwrap().by.to_vec() })
+}
+
+/// Checks that each write came as an op. After a broken link, a sync would have brought it.
+fn assert_ops_came(node: &Node, from: &str) {
+    let links = node.status().links;
+    assert_eq!(links.iter().find(|link| link.peer == from).unwrap().ops_in, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_whose_only_thread_is_held_stay_linked_and_are_waited_for() {
+    let events = Events::default();
+    let a = events.node("a", &[]).start().await.unwrap();
+    let (b, thread_of_b) = on_own_runtime(events.node("b", &[&a])).await;
+    let (c, thread_of_c) = on_own_runtime(events.node("c", &[&a])).await;
+    let nodes = [a, b, c];
+    whole(&nodes).await;
+    let tables = tables(&nodes, "t").await;
+    equal(&tables).await;
+    let held = [thread_of_b.freeze().await, thread_of_c.freeze().await];
+    let writers = [write_much(&tables[0], b"a"), write_much(&tables[1], b"b")];
+    tokio::time::sleep(LONG).await;
+    drop(held);
+    let [of_a, of_b] = writers;
+    assert_eq!(of_a.await.unwrap(), ["b", "c"]);
+    assert_eq!(of_b.await.unwrap(), ["a", "c"]);
+    // A node that drew wrong conclusions from its stall would do so in its next rounds.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for (node, from) in [(1, "a"), (2, "a"), (0, "b"), (2, "b")] {
+        assert_ops_came(&nodes[node], from);
+    }
+    events.assert_none_is_down();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn a_node_whose_table_is_locked_stays_linked_and_is_waited_for() {
+    let a = start("a", &[]).await;
+    let b = builder("b").join([a.status().address]).on_current_runtime().start().await.unwrap();
+    let nodes = [a, b];
+    whole(&nodes).await;
+    let tables = tables(&nodes, "t").await;
+    equal(&tables).await;
+    let mut writers = Vec::new();
+    while_held(&tables[1], || {
+        writers.extend([b"1", b"2"].map(|key| write_much(&tables[0], key)));
+        std::thread::sleep(LONG);
+    });
+    for writer in writers {
+        assert_eq!(writer.await.unwrap(), ["b"]);
+    }
+    assert_eq!(nodes[1].status().links[0].ops_in, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_peer_is_waited_for_while_a_large_write_crosses_a_slow_path() {
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let path = Arc::clone(&is_slow);
+    let pass = move |bytes: &mut Vec<u8>| {
+        if bytes.len() > 10_000 && path.load(Ordering::Relaxed) {
+            tokio::task::block_in_place(|| std::thread::sleep(Duration::from_millis(50)));
+        }
+    };
+    let nodes = relayed(|node| node, pass).await;
+    let tables = tables(&nodes, "t").await;
+    equal(&tables).await;
+    let writer = write_much(&tables[0], b"k");
+    tokio::time::sleep(TIMEOUT + Duration::from_secs(2)).await;
+    assert!(!writer.is_finished(), "the path passes 1.3 MB a second at most");
+    is_slow.store(false, Ordering::Relaxed);
+    assert_eq!(writer.await.unwrap(), ["b"]);
+    assert_ops_came(&nodes[1], "a");
+}
