@@ -1,6 +1,5 @@
 //! Maintenance commands of the repository: `cargo xtask COMMAND`.
 
-mod licences;
 mod mutants;
 mod tidy;
 
@@ -12,7 +11,6 @@ const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
   tidy       check sizes, wording, dependencies between crates, and the order of modules
-  licences   check the licence and the source of every dependency against deny.toml
   simulate   run the core through random faults, or replay one seed with its trace
   mutants    break the core's rules one at a time, and check that the simulator notices";
 
@@ -20,7 +18,6 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.first().map(String::as_str) {
         Some("tidy") => tidy::run(),
-        Some("licences") => licences::run(),
         Some("mutants") => mutants::run(&arguments[1..]),
         Some("simulate") => simulate(&arguments[1..]),
         _ => {

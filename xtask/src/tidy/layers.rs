@@ -120,7 +120,8 @@ mod tests {
         messages(&[
             (
                 "lib.rs",
-                "mod a; mod b; mod c; mod d; pub use d::{D as Top, d}; pub mod all { pub use crate::d::*; }",
+                "mod a; mod b; mod c; mod d; pub use d::{D as Top, d}; \
+                 pub mod all { pub use crate::d::*; }",
             ),
             ("a.rs", &format!("pub struct A; {text}")),
             ("b.rs", "use crate::a::A; pub struct B(A, A, A);"),
