@@ -37,8 +37,8 @@ struct Run {
     /// Run much shorter, to show that everything works. The figures mean little.
     #[arg(long)]
     quick: bool,
-    /// Folder for RESULTS.md and the plots.
-    #[arg(long, default_value = "bench")]
+    /// Folder for RESULTS.md.
+    #[arg(long, default_value = "target/bench")]
     out: PathBuf,
 }
 

@@ -2,7 +2,6 @@
 
 use super::Case;
 use crate::pair::{Node, State, until};
-use crate::report::{Panel, Shape};
 use crate::runner::Bench;
 use crate::sample::{Measured, Metric, Sample};
 use crate::stream::{BATCH, TableCopy};
@@ -69,11 +68,6 @@ impl Case for Growth {
             flat("constant at receivers", cpu, AT_RECEIVER, "17 processes", "3 processes"),
             flat("constant at receivers", bytes, AT_RECEIVER, "17 processes", "3 processes"),
         ]
-    }
-
-    fn panels(&self) -> Vec<Panel> {
-        let lines = |metric| Panel { row: "13", metric, shape: Shape::Lines { x: "nodes" } };
-        [Metric::CpuNanosPerOp, Metric::BytesPerOp].map(lines).into()
     }
 
     fn round(&self, bench: &Bench) -> Result<Vec<Sample>> {

@@ -11,7 +11,6 @@ mod replicated;
 mod sizes;
 mod write;
 
-use crate::report::Panel;
 use crate::runner::Bench;
 use crate::sample::Sample;
 use crate::target::Target;
@@ -22,7 +21,7 @@ pub trait Case {
     /// Name of the case on the command line.
     fn name(&self) -> &'static str;
 
-    /// Name of the plot and of the section in the report.
+    /// Name of the section in the report.
     fn group(&self) -> &'static str;
 
     /// Targets of the case.
@@ -35,11 +34,6 @@ pub trait Case {
     /// Returns an error if something cannot be measured or gives a wrong result. The case has then
     /// failed.
     fn round(&self, bench: &Bench) -> Result<Vec<Sample>>;
-
-    /// Panels of the group's plot. By default there are bars for the metric of each target.
-    fn panels(&self) -> Vec<Panel> {
-        Panel::of_targets(&self.targets())
-    }
 }
 
 /// Returns all cases in the order in which they run.

@@ -3,7 +3,6 @@
 use super::Case;
 use super::heal::DIFFERENCES;
 use crate::pair::{Healed, Node, equal, heal, until, until_equal};
-use crate::report::{Panel, Shape};
 use crate::runner::Bench;
 use crate::sample::{Measured, Metric, Sample};
 use crate::target::{Peer, Rule, Target};
@@ -63,11 +62,6 @@ impl Case for Sizes {
                 ..flat("time of a heal for each record", Metric::NanosPerOp, HEAL, 1.0)
             },
         ]
-    }
-
-    fn panels(&self) -> Vec<Panel> {
-        let lines = |metric| Panel { row: "15", metric, shape: Shape::Lines { x: "records" } };
-        [Metric::P50, Metric::Millis, Metric::MegaBytes, Metric::CpuNanosPerOp].map(lines).into()
     }
 
     fn round(&self, bench: &Bench) -> Result<Vec<Sample>> {

@@ -1,56 +1,17 @@
-//! The report: RESULTS.md and one plot for each group.
+//! The report: the tables of RESULTS.md.
 
 mod number;
-mod plot;
 mod table;
 
 use crate::case::Case;
 use crate::runner::{Failure, Outcome};
-use crate::sample::{Metric, Sample};
+use crate::sample::Sample;
 use crate::target::{Judged, Target};
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::Path;
 
 pub use table::verdicts;
-
-/// A panel of a group's plot.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Panel {
-    /// Row whose samples the panel shows.
-    pub row: &'static str,
-    /// Metric that the panel shows.
-    pub metric: Metric,
-    /// Kind of diagram.
-    pub shape: Shape,
-}
-
-/// Kind of diagram of a panel.
-#[derive(Clone, PartialEq, Debug)]
-pub enum Shape {
-    /// A bar for each load and subject.
-    Bars,
-    /// A line for each subject, over the number at the beginning of the load's text. Both axes are
-    /// logarithmic.
-    Lines {
-        /// Name of that number.
-        x: &'static str,
-    },
-}
-
-impl Panel {
-    /// Returns panels of bars for each row and metric that has a target.
-    pub fn of_targets(targets: &[Target]) -> Vec<Panel> {
-        let mut panels: Vec<Panel> = Vec::new();
-        for &Target { row, metric, .. } in targets {
-            let panel = Panel { row, metric, shape: Shape::Bars };
-            if !panels.contains(&panel) {
-                panels.push(panel);
-            }
-        }
-        panels
-    }
-}
 
 /// All results, compared with the targets.
 pub struct Report {
@@ -64,7 +25,6 @@ pub struct Report {
 /// The cases of a group.
 struct Group {
     name: &'static str,
-    panels: Vec<Panel>,
     rows: Vec<&'static str>,
     targets: Vec<(Target, Judged)>,
 }
@@ -82,12 +42,10 @@ impl Report {
             let name = case.group();
             // The groups keep the order in which their first cases run.
             let at = groups.iter().position(|group| group.name == name).unwrap_or_else(|| {
-                groups.push(Group { name, panels: vec![], rows: vec![], targets: vec![] });
+                groups.push(Group { name, rows: vec![], targets: vec![] });
                 groups.len() - 1
             });
             let group = &mut groups[at];
-            // Cases of one group share a plot.
-            group.panels.extend(case.panels());
             let failed = outcome.failures.iter().any(|failure| failure.case == case.name());
             for target in case.targets() {
                 let mut judged = target.judge(&outcome.samples);
@@ -95,9 +53,7 @@ impl Report {
                 judged.met &= !failed;
                 group.targets.push((target, judged));
             }
-            let rows = group.targets.iter().map(|(target, _)| target.row);
-            // Panels may show rows that have no target.
-            for row in rows.chain(group.panels.iter().map(|panel| panel.row)) {
+            for row in group.targets.iter().map(|(target, _)| target.row) {
                 if !group.rows.contains(&row) {
                     group.rows.push(row);
                 }
@@ -118,27 +74,18 @@ impl Report {
     }
 }
 
-/// Writes RESULTS.md and the plots to `folder`.
+/// Writes RESULTS.md to `folder`.
 pub fn write(report: &Report, folder: &Path) -> Result<()> {
-    let plots = folder.join("plots");
-    fs::create_dir_all(&plots).with_context(|| format!("making {}", plots.display()))?;
-    for group in &report.groups {
-        if let Some(svg) = plot::draw(group.name, &group.panels, &report.samples) {
-            put(&plots.join(format!("{}.svg", group.name)), &svg)?;
-        }
-    }
-    put(&folder.join("RESULTS.md"), &table::document(report))
-}
-
-fn put(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, text).with_context(|| format!("writing {}", path.display()))
+    fs::create_dir_all(folder).with_context(|| format!("making {}", folder.display()))?;
+    let path = folder.join("RESULTS.md");
+    fs::write(&path, table::document(report)).with_context(|| format!("writing {}", path.display()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::runner::Bench;
-    use crate::sample::Measured;
+    use crate::sample::{Measured, Metric};
     use crate::target::{Peer, Rule};
 
     struct Fixed;
@@ -187,7 +134,6 @@ mod tests {
                     | 18.00 | ≥ 10 × | met |";
         assert!(text.contains(line), "{text}");
         assert!(text.contains("| on one node | Mnesia | 50,000 |"), "{text}");
-        assert!(text.contains("![write](plots/write.svg)"), "{text}");
     }
 
     #[test]
@@ -200,11 +146,10 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_written_with_its_plots() {
+    fn a_report_is_written_to_a_new_folder() {
         let folder = std::env::temp_dir().join(format!("tombolo-report-{}", std::process::id()));
         write(&report(vec![]), &folder).unwrap();
         assert!(folder.join("RESULTS.md").exists());
-        assert!(folder.join("plots/write.svg").exists());
         fs::remove_dir_all(folder).unwrap();
     }
 }

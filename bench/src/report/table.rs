@@ -13,7 +13,7 @@ pub fn document(report: &Report) -> String {
     let rounds = report.rounds;
     let _ = writeln!(
         text,
-        "Written by `bench/run`; how to read it is in [README.md](README.md). Numbers are medians \
+        "Written by `bench/run`; how to read it is in bench/README.md. Numbers are medians \
          of {rounds} rounds,\nleast and greatest in brackets. Everything runs on one machine and \
          shares its processors: compare\nratios, and only within one run.\n"
     );
@@ -32,9 +32,6 @@ pub fn document(report: &Report) -> String {
     }
     for group in &report.groups {
         let _ = write!(text, "\n## {}\n", group.name);
-        if !group.panels.is_empty() {
-            let _ = write!(text, "\n![{0}](plots/{0}.svg)\n", group.name);
-        }
         for row in &group.rows {
             text.push_str(&numbers(row, &report.samples));
         }
