@@ -1,16 +1,11 @@
 //! Batches from the reader's side: invisible before the commit, and complete afterwards.
 
-#[allow(dead_code, reason = "other tests use the rest")]
-use crate::common::{NOW, Writer, beside};
+use crate::common::{NOW, Writer, beside, read};
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::Store;
 use tombolo_store::{Order, Reader};
 
 const KEYS: [&[u8]; 5] = [b"a", b"b", b"c", b"a key that is too long to lie in the entry", b"z"];
-
-fn read(reader: &Reader, key: &[u8]) -> Option<Vec<u8>> {
-    reader.read(key, || NOW, |entry| entry.and_then(|entry| entry.value.map(<[u8]>::to_vec)))
-}
 
 fn number(reader: &Reader, key: &[u8]) -> u64 {
     let value = read(reader, key).unwrap_or_else(|| panic!("{key:?} was there throughout"));

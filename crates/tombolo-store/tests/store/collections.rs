@@ -1,6 +1,5 @@
 //! Collections as readers see them, while they are small, while they grow, and in batches.
 
-#[allow(dead_code, reason = "other tests use the rest")]
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
 use tombolo_core::{CollectionType, PartKey, Store};

@@ -1,6 +1,5 @@
 //! Reads of an ordered table in the order of its keys, alone and beside a writer.
 
-#[allow(dead_code, reason = "other tests use the rest")]
 use crate::common::{NOW, Writer, beside, beside_a_writer, staying};
 use proptest::collection::vec;
 use proptest::prelude::*;

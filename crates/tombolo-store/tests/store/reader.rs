@@ -1,15 +1,10 @@
 //! The guarantees of the reading end, alone and beside a writer.
 
-#[allow(dead_code, reason = "other tests use the rest")]
-use crate::common::{NOW, Writer, beside_a_writer, staying};
+use crate::common::{NOW, Writer, beside_a_writer, read, staying};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
 use tombolo_store::{Kept, Order, Reader, Records};
-
-fn read(reader: &Reader, key: &[u8]) -> Option<Vec<u8>> {
-    reader.read(key, || NOW, |entry| entry.and_then(|entry| entry.value.map(<[u8]>::to_vec)))
-}
 
 /// Scans the whole table. Returns how often each key was passed.
 fn scan_all(reader: &Reader, at_least: usize) -> BTreeMap<Vec<u8>, usize> {

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use tombolo::raw::{Change, RawTable};
 use tombolo::status::Verdict;
-use tombolo::{Declaration, Node, NodeBuilder};
+use tombolo::{Ack, Declaration, Node, NodeBuilder, Receipt};
 
 pub fn builder(name: &str) -> NodeBuilder {
     Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap())
@@ -27,11 +27,7 @@ pub async fn cluster(count: usize) -> (Vec<Node>, Vec<RawTable>) {
 }
 
 pub async fn tables(nodes: &[Node], name: &str) -> Vec<RawTable> {
-    let mut tables = Vec::new();
-    for node in nodes {
-        tables.push(node.create_table(name, Declaration::default()).await.unwrap());
-    }
-    tables
+    declare(nodes, name, &Declaration::default()).await
 }
 
 pub async fn whole(nodes: &[Node]) {
@@ -107,4 +103,23 @@ pub fn while_held(table: &RawTable, during: impl FnOnce()) {
     during();
     release.send(()).unwrap();
     holder.join().unwrap().unwrap();
+}
+
+pub fn declared(policy: &str) -> Declaration {
+    Declaration { policy: policy.parse().unwrap(), ..Declaration::default() }
+}
+
+pub async fn declare(nodes: &[Node], name: &str, declaration: &Declaration) -> Vec<RawTable> {
+    let mut tables = Vec::new();
+    for node in nodes {
+        tables.push(node.create_table(name, declaration.clone()).await.unwrap());
+    }
+    tables
+}
+
+/// Writes a record, and waits until every linked node has it.
+pub async fn write(table: &RawTable, key: &[u8], new: &[u8]) -> Receipt {
+    let receipt = table.put(key, new, None).unwrap();
+    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    receipt
 }

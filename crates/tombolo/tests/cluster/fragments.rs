@@ -1,7 +1,8 @@
 //! Tables with several fragments, which users see as one table.
 
 use crate::common::{
-    PATIENCE, cluster, content, cut_apart, equal, heal_all, start, until, value, whole,
+    PATIENCE, cluster, content, cut_apart, declare, equal, heal_all, start, until, value, whole,
+    write,
 };
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -15,20 +16,6 @@ use tombolo::{Ack, CreateError, Declaration, Kind, Merge, Node, OwnerDown, Polic
 /// Returns a declaration with four fragments.
 fn four(kind: Kind) -> Declaration {
     Declaration { kind, fragments: 4, ..Declaration::default() }
-}
-
-async fn declare(nodes: &[Node], declaration: &Declaration) -> Vec<RawTable> {
-    let mut tables = Vec::new();
-    for node in nodes {
-        tables.push(node.create_table("x", declaration.clone()).await.unwrap());
-    }
-    tables
-}
-
-async fn write(table: &RawTable, key: &[u8], new: &[u8]) -> Receipt {
-    let receipt = table.put(key, new, None).unwrap();
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
-    receipt
 }
 
 fn status(node: &Node) -> TableStatus {
@@ -78,7 +65,7 @@ fn scanned(table: &RawTable, at_least: usize, mut between: impl FnMut()) -> Vec<
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_of_all_nodes_make_one_table() {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, &four(Kind::Set)).await;
+    let tables = declare(&nodes, "x", &four(Kind::Set)).await;
     let mut writers = Vec::new();
     for (number, table) in tables.iter().enumerate() {
         for thread in 0..2 {
@@ -121,7 +108,7 @@ async fn writers_of_all_nodes_make_one_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scan_shows_each_key_exactly_once_while_others_come() {
     let (nodes, _) = cluster(1).await;
-    let table = declare(&nodes, &four(Kind::Set)).await.remove(0);
+    let table = declare(&nodes, "x", &four(Kind::Set)).await.remove(0);
     let stays = BTreeSet::from_iter(keys(2_000));
     fill(&table, &Vec::from_iter(stays.clone()), b"v");
     for at_least in [1, 7, 500, 9_999] {
@@ -140,7 +127,7 @@ async fn a_scan_shows_each_key_exactly_once_while_others_come() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ordered_set_is_read_in_the_order_of_its_keys() {
     let (nodes, _) = cluster(2).await;
-    let tables = declare(&nodes, &four(Kind::OrderedSet)).await;
+    let tables = declare(&nodes, "x", &four(Kind::OrderedSet)).await;
     let all = keys(1_000);
     fill(&tables[0], &all, b"v");
     equal(&tables).await;
@@ -177,7 +164,7 @@ async fn an_ordered_set_is_read_in_the_order_of_its_keys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_objects_of_a_key_of_a_bag_are_found() {
     let (nodes, _) = cluster(2).await;
-    let tables = declare(&nodes, &four(Kind::Bag)).await;
+    let tables = declare(&nodes, "x", &four(Kind::Bag)).await;
     for key in keys(20) {
         for object in [&b"b"[..], b"a", b"c\0"] {
             tables[0].add(&key, object, None).unwrap();
@@ -200,7 +187,7 @@ async fn all_objects_of_a_key_of_a_bag_are_found() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number() {
     let (nodes, _) = cluster(2).await;
-    let tables = declare(&nodes, &four(Kind::Set)).await;
+    let tables = declare(&nodes, "x", &four(Kind::Set)).await;
     fill(&tables[0], &keys(50), b"v");
     let fewer = Declaration { fragments: 2, ..four(Kind::Set) };
     let refused = nodes[0].admin().alter("x", fewer.clone()).unwrap_err();
@@ -233,7 +220,7 @@ async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number()
 #[tokio::test(flavor = "multi_thread")]
 async fn another_number_of_fragments_is_another_table() {
     let (nodes, _) = cluster(2).await;
-    declare(&nodes[..1], &four(Kind::Set)).await;
+    declare(&nodes[..1], "x", &four(Kind::Set)).await;
     until("it is on the other node", || nodes[1].raw_table("x").is_some()).await;
     let other = Declaration { fragments: 2, ..four(Kind::Set) };
     let refused = nodes[1].create_table("x", other).await.map(drop).unwrap_err();
@@ -273,7 +260,7 @@ async fn tables_with_different_fragment_counts_stay_apart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_fragments_converge_after_a_split() {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, &four(Kind::Set)).await;
+    let tables = declare(&nodes, "x", &four(Kind::Set)).await;
     fill(&tables[0], &keys(300), b"before");
     equal(&tables).await;
     cut_apart(&nodes[..1], &nodes[1..]);
@@ -297,7 +284,7 @@ async fn all_fragments_converge_after_a_split() {
 async fn a_table_that_holds_is_kept_apart_and_joined_as_one() {
     let (nodes, _) = cluster(3).await;
     let declaration = Declaration { policy: Policy::Newest, merge: Merge::Hold, ..four(Kind::Set) };
-    let tables = declare(&nodes, &declaration).await;
+    let tables = declare(&nodes, "x", &declaration).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     let mine = write(&tables[0], b"key:00001", b"n1").await;
@@ -326,7 +313,7 @@ async fn records_of_a_node_that_is_down_are_hidden_in_all_fragments() {
         owner_down: OwnerDown::Hide,
         ..four(Kind::OrderedSet)
     };
-    let tables = declare(&nodes, &hides).await;
+    let tables = declare(&nodes, "x", &hides).await;
     fill(&tables[1], &keys(40), b"v");
     equal(&tables).await;
     nodes.pop().unwrap().leave().await;
@@ -363,7 +350,7 @@ fn receipts_compare_within_a_fragment() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let (nodes, _) = cluster(1).await;
-        let table = declare(&nodes, &four(Kind::Set)).await.remove(0);
+        let table = declare(&nodes, "x", &four(Kind::Set)).await.remove(0);
         let all = keys(50);
         let receipts = all.iter().map(|key| table.put(key, b"v", None).unwrap());
         let receipts: Vec<Receipt> = receipts.collect();

@@ -1,30 +1,14 @@
 //! Results of each policy after a network split.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, value, whole,
+    PATIENCE, builder, cluster, cut_apart, declare, declared, equal, heal_all, start, until, value,
+    whole, write,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use tombolo::conflict::{Choice, Outcome, Resolution, Sibling};
 use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Kind, Node, NodeEvent, OwnerDown, Policy};
-
-fn declared(policy: &str) -> Declaration {
-    Declaration { policy: policy.parse().unwrap(), ..Declaration::default() }
-}
-
-async fn declare(nodes: &[Node], name: &str, declaration: &Declaration) -> Vec<RawTable> {
-    let mut tables = Vec::new();
-    for node in nodes {
-        tables.push(node.create_table(name, declaration.clone()).await.unwrap());
-    }
-    tables
-}
-
-async fn write(table: &RawTable, key: &[u8], new: &[u8]) {
-    let receipt = table.put(key, new, None).unwrap();
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
-}
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
 async fn split(declaration: &Declaration) -> (Vec<Node>, Vec<RawTable>) {

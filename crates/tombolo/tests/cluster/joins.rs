@@ -1,14 +1,8 @@
 use crate::common::{
-    PATIENCE, cluster, cut_apart, equal, heal_all, start, tables, until, value, whole,
+    PATIENCE, cluster, cut_apart, equal, heal_all, start, tables, until, value, whole, write,
 };
 use std::time::Duration;
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Kind};
-
-async fn write(table: &RawTable, key: &[u8], new: &[u8]) {
-    let receipt = table.put(key, new, None).unwrap();
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {

@@ -1,12 +1,14 @@
 //! Watching tables.
 
-use crate::common::{builder, cluster, content, cut_apart, equal, heal_all, start, until, whole};
+use crate::common::{
+    builder, cluster, content, cut_apart, declare, equal, heal_all, start, until, whole,
+};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo::raw::{Filter, RawTable, Watch, cluster_time};
-use tombolo::{Cursor, Declaration, Kind, Node, OwnerDown, Range, RangeError, WatchEvent};
+use tombolo::{Cursor, Declaration, Kind, OwnerDown, Range, RangeError, WatchEvent};
 
 /// Builds a copy of a table from the events of a watch.
 struct Follower {
@@ -77,14 +79,6 @@ fn insert(key: &str, value: &str) -> WatchEvent {
     WatchEvent::Insert { key: bytes(key), value: bytes(value), expires: None }
 }
 
-async fn declare(nodes: &[Node], declaration: &Declaration) -> Vec<RawTable> {
-    let mut tables = Vec::new();
-    for node in nodes {
-        tables.push(node.create_table("x", declaration.clone()).await.unwrap());
-    }
-    tables
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_sees_the_writes_of_other_nodes() {
     let (_nodes, tables) = cluster(2).await;
@@ -147,7 +141,7 @@ async fn each_write_gives_a_key_another_version_on_all_nodes() {
 async fn a_conflict_and_its_outcome_are_told() {
     let (nodes, _) = cluster(2).await;
     let policy = "merge_only".parse().unwrap();
-    let tables = declare(&nodes, &Declaration { policy, ..Declaration::default() }).await;
+    let tables = declare(&nodes, "x", &Declaration { policy, ..Declaration::default() }).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     tables[0].put(b"k", b"one", None).unwrap();
@@ -174,7 +168,7 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
     let policy = "newest".parse().unwrap();
     let owner_down = OwnerDown::Hide;
     let declaration = Declaration { policy, owner_down, ..Declaration::default() };
-    let tables = declare(&nodes, &declaration).await;
+    let tables = declare(&nodes, "x", &declaration).await;
     tables[0].put(b"mine", b"1", None).unwrap();
     tables[1].put(b"theirs", b"2", None).unwrap();
     equal(&tables).await;
@@ -200,7 +194,7 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
 async fn a_filter_passes_only_matching_keys() {
     for kind in [Kind::Set, Kind::OrderedSet] {
         let (nodes, _) = cluster(1).await;
-        let tables = declare(&nodes, &Declaration { kind, ..Declaration::default() }).await;
+        let tables = declare(&nodes, "x", &Declaration { kind, ..Declaration::default() }).await;
         let prefix = || Filter::Prefix(b"room/1/".to_vec());
         let from = Bound::Included(b"room/1/b".to_vec());
         let to = Bound::Included(b"z".to_vec());
@@ -236,7 +230,7 @@ async fn a_bag_tells_of_its_objects() {
     let (nodes, _) = cluster(1).await;
     let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
     let bag = Declaration { policy: "newest".parse().unwrap(), ..bag };
-    let tables = declare(&nodes, &bag).await;
+    let tables = declare(&nodes, "x", &bag).await;
     tables[0].add(b"k", b"one", None).unwrap();
     let mut here = Follower::new(tables[0].watch(Filter::Key(b"k".to_vec())));
     assert_eq!(here.next().await, insert("k", "one"));

@@ -108,3 +108,7 @@ impl Drop for EndOnDrop<'_> {
         self.0.store(true, Ordering::Relaxed);
     }
 }
+
+pub fn read(reader: &Reader, key: &[u8]) -> Option<Vec<u8>> {
+    reader.read(key, || NOW, |entry| entry.and_then(|entry| entry.value.map(<[u8]>::to_vec)))
+}

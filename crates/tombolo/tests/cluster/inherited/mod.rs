@@ -19,23 +19,11 @@ mod returns;
 mod strategies;
 mod waiting;
 
-use crate::common::{PATIENCE, cut_apart, equal, heal_all, until, value, whole};
+use crate::common::{PATIENCE, cut_apart, declare, declared, equal, heal_all, until, value, whole};
 use std::time::Duration;
 use tombolo::conflict::Sibling;
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Node};
-
-fn declared(policy: &str) -> Declaration {
-    Declaration { policy: policy.parse().unwrap(), ..Declaration::default() }
-}
-
-async fn declare(nodes: &[Node], name: &str, declaration: &Declaration) -> Vec<RawTable> {
-    let mut tables = Vec::new();
-    for node in nodes {
-        tables.push(node.create_table(name, declaration.clone()).await.unwrap());
-    }
-    tables
-}
+use tombolo::{Ack, Node};
 
 async fn write(table: &RawTable, key: &str, new: &str) {
     let receipt = table.put(key.as_bytes(), new.as_bytes(), None).unwrap();
