@@ -206,6 +206,9 @@ pub enum Refused {
     /// The procedure ran several times, and each time other writers changed a key that it had read.
     #[error("other writers changed the same keys at every attempt; try again")]
     Contended,
+    /// A key that the request depends on has changed.
+    #[error("a key that the request depends on has changed")]
+    Changed,
     /// The leader has no memory for a longer value.
     #[error("the memory of the leader is full; delete records, or give every node more memory")]
     Memory,

@@ -6,6 +6,9 @@ use crate::time::{Millis, Stamp};
 use alloc::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+/// Largest size of a record's key and value together, in bytes.
+pub const MAX_RECORD: usize = 64 << 20;
+
 /// Properties of a write that travel with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Mark {

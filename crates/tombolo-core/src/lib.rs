@@ -19,7 +19,6 @@ extern crate alloc;
 mod atomic;
 mod batches;
 mod clock;
-mod collection;
 mod conflict;
 mod content;
 mod declaration;
@@ -44,15 +43,12 @@ mod time;
 mod word;
 
 pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
-pub use collection::{
-    CollectionType, Lifetime, Merged, PartKey, Place, RESERVED, Role, SUM_NAME, Sum, Total,
-};
 pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
 pub use declaration::{
     Arguments, Consistency, Declaration, DeclarationError, Epochs, Evict, Kind, Merge, OwnerDown,
     Past, Policy, PolicyFacts, Versioned,
 };
-pub use entry::{Change, Entry, EntryRef, Mark, Original, Rank, fingerprint_of};
+pub use entry::{Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, fingerprint_of};
 pub use error::{AlterError, DeclarationMismatch, DeclareError, DropError};
 pub use feed::{ChangeKind, KeyChange, TooOld};
 pub use fragment::{fragment_of, full_name, is_full_name, is_table_name};

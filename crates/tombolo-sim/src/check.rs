@@ -13,7 +13,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use tombolo_core::{BTreeStore, Entry, Millis};
-use tombolo_store::time::moment;
+use tombolo_data::time::moment;
 use tombolo_store::{Resolution, Resolver, Sibling};
 
 /// A value as the law checks and the simulator pass it to the conflict function.

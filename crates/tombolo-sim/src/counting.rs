@@ -5,9 +5,8 @@ use crate::process::WantedWrite;
 use crate::sight::Sight;
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{
-    CollectionType, Kind, Merge, OwnerDown, PartKey, Policy, Role, Store, Sum, TableId, Total,
-};
+use tombolo_core::{Kind, Merge, OwnerDown, Policy, Store, TableId};
+use tombolo_data::encoding::{CollectionType, PartKey, Role, Sum, Total};
 
 /// The keys of the counters.
 pub(crate) const NUMBERS: [&[u8]; 2] = [b"x", b"y"];

@@ -1,7 +1,8 @@
 //! Simulated policies, called the way a driver calls them (rule 8).
 
 use std::rc::Rc;
-use tombolo_core::{Entry, Merged, PartKey, Policy};
+use tombolo_core::{Entry, Policy};
+use tombolo_data::encoding::{Merged, PartKey};
 
 /// Decision of a policy about siblings with different values.
 #[derive(Clone, PartialEq, Eq, Debug)]

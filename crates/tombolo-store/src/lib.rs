@@ -25,13 +25,13 @@ mod reader;
 mod record;
 mod records;
 mod resolver;
+mod source;
 mod store;
 mod sync;
-pub mod time;
 mod view;
 mod walk;
 
-pub use collections::{Collection, Collections, Member, Members};
+pub use collections::{Collection, Collections, Members};
 pub use heap::{
     Compaction, CountedSystem, allocated_elsewhere, allocated_records, give_back, note_growth,
 };

@@ -12,10 +12,9 @@
 
 use crate::record::Record;
 use std::iter;
-use tombolo_core::CollectionType::{self, Hash, List, Set, SortedSet};
-use tombolo_core::{
-    Dot, EntryRef, Incarnation, Lifetime, Mark, Millis, Original, PartKey, Role, Stamp,
-};
+use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
+use tombolo_data::encoding::CollectionType::{self, Hash, List, Set, SortedSet};
+use tombolo_data::encoding::{Lifetime, PartKey, Role};
 
 /// Size limit of a page in bytes. Larger collections have a record for each member.
 const MOST: usize = 2048;

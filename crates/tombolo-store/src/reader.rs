@@ -12,7 +12,8 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{EntryRef, Incarnation, Millis, PartKey, Sum};
+use tombolo_core::{EntryRef, Incarnation, Millis};
+use tombolo_data::encoding::{PartKey, Sum};
 
 /// Number of keys of a range that are looked up in parallel.
 const BATCH: usize = 8;
@@ -171,6 +172,24 @@ impl Reader {
         commits.is_multiple_of(2).then_some(commits / 2)
     }
 
+    /// Returns a number that grows after each change of a record. Reads between two equal numbers,
+    /// and two equal [`Reader::batches`], have seen the table as it was at one moment.
+    pub fn changes(&self) -> u64 {
+        fence(Acquire);
+        self.records.changes.load(Acquire)
+    }
+
+    /// Number of keys that hold a value and belong to no collection.
+    pub(crate) fn strings(&self) -> usize {
+        self.records.strings.load(Relaxed)
+    }
+
+    /// True if reads note which records they use.
+    #[inline]
+    pub(crate) fn notes_use(&self) -> bool {
+        self.records.notes_use.load(Relaxed)
+    }
+
     /// Turns the tracking of record accesses on or off, for [`Reader::review`].
     pub fn set_notes_use(&self, notes: bool) {
         self.records.notes_use.store(notes, Relaxed);
@@ -310,6 +329,30 @@ impl Reader {
             enough || unseen >= UNSEEN
         });
         if next == 0 { 0 } else { next << 1 | 1 }
+    }
+
+    /// Continues a scan of the visible records that belong to no collection. Passes the keys of about
+    /// `count` of them to `see`, and returns the next cursor, 0 at the end.
+    pub(crate) fn scan_strings(
+        &self,
+        cursor: u64,
+        count: usize,
+        now: Millis,
+        mut see: impl FnMut(&[u8]),
+    ) -> u64 {
+        let look = self.records.lens.look(|| now);
+        let mut seen = 0;
+        let mut unseen = 0;
+        walk::scan(&self.records.map, cursor, |record| {
+            let key = record.key();
+            if PartKey::parse(key).is_none() && look.show(key, Some(record), |it| it.is_some()) {
+                see(key);
+                seen += 1;
+            } else {
+                unseen += 1;
+            }
+            seen >= count || unseen >= UNSEEN
+        })
     }
 
     /// A visible key, selected by `dice`. For a random key, pass a random number. Members of small

@@ -22,6 +22,10 @@ pub struct Records {
     pub(crate) lens: Lens,
     /// Number of bytes of all values, with their keys. Only the writer changes it.
     pub(crate) bytes: AtomicUsize,
+    /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
+    pub(crate) strings: AtomicUsize,
+    /// Number of changes of a record or a page. Only the writer changes it.
+    pub(crate) changes: AtomicU64,
     /// Sequence lock of batches: increased before and after each becomes visible.
     pub(crate) commits: AtomicU64,
     /// True if reads note which records they use.

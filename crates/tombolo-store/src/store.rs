@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use tombolo_core::{Dot, EntryRef, Incarnation, PartKey, RESERVED, Store};
+use tombolo_core::{Dot, EntryRef, Incarnation, Store};
+use tombolo_data::Arrivals;
+use tombolo_data::encoding::{PartKey, RESERVED};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 40,000 pointers.
@@ -58,6 +60,8 @@ impl Records {
         let index = (order == Order::Ordered).then(Index::default);
         let records = Arc::new(Records {
             commits: 0.into(),
+            strings: 0.into(),
+            changes: 0.into(),
             map,
             collections: Collections::new(Arc::clone(&pages)),
             pages,
@@ -72,6 +76,7 @@ impl Records {
             pages: pages_writer,
             removed: 0,
             batch: None,
+            arrivals: Arrivals::default(),
         };
         (store, Reader::new(records))
     }
@@ -86,6 +91,7 @@ pub struct ConcurrentStore {
     /// Number of bytes of records that were removed and are perhaps not freed yet.
     removed: usize,
     batch: Option<Batch>,
+    arrivals: Arrivals,
 }
 
 /// The changes of a batch that is not committed: the future content of each key. The maps change
@@ -97,6 +103,12 @@ impl ConcurrentStore {
     /// Number of bytes of all values, as [`Reader::bytes`] returns it.
     pub fn bytes(&self) -> usize {
         self.records.bytes.load(Ordering::Relaxed)
+    }
+
+    /// The arrivals under watched keys.
+    #[inline]
+    pub fn arrivals(&mut self) -> &mut Arrivals {
+        &mut self.arrivals
     }
 
     /// Does one step of a compaction, starting at `from` (0 at first): moves records to the pages
@@ -134,9 +146,7 @@ impl ConcurrentStore {
     ) -> bool {
         let index = self.records.index.as_ref();
         let is_part = key.starts_with(&RESERVED);
-        let is_counted = index.is_some() || is_part;
-        let is_listed =
-            |record: Option<&Record>| is_counted && record.is_some_and(Record::has_value);
+        let is_listed = |record: Option<&Record>| record.is_some_and(Record::has_value);
         let place = self.writer.place(key);
         let old = place.get();
         let new = change(old.as_deref());
@@ -151,6 +161,9 @@ impl ConcurrentStore {
         }
         if is_part {
             self.records.collections.count_record(was, is);
+        } else if was != is {
+            let strings = self.records.strings.load(Ordering::Relaxed) + usize::from(is);
+            self.records.strings.store(strings - usize::from(was), Ordering::Relaxed);
         }
         match index {
             Some(index) if is && !was => index.insert(key),
@@ -192,6 +205,8 @@ impl ConcurrentStore {
     fn count_bytes(&mut self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
+        let changes = self.records.changes.load(Ordering::Relaxed);
+        self.records.changes.store(changes + 1, Ordering::Release);
         self.removed += before;
         if self.removed >= REMOVED {
             self.removed = 0;
@@ -298,6 +313,9 @@ impl Store for ConcurrentStore {
     }
 
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
+        if let Some(value) = new.and_then(|entry| entry.value) {
+            self.arrivals.note(key, value);
+        }
         if let Some(mut batch) = self.batch.take() {
             let held = batch.remove(key).unwrap_or_else(|| self.held(key));
             batch.insert(key.into(), Record::replaced(key, held.as_ref(), gone, new));

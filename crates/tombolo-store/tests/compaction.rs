@@ -9,7 +9,7 @@ mod common;
 
 use common::{NOW, Writer};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use tombolo_core::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{Order, Reader, allocated_records, give_back};
 
 const RECORDS: usize = 150_000;

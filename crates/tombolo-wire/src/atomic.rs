@@ -52,6 +52,7 @@ const UNCERTAIN: u8 = 9;
 const NO_PROCEDURE: u8 = 10;
 const PANICKED: u8 = 11;
 const CONTENDED: u8 = 12;
+const CHANGED: u8 = 31;
 const MEMORY: u8 = 13;
 
 /// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
@@ -284,6 +285,7 @@ fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
         Refused::NoProcedure => out.push(NO_PROCEDURE),
         Refused::Panicked => out.push(PANICKED),
         Refused::Contended => out.push(CONTENDED),
+        Refused::Changed => out.push(CHANGED),
         _ => unreachable!("clippy refuses a reason without an arm"),
     }
 }
@@ -308,6 +310,7 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
         NO_PROCEDURE => refused(Refused::NoProcedure),
         PANICKED => refused(Refused::Panicked),
         CONTENDED => refused(Refused::Contended),
+        CHANGED => refused(Refused::Changed),
         AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.error("answer", Problem::Unknown(other.into()))),

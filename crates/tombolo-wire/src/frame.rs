@@ -1,7 +1,6 @@
 //! Splitting a stream of bytes into frames.
 
-/// Largest record (key and value together) in an op or a chunk.
-pub const MAX_RECORD: usize = 64 << 20;
+pub use tombolo_core::MAX_RECORD;
 
 /// Largest frame that states its length: the largest record with its metadata. A longer frame, such
 /// as a large batch, ends with its packet.

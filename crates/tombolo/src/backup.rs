@@ -18,8 +18,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Change as CoreChange, Declaration, EntryRef, Epochs, Kind, Lifetime, Message};
-use tombolo_core::{Millis, PartKey, Role};
+use tombolo_core::Millis;
+use tombolo_core::{Change as CoreChange, Declaration, EntryRef, Epochs, Kind, Message};
+use tombolo_data::encoding::Lifetime;
+use tombolo_data::encoding::{PartKey, Role};
 use tombolo_wire::MAX_RECORD;
 
 /// Tags that precede a table and a record.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tombolo_core::{ClusterClock, Millis};
 
-pub(crate) use tombolo_store::time::{after_epoch, millis_at, moment};
+pub(crate) use tombolo_data::time::{after_epoch, millis_at, moment};
 
 /// Offset of cluster time from the monotonic clock, in milliseconds. All nodes of a process share
 /// it, because they share the machine's clock.

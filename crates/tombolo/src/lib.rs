@@ -89,8 +89,8 @@ pub mod raw {
     pub use crate::table::{Change, RawTable, Value, Version};
     pub use crate::topics::glob;
     pub use crate::watch::{CursorError, Filter, Watch};
-    pub use tombolo_core::{
-        CollectionType, Expect, INTEGER, PartKey, Place, RESERVED, Role, Sum, Total,
-    };
-    pub use tombolo_store::{Collection, Collections, Member, Members};
+    pub use tombolo_core::{Expect, INTEGER};
+    pub use tombolo_data::Member;
+    pub use tombolo_data::encoding::{CollectionType, PartKey, Place, RESERVED, Role, Sum, Total};
+    pub use tombolo_store::{Collection, Collections, Members};
 }

@@ -2,6 +2,7 @@
 
 use super::Table;
 use crate::atomic::{Decision, Done, KeyOperation, Reply, Request, RequestId, Room};
+use crate::clock::Dot;
 use crate::entry::{Change, EntryRef};
 use crate::lease::{Committed, Served};
 use crate::replica::Written;
@@ -35,6 +36,12 @@ impl<S: Store> Table<S> {
             return Some(Served::Reply(Reply::Again));
         }
         self.lease.early_result(id, &self.content, &self.peers)
+    }
+
+    /// Remembers that the batch which begins with the write `first` has executed `request`, with this
+    /// answer. The op of that write must carry the request.
+    pub fn note_executed(&mut self, first: Dot, request: &Request, answer: Arc<[u8]>) {
+        self.content.executed_by(first, (request.id, request.floor), Some(answer));
     }
 
     /// Executes a request for the change of one key, if this node leads. `shown` is the entry that

@@ -17,6 +17,11 @@ impl<S: Store> Table<S> {
         self.content.replica().me()
     }
 
+    /// The limits of the table's work and memory.
+    pub fn limits(&self) -> super::Limits {
+        self.limits
+    }
+
     /// The store that holds the records.
     pub fn store(&self) -> &S {
         self.content.replica().store()

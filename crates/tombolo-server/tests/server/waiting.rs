@@ -48,7 +48,9 @@ fn a_pop_does_not_go_to_a_client_that_left_with_a_command_behind_it() {
         let mut producer = server.connect();
         let mut worker = server.connect();
         worker.send("brpop jobs 0\r\n");
-        crate::support::until("it waits", || producer.info("clients").contains("blocked_clients:1"));
+        crate::support::until("it waits", || {
+            producer.info("clients").contains("blocked_clients:1")
+        });
         worker.send("quit\r\n");
         producer.ask("ping", "+PONG|");
         drop(worker);

@@ -6,7 +6,8 @@ use crate::counting::{NUMBERS, is_sum_of};
 use crate::oracle::{Cause, Log, Op};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Dot, Store, Sum};
+use tombolo_core::{Dot, Store};
+use tombolo_data::encoding::Sum;
 
 pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     let Some(table) = world.counting_table() else { return Ok(()) };

@@ -4,12 +4,12 @@ use super::member::Members;
 use super::spread::Spread;
 use crate::page::Page;
 use crate::record::Record;
-use crate::time::moment;
 use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
-use tombolo_core::{CollectionType, Dot, EntryRef, Lifetime, Millis, PartKey, Sum};
-use xxhash_rust::xxh3::xxh3_64;
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Sum};
+use tombolo_data::time::moment;
 
 /// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
 /// header.
@@ -211,14 +211,9 @@ impl Collection {
     /// A hash that changes with each write to the members, and is equal on nodes with the same
     /// writes.
     pub fn fingerprint(&self) -> u64 {
-        let mark = |(part, entry): (PartKey<'_>, EntryRef<'_>)| {
-            let Dot { origin, seq } = entry.dot;
-            // A sum that is joined from siblings has the dot of the newest one only.
-            let sum = entry.value.filter(|_| part.role.is_sum()).map_or(0, xxh3_64);
-            xxh3_64([origin.0, seq, sum].map(u64::to_be_bytes).as_flattened())
-        };
-        let lifetime = self.lifetime().map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()));
-        self.entries().map(mark).fold(lifetime, |all, one| all ^ one)
+        let spread = self.spread().map(Spread::shown);
+        let types = spread.unwrap_or(self.members().map(std::slice::from_ref).unwrap_or_default());
+        types.iter().map(Members::fingerprint).fold(0, u64::wrapping_add)
     }
 
     /// The keys of the records that readers do not see any more: members of earlier collections

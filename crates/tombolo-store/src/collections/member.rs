@@ -1,62 +1,18 @@
 //! Members of a collection in their order.
 
 use super::ranked::{Item, Ranked};
-use super::summed::{Summed, add, member_of, total_of, value};
+use super::summed::{Summed, member_of, name_of, total_of};
 use crate::map::UNWALKED_BITS;
 use crate::page::Page;
 use crate::record::Record;
-use crate::time::moment;
 use std::fmt;
 use std::ops::Range;
 use std::sync::LazyLock;
-use std::time::SystemTime;
-use tombolo_core::{CollectionType, EntryRef, Millis, PartKey, Role, Stamp, Sum, Total};
+use tombolo_core::EntryRef;
+use tombolo_core::fingerprint_of;
+use tombolo_data::Member;
+use tombolo_data::encoding::{CollectionType, PartKey, Role, Sum, Total};
 use xxhash_rust::xxh3::xxh3_64;
-
-/// A member of a collection: a field with its value, a member with its score, or an element.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Member<'a> {
-    name: &'a [u8],
-    value: &'a [u8],
-    expires: Option<Millis>,
-    stamp: Stamp,
-}
-
-impl<'a> Member<'a> {
-    /// The field, the member itself, or the place of an element.
-    pub fn name(self) -> &'a [u8] {
-        self.name
-    }
-
-    /// The value of a field, the score of a member as eight bytes, or the element.
-    pub fn value(self) -> &'a [u8] {
-        self.value
-    }
-
-    /// The score of a member of a sorted set.
-    pub fn score(self) -> f64 {
-        self.value.try_into().map_or(0.0, f64::from_be_bytes)
-    }
-
-    /// The expiry of a field.
-    pub fn expires(self) -> Option<SystemTime> {
-        self.expires.map(moment)
-    }
-
-    /// True if the member's own expiry has not passed at `now`.
-    pub fn is_visible(self, now: SystemTime) -> bool {
-        self.expires().is_none_or(|at| now < at)
-    }
-
-    fn new(name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
-        Member {
-            name,
-            value: entry.value.unwrap_or_default(),
-            expires: entry.expires,
-            stamp: entry.original().stamp,
-        }
-    }
-}
 
 /// The record of a member, as an item of a sorted sequence.
 #[derive(Clone)]
@@ -112,6 +68,8 @@ pub struct Members {
     by_score: Ranked<Listed>,
     /// The records of those members that have increments.
     summed: Ranked<Summed>,
+    /// The sum of the fingerprints of `by_name`.
+    fingerprint: u64,
 }
 
 impl fmt::Debug for Members {
@@ -129,6 +87,7 @@ impl Members {
             by_name: Ranked::default(),
             by_score: Ranked::default(),
             summed: Ranked::default(),
+            fingerprint: 0,
         }
     }
 
@@ -174,7 +133,7 @@ impl Members {
     /// The rank of a member: by its score in a sorted set, by its place in a list.
     pub fn rank(&self, name: &[u8]) -> Option<usize> {
         if self.page.is_some() {
-            return self.packed().iter().position(|member| member.name == name);
+            return self.packed().iter().position(|member| member.name() == name);
         }
         let number = order_of_name(self.of, name);
         let member = self.by_name.find((number, name))?.member();
@@ -211,7 +170,7 @@ impl Members {
     /// All members in the order of their last writes, which is the same on every node.
     pub fn by_age(&self) -> Vec<Member<'_>> {
         let mut all: Vec<Member<'_>> = self.iter().collect();
-        all.sort_unstable_by_key(|member| (member.stamp, member.name));
+        all.sort_unstable_by_key(|member| (member.stamp(), member.name()));
         all
     }
 
@@ -221,7 +180,8 @@ impl Members {
     pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(Member<'_>)) -> u64 {
         // Honour the cursor: the scan may have begun on another node, where the collection is not
         // packed.
-        let is_left = |member: &Member<'_>| place_of(order_of_name(self.of, member.name)) >= cursor;
+        let is_left =
+            |member: &Member<'_>| place_of(order_of_name(self.of, member.name())) >= cursor;
         let packed = self.packed().into_iter();
         packed.filter(|member| cursor == 0 || is_left(member)).for_each(&mut see);
         scan(&self.by_name, cursor, count, |listed| see(listed.member()))
@@ -240,7 +200,7 @@ impl Members {
             CollectionType::SortedSet => {
                 members.sort_unstable_by(|one, other| by_score(*one).cmp(&by_score(*other)));
             }
-            of => members.sort_by_cached_key(|member| order_of_name(of, member.name)),
+            of => members.sort_by_cached_key(|member| order_of_name(of, member.name())),
         }
         members
     }
@@ -248,7 +208,7 @@ impl Members {
     /// The value of a counter: its base value `base` plus all increments.
     pub fn count(&self, base: Option<&[u8]>) -> Vec<u8> {
         let totals = self.by_name.iter().filter_map(|sum| total_of(&sum.record));
-        add(base, totals.fold(Total::default(), |one, other| one + other))
+        totals.fold(Total::default(), |one, other| one + other).added_to(base)
     }
 
     /// The sums of a member's increments that no reset has cancelled, with their names.
@@ -258,6 +218,24 @@ impl Members {
         sums.filter_map(|sum| {
             Some((PartKey::parse(sum.key())?.name, Sum::parse(sum.entry().value?)?))
         })
+    }
+
+    /// Passes the name and the entry of each sum of a member to `see`. In a counter all are its sums.
+    pub(crate) fn sums<'m>(&'m self, name: &[u8], see: &mut dyn FnMut(&'m [u8], EntryRef<'m>)) {
+        if self.of == CollectionType::Counter {
+            self.by_name.iter().for_each(|sum| see(sum.name(), sum.record.entry()));
+        } else if !self.summed.is_empty() {
+            let summed = self.summed.find((order_of_name(self.of, name), name));
+            let sums = summed.into_iter().flat_map(|summed| &summed.sums);
+            sums.for_each(|sum| see(name_of(sum), sum.entry()));
+        }
+    }
+
+    /// A hash of the members, which is the same whether or not they are in a page.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let packed = self.page().into_iter().flat_map(Page::members);
+        let shares = packed.map(|(name, entry)| share(self.of, name, &entry));
+        shares.fold(self.fingerprint, u64::wrapping_add)
     }
 
     /// The last value that a member was set to, without its increments.
@@ -271,8 +249,8 @@ impl Members {
     /// The value that a member of a collection of type `of` will have after another increment.
     pub fn value_after(&self, of: CollectionType, name: &[u8], by: Total) -> Vec<u8> {
         match self.summed.find((order_of_name(of, name), name)) {
-            Some(summed) => value(of, summed.base_value(), summed.total() + by),
-            None => value(of, self.get(name).map(Member::value), by),
+            Some(summed) => (summed.total() + by).added_to_member(of, summed.base_value()),
+            None => by.added_to_member(of, self.get(name).map(Member::value)),
         }
     }
 
@@ -314,6 +292,10 @@ impl Members {
             Some(record) => self.by_name.insert(Listed { order, record }),
             None => self.by_name.remove((order, name)),
         };
+        let share = |record: &Record| share(self.of, name, &record.entry());
+        let lost = old.as_ref().map_or(0, |old| share(&old.record));
+        let gained = record.as_ref().map_or(0, share);
+        self.fingerprint = self.fingerprint.wrapping_add(gained).wrapping_sub(lost);
         if self.of != CollectionType::SortedSet {
             return;
         }
@@ -341,9 +323,14 @@ impl Members {
     }
 }
 
+/// The share of a member in the fingerprint of its collection.
+fn share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
+    fingerprint_of(name, entry).unwrap_or(0).rotate_left(of as u32)
+}
+
 /// The sort key of a member in score order.
 fn by_score(member: Member<'_>) -> (u64, &[u8]) {
-    (order_of_score(member.score()), member.name)
+    (order_of_score(member.score()), member.name())
 }
 
 /// The scan cursor for items with this sort number.

@@ -1,6 +1,6 @@
 //! The collections of a table: for each key, the count, order and lifetime of its members.
 //!
-//! Each member is replicated as a record (see `tombolo_core::PartKey`). The records of a small
+//! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`). The records of a small
 //! collection lie in one page (`page.rs`), which is all that readers need. The records of a large
 //! one are among those of the table, and have an index, which changes in the same write. Readers
 //! get a collection as a consistent snapshot, and can keep it for as long as they like.
@@ -12,12 +12,11 @@ mod spread;
 mod summed;
 
 pub use collection::Collection;
-pub use member::{Member, Members};
+pub use member::Members;
 
 use crate::map::Map as Pages;
 use crate::page::Page;
 use crate::record::Record;
-use crate::time::millis_at;
 use crate::walk;
 use foldhash::fast::RandomState;
 use ranked::{Item, Ranked};
@@ -27,7 +26,9 @@ use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::SystemTime;
-use tombolo_core::{Lifetime, Millis, PartKey};
+use tombolo_core::Millis;
+use tombolo_data::encoding::{Lifetime, PartKey};
+use tombolo_data::time::millis_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key of a collection, with its position in scan order.
@@ -282,6 +283,16 @@ impl Collections {
             due.chain(ended).take(most).map(|(_, key)| key.clone()).collect()
         });
         keys.iter().filter_map(|key| self.get(key, || now)).collect()
+    }
+
+    /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
+    /// was removed.
+    pub(crate) fn due_keys(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
+        self.read(|state| {
+            let ended = state.due.iter().rev().take_while(|(at, _)| *at == Lifetime::NEVER);
+            let due = state.due.iter().take_while(|(deadline, _)| *deadline <= now);
+            due.chain(ended).take(most).map(|(_, key)| key.clone()).collect()
+        })
     }
 
     /// Registers a callback that receives the key of each collection that gains a member from now

@@ -6,7 +6,8 @@ use super::ranked::Ranked;
 use super::summed;
 use crate::record::Record;
 use std::sync::Arc;
-use tombolo_core::{CollectionType, EntryRef, Lifetime, Millis, PartKey, Role, Sum};
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role, Sum};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The members of an unpacked collection, as sorted sequences of their records.
@@ -18,9 +19,8 @@ pub(super) struct Spread {
     lifetime: Option<Lifetime>,
     /// Members that were written before this time are hidden.
     cutoff: Millis,
-    /// The latest time at which a reader checked the members for expiry. A reader with a slower
-    /// clock does not bring expired members back.
-    seen_at: Millis,
+    /// The time of the earliest write to any member.
+    oldest: Millis,
     /// The time of the latest write to any member.
     newest: Millis,
     /// The members that readers see, by type. Only the first type is shown.
@@ -39,7 +39,7 @@ impl Spread {
             records: 0,
             lifetime: None,
             cutoff: Millis(0),
-            seen_at: Millis(0),
+            oldest: Millis(u64::MAX),
             newest: Millis(0),
             shown: Vec::new(),
             hidden: Vec::new(),
@@ -110,7 +110,9 @@ impl Spread {
             self.resets.insert(Listed { order: spot.0, record: reset.clone() });
         }
         let record = record.filter(|record| !is_reset(record));
-        let written = record.as_ref().map_or(Millis(0), |record| record.entry().stamp.millis());
+        let written = record.as_ref().map(|record| record.entry().stamp.millis());
+        self.oldest = written.map_or(self.oldest, |written| self.oldest.min(written));
+        let written = written.unwrap_or_default();
         self.newest = self.newest.max(written);
         // Members written before the lifetime's cutoff are hidden.
         let (place, other) = match written >= self.cutoff {
@@ -123,18 +125,12 @@ impl Spread {
 
     /// The cutoff at `now`: members that were written before the cutoff are hidden.
     pub(super) fn cutoff_at(&self, now: Millis) -> Millis {
-        self.lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(self.latest(now)))
-    }
-
-    /// The latest time that any reader has seen, unless its clock was wrong.
-    fn latest(&self, now: Millis) -> Millis {
-        if self.seen_at.is_far_after(now) { now } else { now.max(self.seen_at) }
+        self.lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(now))
     }
 
     /// Hides the members that have expired at `now`, and shows the others.
     pub(super) fn settle(&mut self, now: Millis) {
         let cutoff = self.cutoff_at(now);
-        self.seen_at = self.latest(now);
         if self.cutoff == cutoff {
             return;
         }
@@ -142,6 +138,11 @@ impl Spread {
         // Fast path: usually a collection expires as a whole.
         if self.hidden.is_empty() && self.newest < self.cutoff {
             self.hidden = std::mem::take(&mut self.shown);
+            return;
+        }
+        // A transaction keeps its time, so it may read after a reader whose time is later.
+        if self.shown.is_empty() && self.oldest >= self.cutoff {
+            self.shown = std::mem::take(&mut self.hidden);
             return;
         }
         let all =

@@ -2,7 +2,8 @@
 
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
-use tombolo_core::{CollectionType, PartKey, Store};
+use tombolo_core::Store;
+use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{Order, Reader};
 
 /// More fields than a page holds.

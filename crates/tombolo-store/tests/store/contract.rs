@@ -5,10 +5,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tombolo_core::{
-    BTreeStore, CollectionType, Dot, Entry, EntryRef, Incarnation, Mark, Millis, PartKey, Stamp,
-    Store,
-};
+use tombolo_core::{BTreeStore, Dot, Entry, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{ConcurrentStore, Order, Records, SHARDS};
 
 /// A concurrent store with an ordered index.

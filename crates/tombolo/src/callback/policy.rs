@@ -8,7 +8,8 @@ use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tombolo_core::{Declaration, EntryRef, Merged, Millis, PartKey, Policy};
+use tombolo_core::{Declaration, EntryRef, Millis, Policy};
+use tombolo_data::encoding::{Merged, PartKey};
 use tombolo_store::{Shown, View};
 
 /// Time for which readers skip a resolver after it panicked, in milliseconds.

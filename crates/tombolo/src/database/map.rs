@@ -1,8 +1,9 @@
 use super::{DatabaseError, Place};
 use crate::shared::transaction::TransactionError;
 use std::collections::BTreeMap;
-use tombolo_core::{CollectionType::Hash, INTEGER, PartKey, Refused, Total};
-use tombolo_store::Member;
+use tombolo_core::{INTEGER, Refused};
+use tombolo_data::Member;
+use tombolo_data::encoding::{CollectionType::Hash, PartKey, Total};
 
 /// A map from names to values. Redis clients see it as a hash.
 ///

@@ -18,7 +18,7 @@ use crate::shared::transaction::{Transaction, TransactionError};
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::CollectionType;
+use tombolo_data::encoding::CollectionType;
 use tombolo_store::{Collection, Members};
 
 /// A replicated table of counters, maps, sets and sorted sets, each under a key of its own.

@@ -1,5 +1,5 @@
 use super::{DatabaseError, Place};
-use tombolo_core::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, PartKey};
 
 /// A set of names. After a split, the members of both sides are kept. A member that was inserted
 /// again survives a concurrent removal.

@@ -1,7 +1,8 @@
 use super::{DatabaseError, Place};
 use std::ops::Range;
-use tombolo_core::{CollectionType, PartKey, Refused, Total};
-use tombolo_store::Member;
+use tombolo_core::Refused;
+use tombolo_data::Member;
+use tombolo_data::encoding::{CollectionType, PartKey, Total};
 
 /// A set of names in the order of their scores, such as a leaderboard.
 ///

@@ -34,7 +34,7 @@ pub enum Lifetime {
 impl Lifetime {
     /// Parses the value of a lifetime record. Returns `None` for any other value.
     pub fn parse(value: &[u8]) -> Option<Lifetime> {
-        let stored = tombolo_core::Lifetime::parse(value)?;
+        let stored = tombolo_data::encoding::Lifetime::parse(value)?;
         Some(match stored.expires() {
             Some(at) => Lifetime::Until(moment(at)),
             None if stored.has_ended() => Lifetime::Ended,
@@ -50,8 +50,9 @@ mod tests {
 
     #[test]
     fn a_lifetime_is_running_or_removed_or_ended() {
-        let parsed = |stored: tombolo_core::Lifetime| Lifetime::parse(&stored.to_bytes());
-        let running = tombolo_core::Lifetime::default().renewed(Millis(10), Some(Millis(60)));
+        let parsed = |stored: tombolo_data::encoding::Lifetime| Lifetime::parse(&stored.to_bytes());
+        let running =
+            tombolo_data::encoding::Lifetime::default().renewed(Millis(10), Some(Millis(60)));
         assert_eq!(parsed(running), Some(Lifetime::Until(moment(Millis(60)))));
         assert_eq!(parsed(running.renewed(Millis(20), None)), Some(Lifetime::Unlimited));
         assert_eq!(parsed(running.ended()), Some(Lifetime::Ended));

@@ -14,9 +14,10 @@ use crate::model::error::WriteError;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tombolo_core::{
-    Change, CollectionType, Committed, Decision, Done, Edit, EntryRef, KeyOperation, Millis,
-    PartKey, Refused, Reply, Request, RequestRef, Room, TOLD_BYTES, Table, Total,
+    Change, Committed, Decision, Done, Edit, EntryRef, KeyOperation, Millis, Refused, Reply,
+    Request, RequestRef, Room, TOLD_BYTES, Table,
 };
+use tombolo_data::encoding::{CollectionType, PartKey, Total};
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::MAX_RECORD;
 

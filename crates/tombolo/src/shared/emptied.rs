@@ -8,7 +8,8 @@ use super::plan::STEP;
 use super::{Machine, SharedTable};
 use crate::clock::moment;
 use std::collections::VecDeque;
-use tombolo_core::{Change, Lifetime, Millis, PartKey};
+use tombolo_core::{Change, Millis};
+use tombolo_data::encoding::{Lifetime, PartKey};
 
 /// Maximum number of collections that wait. The lifetimes of further ones stay until they expire.
 const MOST: usize = 100_000;

@@ -10,7 +10,8 @@ use crate::clock::millis_at;
 use crate::shared::MAX_BATCH_WRITES;
 use std::sync::atomic::Ordering::Relaxed;
 use std::vec::IntoIter;
-use tombolo_core::{Change, EntryRef, Evict, Millis, PartKey, Sum};
+use tombolo_core::{Change, EntryRef, Evict, Millis};
+use tombolo_data::encoding::{PartKey, Sum};
 use tombolo_store::{Reader, SHARDS};
 
 /// Number of records that are sampled to choose victims. Redis samples 5 for each eviction.

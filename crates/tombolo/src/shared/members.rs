@@ -10,8 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
-use tombolo_core::{CollectionType, Edit, Millis, PartKey, Place, RESERVED, Role, Sum, Total};
-use tombolo_store::{Collection, Member, Members};
+use tombolo_core::{Edit, Millis};
+use tombolo_data::Member;
+use tombolo_data::encoding::{CollectionType, PartKey, Place, RESERVED, Role, Sum, Total};
+use tombolo_store::{Collection, Members};
 
 /// The value of a number, and its expiry.
 type Number = (Vec<u8>, Option<Millis>);

@@ -3,7 +3,8 @@
 use super::SharedTable;
 use crate::clock::now;
 use crate::model::record::{RawRecord, record};
-use tombolo_core::{CollectionType, EntryRef, Kind, PartKey, Role};
+use tombolo_core::{EntryRef, Kind};
+use tombolo_data::encoding::{CollectionType, PartKey, Role};
 use tombolo_store::Kept;
 
 impl SharedTable {

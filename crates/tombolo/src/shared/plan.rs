@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
-use tombolo_core::{Change, Lifetime, Millis, PartKey, Role, Sum, VersionVector};
+use tombolo_core::{Change, Millis, VersionVector};
+use tombolo_data::encoding::{Lifetime, PartKey, Role, Sum};
 
 /// Number of records that one step writes.
 pub(super) const STEP: usize = 256;

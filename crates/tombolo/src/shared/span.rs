@@ -2,7 +2,7 @@
 
 use crate::codec::composite;
 use std::ops::Bound;
-use tombolo_core::PartKey;
+use tombolo_data::encoding::PartKey;
 
 /// Selection of the keys whose changes a watch reports.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tombolo_core::{
     Change, Decision, Done, Dot, Edit, EntryRef, ExclusiveWrite, KeyOperation, Millis, Operation,
-    PartKey, Reply, Request, RequestRef, Resolvable, Resolved, Role, Room, TOLD_BYTES, Table,
+    Reply, Request, RequestRef, Resolvable, Resolved, Room, TOLD_BYTES, Table,
 };
+use tombolo_data::encoding::{PartKey, Role};
 use tombolo_store::{ConcurrentStore, Kept};
 use tombolo_wire::MAX_RECORD;
 

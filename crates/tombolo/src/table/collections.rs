@@ -8,7 +8,8 @@ use crate::shared::pops::PopWait;
 use crate::shared::transaction::Transaction;
 use std::convert::Infallible;
 use std::sync::Arc;
-use tombolo_core::{CollectionType, Node};
+use tombolo_core::Node;
+use tombolo_data::encoding::CollectionType;
 use tombolo_store::{Collection, Collections};
 
 impl RawTable {

@@ -10,8 +10,9 @@ use crate::table::RawTable;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    Change as CoreChange, Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome, PartKey,
+    Change as CoreChange, Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome,
 };
+use tombolo_data::encoding::PartKey;
 
 /// Decision about a key in conflict, for [`RawTable::resolve`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -33,7 +33,8 @@ use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Change as CoreChange, Declaration, Dot, EntryRef, Kind, RESERVED};
+use tombolo_core::{Change as CoreChange, Declaration, Dot, EntryRef, Kind};
+use tombolo_data::encoding::RESERVED;
 use tombolo_store::Kept;
 use tombolo_wire::MAX_RECORD;
 

@@ -19,7 +19,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tombolo_core::{ChangeKind, Incarnation, KeyChange, Kind, Sum, TableId};
+use tombolo_core::{ChangeKind, Incarnation, KeyChange, Kind, TableId};
+use tombolo_data::encoding::Sum;
 use tombolo_store::Kept;
 
 /// Stream of the changes of a table's keys; see [`RawTable::watch`].

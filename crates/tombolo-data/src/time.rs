@@ -23,6 +23,20 @@ pub fn after_epoch(span: Duration) -> SystemTime {
     UNIX_EPOCH.checked_add(span).unwrap_or_else(|| UNIX_EPOCH + Duration::from_micros(LATEST_START))
 }
 
+/// Encodes a `SystemTime` as its milliseconds, which every time has.
+pub(crate) mod in_millis {
+    use serde::{Deserialize, Deserializer, Serializer};
+    use std::time::SystemTime;
+
+    pub(crate) fn serialize<S: Serializer>(at: &SystemTime, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(super::millis_at(*at).0)
+    }
+
+    pub(crate) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<SystemTime, D::Error> {
+        u64::deserialize(from).map(|millis| super::moment(tombolo_core::Millis(millis)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

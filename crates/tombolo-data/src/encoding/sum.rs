@@ -5,9 +5,9 @@
 //! each visible sum, and only later increments of that sum still count. After a reset the writer
 //! starts a new sum. So a reset can be dropped once every member has it.
 
-use crate::id::Incarnation;
-use alloc::vec::Vec;
-use core::ops::{Add, Sub};
+use super::CollectionType;
+use std::ops::{Add, Sub};
+use tombolo_core::Incarnation;
 
 /// Length of the name of a sum.
 pub const SUM_NAME: usize = 16;
@@ -19,6 +19,45 @@ pub struct Total {
     pub whole: i128,
     /// Sum of the floating-point increments.
     pub part: f64,
+}
+
+impl From<i64> for Total {
+    fn from(whole: i64) -> Total {
+        Total { whole: whole.into(), part: 0.0 }
+    }
+}
+
+impl From<f64> for Total {
+    fn from(part: f64) -> Total {
+        Total { whole: 0, part }
+    }
+}
+
+impl Total {
+    /// Returns the digits of the number `base` plus this total. A missing base counts as 0, and a
+    /// text that is no number stays as it is.
+    pub fn added_to(self, base: Option<&[u8]>) -> Vec<u8> {
+        let text = base.unwrap_or(b"0");
+        let number = str::from_utf8(text).ok();
+        let whole = number.filter(|_| self.part == 0.0).and_then(|text| text.parse::<i64>().ok());
+        if let Some(whole) = whole {
+            let sum = i128::from(whole).saturating_add(self.whole);
+            return (sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64).to_string().into_bytes();
+        }
+        match number.and_then(|text| text.parse::<f64>().ok()) {
+            Some(number) => (number + self.whole as f64 + self.part).to_string().into_bytes(),
+            None => text.to_vec(),
+        }
+    }
+
+    /// Returns the value of a member that was set to `base`, with this total added.
+    pub fn added_to_member(self, of: CollectionType, base: Option<&[u8]>) -> Vec<u8> {
+        if of != CollectionType::SortedSet {
+            return self.added_to(base);
+        }
+        let score = base.and_then(|value| value.try_into().ok()).map_or(0.0, f64::from_be_bytes);
+        finite(score + (self.whole as f64 + self.part)).to_be_bytes().to_vec()
+    }
 }
 
 impl Add for Total {
@@ -75,6 +114,26 @@ impl Sum {
             reset => read(reset.try_into().ok()?),
         };
         Some(Sum { latest: read(*latest), reset })
+    }
+
+    /// Returns the increments in the value of a sum's record that no reset has seen.
+    pub fn total_in(value: Option<&[u8]>) -> Total {
+        value.and_then(Sum::parse).and_then(Sum::total).unwrap_or_default()
+    }
+
+    /// Returns true if the value of a sum's record has no increments left, and stands for a delete.
+    pub fn is_reset(value: &[u8]) -> bool {
+        Sum::parse(value).is_some_and(|sum| sum.total().is_none())
+    }
+
+    /// The version of the latest increment.
+    pub fn version(self) -> u64 {
+        self.latest.version
+    }
+
+    /// The name of a sum that `writer` begins for `member`, with a number that it uses only once.
+    pub fn name(member: &[u8], writer: Incarnation, unique: u64) -> Vec<u8> {
+        [member, &writer.0.to_be_bytes(), &unique.to_be_bytes()].concat()
     }
 
     /// Encodes the sum as the value of its record.

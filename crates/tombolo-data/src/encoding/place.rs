@@ -3,8 +3,7 @@
 //! No place is used twice, so a removed element never returns, and two nodes that push at the same
 //! end lose nothing. Elements that one node pushes in a row share one anchor, and so stay together.
 
-use crate::id::Incarnation;
-use alloc::vec::Vec;
+use tombolo_core::Incarnation;
 
 /// Length of the place of a pushed element. The place of an inserted element is longer: it begins
 /// with the place of the element before it.
@@ -90,7 +89,6 @@ fn signed(bytes: [u8; 8]) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::collections::BTreeMap;
 
     const ME: Incarnation = Incarnation(7);
     const OTHER: Incarnation = Incarnation(3);

@@ -1,4 +1,4 @@
-//! Collections: hashes, sorted sets, sets and lists, with one record for each member.
+//! The storage encoding of collections: one record for each member. Only a store needs it.
 //!
 //! The core replicates these records like any others, in tables whose policy keeps siblings. So a
 //! member stays if the delete of its collection had not seen it. This module defines how records
@@ -13,8 +13,6 @@ mod sum;
 pub use lifetime::Lifetime;
 pub use place::Place;
 pub use sum::{SUM_NAME, Sum, Total};
-
-use alloc::vec::Vec;
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
 /// prefix.
@@ -153,7 +151,7 @@ impl<'a> PartKey<'a> {
 
     /// Returns true if this record with `value` is the reset of a sum, which stands for a delete.
     pub fn is_reset(self, value: &[u8]) -> bool {
-        self.role.is_sum() && Sum::parse(value).is_some_and(|sum| sum.total().is_none())
+        self.role.is_sum() && Sum::is_reset(value)
     }
 
     /// Parses the key of a record. Returns `None` if the record belongs to no collection.
@@ -175,8 +173,16 @@ impl<'a> PartKey<'a> {
 
     /// Encodes the key of the record.
     pub fn to_bytes(self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.encode(&mut bytes);
+        bytes
+    }
+
+    /// Replaces the content of `bytes` by the key of the record.
+    pub fn encode(self, bytes: &mut Vec<u8>) {
         let PartKey { role, key, name } = self;
-        let mut bytes = Vec::with_capacity(RESERVED.len() + 6 + key.len() + name.len());
+        bytes.clear();
+        bytes.reserve(RESERVED.len() + 6 + key.len() + name.len());
         bytes.extend_from_slice(&RESERVED);
         bytes.push(role.tag());
         match u8::try_from(key.len()) {
@@ -188,14 +194,12 @@ impl<'a> PartKey<'a> {
         }
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(name);
-        bytes
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::vec;
 
     #[test]
     fn keys_are_read_as_they_are_written() {

@@ -3,7 +3,7 @@
 //! A change of the expiry is one write, however many members there are, and it also covers members
 //! that arrive later. The latest of several concurrent changes wins.
 
-use crate::time::Millis;
+use tombolo_core::Millis;
 
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

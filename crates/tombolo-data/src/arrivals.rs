@@ -1,0 +1,68 @@
+//! Arrivals under watched keys: for WATCH, and for clients that wait for an element.
+
+use crate::subject::Subject;
+use std::collections::BTreeMap;
+
+/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch. The store
+/// reports every value that it takes in, whoever wrote it.
+///
+/// A key can return to an earlier state only if something arrived in between. So a watcher that sees
+/// the same fingerprints and no arrival knows that nothing has happened.
+#[derive(Default, Debug)]
+pub struct Arrivals {
+    watched: BTreeMap<Box<[u8]>, Watched>,
+    /// The watched keys with arrivals that were not taken yet.
+    fresh: Vec<Box<[u8]>>,
+}
+
+#[derive(Default, Debug)]
+struct Watched {
+    watchers: usize,
+    arrivals: u64,
+    is_fresh: bool,
+}
+
+impl Arrivals {
+    /// Adds a watcher of `key`. Returns the count to compare [`Arrivals::count`] with.
+    pub fn watch(&mut self, key: &[u8]) -> u64 {
+        let watched = self.watched.entry(key.into()).or_default();
+        watched.watchers += 1;
+        watched.arrivals
+    }
+
+    /// Removes a watcher of `key`.
+    pub fn unwatch(&mut self, key: &[u8]) {
+        let watched = self.watched.get_mut(key).expect("the key has this watcher");
+        watched.watchers -= 1;
+        if watched.watchers == 0 {
+            self.watched.remove(key);
+        }
+    }
+
+    /// Number of arrivals under a key since it has had watchers.
+    pub fn count(&self, key: &[u8]) -> u64 {
+        self.watched.get(key).map_or(0, |watched| watched.arrivals)
+    }
+
+    /// Notes that the store takes in `value` for `record`.
+    #[inline]
+    pub fn note(&mut self, record: &[u8], value: &[u8]) {
+        if self.watched.is_empty() {
+            return;
+        }
+        let Some(key) = Subject::arrival(record, value) else { return };
+        let Some(watched) = self.watched.get_mut(key) else { return };
+        watched.arrivals += 1;
+        if !std::mem::replace(&mut watched.is_fresh, true) {
+            self.fresh.push(key.into());
+        }
+    }
+
+    /// Takes the next key that has had arrivals since it was taken last.
+    #[inline]
+    pub fn take(&mut self) -> Option<Box<[u8]>> {
+        let key = self.fresh.pop()?;
+        self.watched.get_mut(&key).into_iter().for_each(|watched| watched.is_fresh = false);
+        Some(key)
+    }
+}

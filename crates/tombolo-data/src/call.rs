@@ -1,0 +1,168 @@
+//! Calls: the content of every request to a leader (rule 12).
+//!
+//! A call names a procedure, which fills a transaction on the leader. Programs register their own.
+//! Two are built in: one executes [operations](crate::AtomicOp), the other makes the writes of a
+//! transaction that ran on the asker's node.
+
+use crate::error::TransactionError;
+use crate::operation::{AtomicOp, AtomicResult};
+use crate::reads::Reads;
+use crate::rules::Pressure;
+use crate::time::millis_at;
+use crate::transaction::{Draft, Transaction};
+use crate::writes::Kind;
+use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
+use tombolo_core::{Millis, Refused};
+
+/// A function that executes a call. It gets the argument, and returns the answer.
+pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
+
+/// Name of the procedure that executes operations.
+const OPERATIONS: &str = "tombolo.operations";
+
+/// Name of the procedure that makes the writes of a proposal.
+const PROPOSAL: &str = "tombolo.proposal";
+
+/// A call of a procedure.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Call<'a> {
+    /// The name of the procedure.
+    pub procedure: &'a str,
+    /// True if the procedure may take long, so that it must not hold the table's lock.
+    pub is_long: bool,
+    /// Keys that must be unchanged. Otherwise the call is refused with [`Refused::Changed`].
+    pub condition: Reads,
+    /// The shortage of memory on the asker's node.
+    pub pressure: Pressure,
+    /// The argument of the procedure.
+    #[serde(skip)]
+    pub argument: &'a [u8],
+}
+
+/// A write of a proposal.
+#[derive(Serialize, Deserialize)]
+enum Proposed<'a> {
+    Put { record: &'a [u8], value: &'a [u8], expires: Option<u64> },
+    Renew { record: &'a [u8], expires: Option<u64> },
+    Delete { record: &'a [u8] },
+}
+
+impl<'a> Call<'a> {
+    /// The call that executes operations in their order: all of them, or none if one fails.
+    /// `argument` gets their encoding, and [`Call::results`] decodes the answer.
+    pub fn of_operations(operations: &[AtomicOp], argument: &'a mut Vec<u8>) -> Call<'a> {
+        *argument = encode(&operations);
+        Call { procedure: OPERATIONS, argument, ..Call::default() }
+    }
+
+    /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.
+    pub fn results(answer: &[u8]) -> Option<Result<Vec<AtomicResult>, TransactionError>> {
+        postcard::from_bytes(answer).ok()
+    }
+
+    /// The call that makes the writes of a transaction, if all that it read is unchanged on the
+    /// leader. `argument` gets their encoding. The transaction must have been
+    /// [proposing](crate::Start::proposing).
+    pub fn of_proposal(draft: Draft, argument: &'a mut Vec<u8>) -> Call<'a> {
+        let writes = draft.writes.iter().map(|(record, write)| {
+            let expires = write.expires.map(|at| at.0);
+            match write.kind {
+                Kind::Put => Proposed::Put { record, value: &write.value, expires },
+                Kind::Renew(..) => Proposed::Renew { record, expires },
+                Kind::Delete => Proposed::Delete { record },
+            }
+        });
+        *argument = encode(&writes.collect::<Vec<_>>());
+        let condition = draft.reads.expect("a proposal notes its reads");
+        Call { procedure: PROPOSAL, condition, argument, ..Call::default() }
+    }
+
+    /// Encodes the call as the content of a request.
+    pub fn encode(&self) -> Box<[u8]> {
+        let head = postcard::experimental::serialized_size(self).expect("a call has a size");
+        let bytes = Vec::with_capacity(head + self.argument.len());
+        let mut bytes = postcard::to_extend(self, bytes).expect("a vector takes any size");
+        bytes.extend_from_slice(self.argument);
+        bytes.into()
+    }
+
+    /// Decodes the content of a request. `None` if the bytes are no call.
+    pub fn decode(bytes: &'a [u8]) -> Option<Call<'a>> {
+        let (call, argument) = postcard::take_from_bytes(bytes).ok()?;
+        Some(Call { argument, ..call })
+    }
+
+    /// Returns the built-in procedure that the call names, if it names one.
+    pub fn built_in(&self) -> Option<&'static Procedure<'static>> {
+        match self.procedure {
+            OPERATIONS => Some(&execute_operations),
+            PROPOSAL => Some(&make_writes),
+            _ => None,
+        }
+    }
+
+    /// Checks the condition, and lets `procedure` fill the transaction. Returns its answer.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused::Changed`], or the error of the procedure. Nothing must be committed then.
+    pub fn run(
+        &self,
+        transaction: &mut Transaction<'_>,
+        procedure: &Procedure<'_>,
+    ) -> Result<Vec<u8>, Refused> {
+        if !transaction.requires(&self.condition) {
+            return Err(Refused::Changed);
+        }
+        procedure(transaction, self.argument)
+    }
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("a vector takes any size")
+}
+
+fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
+    let operations: Vec<AtomicOp> = postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
+    let results: Result<Vec<_>, _> = operations.iter().map(|op| transaction.execute(op)).collect();
+    if results.is_err() {
+        transaction.roll_back();
+    }
+    Ok(encode(&results))
+}
+
+fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
+    let writes: Vec<Proposed<'_>> = postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
+    for write in writes {
+        let done = match write {
+            Proposed::Put { record, value, expires } => {
+                transaction.write(record, Kind::Put, value, expires.map(Millis))
+            }
+            Proposed::Renew { record, expires } => transaction.renew(record, expires.map(Millis)),
+            Proposed::Delete { record } => transaction.write(record, Kind::Delete, &[], None),
+        };
+        // The asker made the same writes without an error, so only the leader's memory can differ.
+        done.or(Err(Refused::Memory))?;
+    }
+    Ok(Vec::new())
+}
+
+impl Transaction<'_> {
+    /// Writes a record of a backup: a string, or a part of a collection as it was stored.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError`].
+    pub fn restore(
+        &mut self,
+        record: &[u8],
+        value: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<(), TransactionError> {
+        if self.is_reserved(record) {
+            return self.write(record, Kind::Put, value, expires.map(millis_at));
+        }
+        self.put(record, value, expires)
+    }
+}

@@ -1,0 +1,410 @@
+//! The one commit. No other code calls the writes of the core.
+
+use crate::encoding::{Lifetime, PartKey, Role};
+use crate::error::TransactionError;
+use crate::eviction::OVERHEAD;
+use crate::keyspace::Keyspace;
+use crate::records::Records;
+use crate::rules::{Order, Pressure};
+use crate::subject::Subject;
+use crate::transaction::{Draft, Start, Transaction};
+use crate::writes::Writes;
+use std::{collections::BTreeSet, mem, sync::Arc};
+use tombolo_core::{
+    Change, Dot, ExclusiveWrite, Millis, OpRef, Request, RequestRef, Resolvable, Resolved, Stamp,
+    Store, TOLD_BYTES, Table, Written,
+};
+
+/// Maximum number of transactions that evict for one write.
+const ROUNDS: usize = 1_024;
+
+/// The receiver of a table's ops, which sends them to every attached peer in their order.
+pub trait Outbox {
+    /// Takes the next op.
+    fn add(&mut self, op: &OpRef<'_>);
+
+    /// Sends the ops since the last call, of which `seq` is the last. Peers must show those of a
+    /// batch together.
+    fn send(&mut self, seq: u64, is_batch: bool);
+}
+
+/// Reason why nothing was written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// The table is paused.
+    Paused,
+    /// The write needs the leader, and this node does not hold the leases.
+    NotLeader,
+    /// The write needs memory, and there is none.
+    MemoryFull,
+    /// A key that the transaction read has changed since. Run the transaction again.
+    Changed,
+}
+
+/// A table, ready to be written. Its caller holds the table's lock, and has read the clock once.
+pub struct Writer<'w, 'r, S> {
+    /// The table of the core.
+    pub table: &'w mut Table<S>,
+    /// The state that goes with the table.
+    pub keyspace: &'w mut Keyspace,
+    /// The records that `table` stores.
+    pub records: &'r dyn Records,
+    /// The receiver of the ops.
+    pub outbox: &'w mut dyn Outbox,
+    /// The cluster time.
+    pub now: Millis,
+    /// The shortage of the node's memory.
+    pub pressure: Pressure,
+    /// The node's memory limit in bytes, which no transaction may exceed by itself.
+    pub room: usize,
+}
+
+/// The request that a commit executes, with its answer.
+pub(crate) type Answered<'a> = (&'a Request, &'a Arc<[u8]>);
+
+/// Changes of records, in the order in which they are made.
+trait Changes<'c>: Iterator<Item = (&'c [u8], Change<'c>)> + Clone {}
+
+impl<'c, I: Iterator<Item = (&'c [u8], Change<'c>)> + Clone> Changes<'c> for I {}
+
+impl<'r, S: Store> Writer<'_, 'r, S> {
+    /// Checks that this node may execute a write now.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::Paused`], [`Refusal::NotLeader`].
+    #[inline]
+    pub fn may_write(&self, order: Order) -> Result<(), Refusal> {
+        if self.table.is_paused() {
+            return Err(Refusal::Paused);
+        }
+        let needs_leader = order == Order::Leader || self.keyspace.rules.is_ordered;
+        if needs_leader && !self.table.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
+    }
+
+    /// Returns the conditions for a transaction that begins now.
+    #[inline]
+    pub fn start(&mut self) -> Start {
+        // The time is that of the next stamp, because a lifetime hides members by their stamps.
+        let stamp = self.next_stamp(self.now);
+        let writer = self.table.me();
+        let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
+        *transactions += 1;
+        let seed = writer.0 ^ transactions.rotate_left(32);
+        Start { rules, now: stamp.millis(), stamp, writer, unique, room: Some(self.room), seed }
+    }
+
+    /// Begins a transaction that is committed before the table's lock is released.
+    #[inline]
+    pub fn begin(&mut self) -> Transaction<'r> {
+        Transaction::reusing(self.records, self.start(), mem::take(&mut self.keyspace.spare))
+    }
+
+    /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
+    /// if there was any.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal`]. Nothing of the transaction is written then.
+    #[inline]
+    pub fn commit(&mut self, draft: Draft, order: Order) -> Result<Option<u64>, Refusal> {
+        self.may_write(order)?;
+        self.commit_for(draft, None)
+    }
+
+    /// Commits a transaction, which may execute a request. The caller has checked the lease.
+    pub(crate) fn commit_for(
+        &mut self,
+        draft: Draft,
+        request: Option<Answered<'_>>,
+    ) -> Result<Option<u64>, Refusal> {
+        if !draft.holds(self.records) {
+            return Err(Refusal::Changed);
+        }
+        self.reserve(&draft);
+        let Draft { start, mut writes, .. } = draft;
+        let written = self.write_draft(&writes, start.now, request);
+        writes.clear();
+        self.keyspace.spare = writes;
+        written
+    }
+
+    /// Keeps later transactions from using the numbers that `draft` gave to sums and places.
+    pub fn reserve(&mut self, draft: &Draft) {
+        self.keyspace.unique = self.keyspace.unique.max(draft.start.unique);
+    }
+
+    fn write_draft(
+        &mut self,
+        writes: &Writes,
+        began: Millis,
+        request: Option<Answered<'_>>,
+    ) -> Result<Option<u64>, Refusal> {
+        if writes.is_empty() {
+            return Ok(None);
+        }
+        // The asker owns the records, which matters in tables with `owner_down=hide`.
+        let owner = request.map(|(request, _)| request.id.origin);
+        let changes = writes.iter().map(|(record, write)| (record, write.change(owner)));
+        self.make_room(changes.clone(), &|key| writes.concern(key))?;
+        let now = began.max(self.now);
+        let late = self.expiring_meanwhile(writes, began, now);
+        let in_time = changes.filter(|(record, change)| {
+            late.is_empty() || member_of(record, *change).is_none_or(|key| !late.contains(key))
+        });
+        let last = self.write(now, in_time, writes.iter().len() > 1, request);
+        if let Some(seq) = last {
+            let emptied = &mut self.keyspace.emptied;
+            writes.shrunk().for_each(|key| emptied.note(self.records, key, now, seq));
+        }
+        Ok(last)
+    }
+
+    /// Returns the written collections that were alive when a transaction `began`, but whose
+    /// deadline is not after the last stamp of its commit at `now`.
+    ///
+    /// A member with such a stamp would count as a new collection that never expires. It belongs to
+    /// the old one, which is over, so it is not written at all.
+    fn expiring_meanwhile<'k>(
+        &self,
+        writes: &'k Writes,
+        began: Millis,
+        now: Millis,
+    ) -> BTreeSet<&'k [u8]> {
+        let others = writes.iter().len() as u64 - 1;
+        let last = Stamp(self.next_stamp(now).0.saturating_add(others)).millis();
+        let expires = |key: &&[u8]| {
+            let lifetime = match writes.get(&PartKey::lifetime(key).to_bytes()) {
+                Some(written) => Lifetime::parse(&written.value),
+                None => self.records.collection(key, began).and_then(|found| found.lifetime()),
+            };
+            lifetime.is_some_and(|lifetime| began < lifetime.deadline && lifetime.deadline <= last)
+        };
+        if last > began { writes.collections().filter(expires).collect() } else { BTreeSet::new() }
+    }
+
+    /// Returns the stamp that the next write at `now` gets, unless a wrong clock has run ahead.
+    #[inline]
+    fn next_stamp(&self, now: Millis) -> Stamp {
+        let last = self.table.last_stamp();
+        // A stamp far in the future would make every value with an expiry look expired.
+        let next = if last.millis().is_far_after(now) { 0 } else { last.0 + 1 };
+        Stamp(next.max(now.0 << 16))
+    }
+
+    /// Puts strings (`Some`) or deletes keys (`None`), one after the other. Returns the sequence
+    /// number of the last write, if there was any.
+    ///
+    /// This is the one shortcut: it equals a transaction with these writes, but does not copy them,
+    /// and readers may see the first before the last.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal`], or the error of a write in a transaction. Nothing is written then.
+    #[inline]
+    pub fn put<'c>(
+        &mut self,
+        strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+        expires: Option<Millis>,
+    ) -> Result<Result<Option<u64>, Refusal>, TransactionError> {
+        let rules = self.keyspace.rules;
+        let is_plain = |key: &[u8]| {
+            PartKey::parse(key).is_none() && self.records.collection(key, self.now).is_none()
+        };
+        if rules.has_collections && !strings.clone().all(|(key, _)| is_plain(key)) {
+            let mut transaction = self.begin();
+            for (key, value) in strings {
+                match value {
+                    Some(value) => transaction.put(key, value, expires.map(crate::time::moment))?,
+                    None => drop(transaction.delete(key)?),
+                }
+            }
+            return Ok(self.commit(transaction.finish(), Order::Table));
+        }
+        let expires = rules.expiry(expires, self.now);
+        let put = move |value| Change::Put { value, expires, owner: None };
+        let changes = strings.clone().map(|(key, value)| (key, value.map_or(Change::Delete, put)));
+        let is_spared = |key: &[u8]| strings.clone().any(|(written, _)| written == key);
+        let ready = self.may_write(Order::Table);
+        let ready = ready.and_then(|()| self.make_room(changes.clone(), &is_spared));
+        Ok(ready.map(|()| self.write(self.now, changes, false, None)))
+    }
+
+    /// Writes changes to the core, and sends their ops. Returns the sequence number of the last.
+    #[inline]
+    fn write<'c>(
+        &mut self,
+        now: Millis,
+        changes: impl Changes<'c>,
+        is_batch: bool,
+        request: Option<Answered<'_>>,
+    ) -> Option<u64> {
+        let first = Dot { origin: self.table.me(), seq: self.table.last_written() + 1 };
+        // Only the first op carries the request: receivers take in a batch as a whole.
+        let mut carried = request.map(carried);
+        let Writer { table, keyspace, outbox, .. } = self;
+        let mut wrote = |record: &[u8], change: Change<'_>, written: &Written<'_>| {
+            let value = change.value();
+            if keyspace.rules.is_ordered
+                && let Some(key) = value.and_then(|value| Subject::arrival(record, value))
+            {
+                keyspace.recent.note(key, written.dot.seq);
+            }
+            outbox.add(&written.op(record, value, carried.take()));
+        };
+        if is_batch {
+            let mut numbered = changes.clone().enumerate();
+            table.write_batch(now, changes, |number, written| {
+                let found = numbered.find(|(at, _)| *at == number);
+                let (_, (record, change)) = found.expect("the core writes changes in their order");
+                wrote(record, change, written);
+            });
+        } else {
+            for (record, change) in changes {
+                table.write(now, record, change).inspect(|written| wrote(record, change, written));
+            }
+        }
+        let last = Some(table.last_written()).filter(|last| *last >= first.seq)?;
+        if let Some((request, answer)) = request {
+            table.note_executed(first, request, Arc::clone(answer));
+        }
+        outbox.send(last, is_batch);
+        Some(last)
+    }
+
+    /// Makes room for changes, without evicting a key that `is_spared`. A value may always replace
+    /// one that is at least as long, and deletes and changes of an expiry always pass.
+    #[inline]
+    fn make_room<'c>(
+        &mut self,
+        changes: impl Changes<'c>,
+        is_spared: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(), Refusal> {
+        if self.pressure == Pressure::None && self.keyspace.rules.max_bytes == usize::MAX {
+            return Ok(());
+        }
+        let values = changes.filter_map(|(record, change)| Some((record, change.value()?)));
+        let size = |(record, value): (&[u8], &[u8])| record.len() + value.len();
+        // With enough room, skip the lookups that tell whether each value grows.
+        if self.pressure == Pressure::None && self.excess(values.clone().map(size).sum()) == 0 {
+            return Ok(());
+        }
+        let grows = |(record, value): &(&[u8], &[u8])| {
+            let is_free = PartKey::parse(record)
+                .is_some_and(|part| part.role == Role::Lifetime || part.is_reset(value));
+            !is_free && self.table.largest_value(record).is_none_or(|held| held < value.len())
+        };
+        let bytes = values.filter(grows).map(size).sum();
+        if bytes == 0 || self.evict_for(bytes, is_spared) {
+            Ok(())
+        } else {
+            Err(Refusal::MemoryFull)
+        }
+    }
+
+    /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
+    fn evict_for(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
+        if bytes > self.keyspace.rules.max_bytes {
+            return false;
+        }
+        // Evict twice the write's size, so that memory pressure falls. Deletes are remembered until
+        // every node has seen them, so the memory is freed a little later.
+        let wanted = if self.pressure > Pressure::None { 2 * (bytes + OVERHEAD) } else { 0 };
+        let has_evicted = self.evict_until(wanted, bytes, is_spared);
+        let tolerated = if has_evicted { Pressure::Full } else { Pressure::Short };
+        self.excess(bytes) == 0 && self.pressure <= tolerated
+    }
+
+    /// Evicts about `bytes` bytes, if the table allows it and this node may write. The node calls
+    /// this when the table gets too few writes to make room for other tables.
+    pub fn evict(&mut self, bytes: usize) {
+        if self.may_write(Order::Table).is_ok() {
+            self.evict_until(bytes, 0, &|_| false);
+        }
+    }
+
+    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Returns false
+    /// if there was nothing to evict.
+    fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
+        let goal = self.held().saturating_sub(wanted);
+        let mut evicted = 0;
+        // A round may find only spared keys, or keys that are gone. Several in a row end the search.
+        let mut fruitless = 0;
+        for _ in 0..ROUNDS {
+            let missing = self.held().saturating_sub(goal).max(self.excess(bytes));
+            if missing == 0 || fruitless == 3 || !self.keyspace.evictor.may_find(self.now) {
+                break;
+            }
+            let mut transaction = self.begin();
+            let keys = self.keyspace.evictor.evict(&mut transaction, missing, spared).unwrap_or(0);
+            // Deletes and resets always pass, so this commit does not evict in turn.
+            let done = self.commit_for(transaction.finish(), None);
+            debug_assert!(done.is_ok(), "an eviction needs no room");
+            evicted += keys;
+            fruitless = if keys == 0 { fruitless + 1 } else { 0 };
+        }
+        self.keyspace.evicted += evicted;
+        evicted > 0
+    }
+
+    /// Bytes of the records, without the lifetimes that are about to be deleted.
+    fn held(&self) -> usize {
+        self.records.bytes().saturating_sub(self.keyspace.emptied.bytes())
+    }
+
+    /// Returns by how many bytes a write of `bytes` bytes would exceed the table's limit.
+    fn excess(&self, bytes: usize) -> usize {
+        self.held().saturating_add(bytes).saturating_sub(self.keyspace.rules.max_bytes)
+    }
+
+    /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
+    pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
+        let value = match resolved {
+            Resolved::Value { value, .. } => Some(value),
+            Resolved::Delete | Resolved::Keep(_) => None,
+        };
+        let written = self.table.resolve(self.now, resolvable, resolved)?;
+        Some(send(self.outbox, &resolvable.key, value, &written))
+    }
+
+    /// Deletes the renewals of values that another node deleted concurrently (rule 9). Call this
+    /// after ops and messages of syncs. Returns true if there were any.
+    pub fn delete_overtaken(&mut self) -> bool {
+        let before = self.table.last_written();
+        while let Some((key, written)) = self.table.delete_overtaken(self.now) {
+            send(self.outbox, &key, None, &written);
+        }
+        self.table.last_written() > before
+    }
+
+    /// Writes keys again with this island's values, to override the writes that only another island
+    /// has (rule 8).
+    pub fn override_writes(&mut self, exclusive: &[ExclusiveWrite]) {
+        for ExclusiveWrite { key, writes } in exclusive {
+            if let Some((written, shown)) = self.table.override_writes(self.now, key, writes) {
+                let value = shown.as_ref().and_then(|entry| entry.value.as_deref());
+                send(self.outbox, key, value, &written);
+            }
+        }
+    }
+}
+
+/// Returns the key of the collection to which a change adds a member or an increment.
+fn member_of<'k>(record: &'k [u8], change: Change<'_>) -> Option<&'k [u8]> {
+    let part = PartKey::parse(record).filter(|part| part.role != Role::Lifetime)?;
+    (!part.is_reset(change.value()?)).then_some(part.key)
+}
+
+/// Returns the part of a request that travels with its op. A small answer travels too, so that
+/// another leader can repeat it. A large one would only burden the peers.
+fn carried<'a>((request, answer): Answered<'a>) -> RequestRef<'a> {
+    let told = Some(&answer[..]).filter(|told| told.len() <= TOLD_BYTES);
+    RequestRef { id: request.id, floor: request.floor, told, lost: told.is_none() }
+}
+
+/// Sends the op of a single write, and returns its sequence number.
+fn send(outbox: &mut dyn Outbox, key: &[u8], value: Option<&[u8]>, written: &Written<'_>) -> u64 {
+    outbox.add(&written.op(key, value, None));
+    outbox.send(written.dot.seq, false);
+    written.dot.seq
+}

@@ -1,0 +1,228 @@
+//! Writes to the members of one collection. The files of the types build on them.
+
+use crate::encoding::{CollectionType, PartKey, Sum, Total};
+use crate::error::TransactionError;
+use crate::members::Members;
+use crate::records::{Collection, Member};
+use crate::transaction::Transaction;
+use crate::value::{members_of, show};
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Millis};
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// A collection that is being written.
+///
+/// Reading a collection again after a write means copying it. So the editor keeps the members that
+/// it found, and looks up single members among the transaction's writes.
+pub(crate) struct Editor<'t, 'a> {
+    pub(crate) transaction: &'t mut Transaction<'a>,
+    pub(crate) key: &'t [u8],
+    /// The members at the last read.
+    pub(crate) before: Members,
+    /// The records of an earlier collection under the key, until a new one has begun.
+    earlier: Option<Arc<dyn Collection>>,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    /// Nothing was written since the last read.
+    Read,
+    /// Whole members were put or removed. The last write of each tells its state.
+    Written,
+    /// Sums were written. Only another read tells the state of their members.
+    Stale,
+}
+
+impl<'t, 'a> Editor<'t, 'a> {
+    /// Reads the collection under `key`, which must be missing or of the type `of`.
+    pub(crate) fn open(
+        transaction: &'t mut Transaction<'a>,
+        key: &'t [u8],
+        of: CollectionType,
+    ) -> Done<Editor<'t, 'a>> {
+        if transaction.is_reserved(key) {
+            return Err(TransactionError::Reserved);
+        }
+        let before = Members::new(of, None, transaction.start.now);
+        let mut editor = Editor { transaction, key, before, earlier: None, state: State::Read };
+        editor.read()?;
+        Ok(editor)
+    }
+
+    fn read(&mut self) -> Done {
+        let of = self.before.of();
+        let now = self.transaction.start.now;
+        // Release the members first, so that the transaction's copy can change in place.
+        self.before.found = None;
+        let found = self.transaction.collection(self.key);
+        self.earlier = found.clone().filter(|found| found.of().is_none());
+        let members = |string: Option<EntryRef<'_>>| {
+            show(string, found, now, |value| members_of(value, of, now))
+        };
+        self.before = self.transaction.record(self.key, members)?;
+        self.state = State::Read;
+        Ok(())
+    }
+
+    /// Reads the collection again if it is at least in this state.
+    fn read_if(&mut self, state: State) -> Done {
+        if self.state >= state { self.read() } else { Ok(()) }
+    }
+
+    /// The members with all writes so far.
+    pub(crate) fn members(&mut self) -> Done<&Members> {
+        self.read_if(State::Written)?;
+        Ok(&self.before)
+    }
+
+    fn part<'n>(&self, name: &'n [u8]) -> PartKey<'n>
+    where
+        't: 'n,
+    {
+        PartKey::member(self.before.of(), self.key, name)
+    }
+
+    /// The member with this name, with all writes so far.
+    pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
+        self.read_if(State::Stale)?;
+        if self.state == State::Written {
+            let part = self.part(name);
+            let writes = &mut self.transaction.writes;
+            part.encode(&mut writes.scratch);
+            if let Some(written) = writes.pending(&writes.scratch) {
+                let member = written.map(|entry| Member::new(name, entry));
+                return Ok(member.filter(|member| self.before.shows(*member)));
+            }
+        }
+        Ok(self.before.get(name))
+    }
+
+    /// Writes a member in place of the one with that name.
+    ///
+    /// A member that has this value already is written too. Otherwise a concurrent removal on
+    /// another node would remove it.
+    pub(crate) fn put(&mut self, name: &[u8], value: &[u8], expires: Option<Millis>) -> Done {
+        self.read_if(State::Stale)?;
+        self.begin()?;
+        self.reset_sums(name)?;
+        self.state = State::Written;
+        self.transaction.put_part(self.part(name), value, expires)
+    }
+
+    /// Removes a member. Returns true if it was there.
+    pub(crate) fn remove(&mut self, name: &[u8]) -> Done<bool> {
+        let was_there = self.get(name)?.is_some();
+        // A field that has expired is removed too, so that it no longer counts.
+        if was_there || self.before.found.as_ref().is_some_and(|found| found.get(name).is_some()) {
+            self.remove_known(name)?;
+        }
+        Ok(was_there)
+    }
+
+    /// Removes a member that the last read has shown.
+    pub(crate) fn remove_known(&mut self, name: &[u8]) -> Done {
+        self.reset_sums(name)?;
+        self.state = self.state.max(State::Written);
+        self.transaction.delete_part(self.part(name))
+    }
+
+    /// Adds to the number that a member holds, and returns its new value. The increment is stored,
+    /// not the result, so that the increments of two islands add up.
+    pub(crate) fn add(&mut self, name: &[u8], by: Total) -> Done<Vec<u8>> {
+        self.read_if(State::Written)?;
+        let expires = self.before.get(name).map(|member| member.expires);
+        if expires.is_none() {
+            // The remains of a field that has expired and is not removed yet must not count.
+            self.remove(name)?;
+        }
+        self.begin()?;
+        self.state = State::Stale;
+        let of = self.before.of();
+        let found = self.before.found.as_deref().filter(|_| expires.is_some());
+        let sums = PartKey::increments(of, self.key, name);
+        let total = self.transaction.add_to_sums(sums, found, by, expires.flatten())?;
+        Ok(total.added_to_member(of, found.and_then(|found| found.base(name))))
+    }
+
+    /// Sets or clears the expiry of a member. Its increments stay increments, so that those of
+    /// another island are still added.
+    pub(crate) fn expire(&mut self, name: &[u8], expires: Option<Millis>) -> Done {
+        self.read_if(State::Written)?;
+        let Some(found) = self.before.found.clone() else { return Ok(()) };
+        self.state = State::Stale;
+        let of = self.before.of();
+        let Editor { key, ref mut transaction, .. } = *self;
+        each_sum(&*found, name, |name, sum| {
+            transaction.put_part(PartKey::increments(of, key, name), &sum.to_bytes(), expires)
+        })?;
+        let base = PartKey::member(of, key, name);
+        transaction.with_record(base, |this, record| this.renew(record, expires))
+    }
+
+    /// Begins a new collection if the key has no members, so that those which are added do not
+    /// expire with an earlier collection.
+    fn begin(&mut self) -> Done {
+        // Write a new lifetime even if the old one has ended: another island may have renewed it.
+        match self.earlier.take().filter(|earlier| earlier.lifetime().is_some()) {
+            Some(earlier) => self.transaction.put_lifetime(self.key, Some(&*earlier), None),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes away the increments of a member that this node has seen.
+    fn reset_sums(&mut self, name: &[u8]) -> Done {
+        let Some(found) = &self.before.found else { return Ok(()) };
+        each_sum(&**found, name, |name, sum| {
+            let part = PartKey::increments(self.before.of(), self.key, name);
+            self.transaction.put_part(part, &sum.reset().to_bytes(), None)
+        })
+    }
+}
+
+/// Calls `see` with the name and the value of each sum of a member, until it fails.
+fn each_sum(found: &dyn Collection, name: &[u8], mut see: impl FnMut(&[u8], Sum) -> Done) -> Done {
+    let mut done = Ok(());
+    found.sums(name, &mut |name, entry| {
+        if let Some(sum) = entry.value.and_then(Sum::parse).filter(|_| done.is_ok()) {
+            done = see(name, sum);
+        }
+    });
+    done
+}
+
+impl Transaction<'_> {
+    /// Adds to the sum that this writer keeps for a counter or a member, and returns the total of
+    /// all sums. The names of the sums' records begin with that of `number`.
+    pub(crate) fn add_to_sums(
+        &mut self,
+        number: PartKey<'_>,
+        found: Option<&dyn Collection>,
+        by: Total,
+        expires: Option<Millis>,
+    ) -> Done<Total> {
+        let writer = self.start.writer;
+        let mut total = Total::default();
+        let mut own = None;
+        if let Some(found) = found {
+            found.sums(number.name, &mut |name, entry| {
+                let mut sum = entry.value.and_then(Sum::parse).unwrap_or_default();
+                if own.is_none() && Sum::is_of(writer, name) {
+                    sum = sum.increased(by, self.unique_above(sum.version()));
+                    own = Some((name, sum));
+                }
+                total = total + sum.total().unwrap_or_default();
+            });
+        }
+        if let Some((name, sum)) = own {
+            self.put_part(PartKey { name, ..number }, &sum.to_bytes(), expires)?;
+            return Ok(total);
+        }
+        let version = self.unique_above(0);
+        let name = Sum::name(number.name, writer, version);
+        let sum = Sum::default().increased(by, version);
+        self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)?;
+        Ok(total + by)
+    }
+}

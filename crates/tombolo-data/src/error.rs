@@ -1,0 +1,47 @@
+//! The error of an operation in a transaction.
+
+use serde::{Deserialize, Serialize};
+
+/// Error of an operation in a [`Transaction`](crate::Transaction).
+///
+/// After [`TooLarge`](Self::TooLarge) and [`MemoryFull`](Self::MemoryFull) an operation on several
+/// members may be half done, so give up the transaction. After the others it had no effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TransactionError {
+    /// The key holds another type than the operation needs.
+    #[error("the key holds a value of another type")]
+    WrongType,
+    /// The value is not a 64-bit integer in decimal digits.
+    #[error("the value is not an integer or out of range")]
+    NotAnInteger,
+    /// The value is not a floating-point number.
+    #[error("the value is not a valid float")]
+    NotAFloat,
+    /// The result of the addition is out of range for its number type.
+    #[error("the result would be out of range")]
+    OutOfRange,
+    /// Key and value together are larger than a record may be. Split the value.
+    #[error("key and value are {size} bytes together, and at most {limit} are allowed")]
+    TooLarge {
+        /// Combined size of key and value, in bytes.
+        size: usize,
+        /// Maximum size of a record, in bytes.
+        limit: usize,
+    },
+    /// The writes of the transaction alone exceed the node's memory limit.
+    #[error("the transaction does not fit the memory; split it, or raise max-memory on every node")]
+    MemoryFull,
+    /// The declaration of the table allows no collections.
+    #[error(
+        "this table holds only strings; collections need kind=set policy=newest, with no other \
+         option than consistency, max_memory and evict"
+    )]
+    OnlyStrings,
+    /// The key begins with the bytes that mark the members of collections. Choose another key.
+    #[error("keys that begin with the bytes FF 54 FF are reserved")]
+    Reserved,
+    /// The transaction may only read.
+    #[error("the transaction may only read")]
+    ReadOnly,
+}

@@ -1,0 +1,81 @@
+//! Hashes: fields that are strings of their own.
+
+use crate::counter::{float_plus, integer_plus};
+use crate::editor::Editor;
+use crate::encoding::{CollectionType, Total};
+use crate::error::TransactionError;
+use crate::records::Member;
+use crate::time::millis_at;
+use crate::transaction::Transaction;
+use std::time::SystemTime;
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// A hash that a transaction changes; from [`Transaction::hash_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+pub struct HashMut<'t, 'a>(Editor<'t, 'a>);
+
+impl<'a> Transaction<'a> {
+    /// Opens the hash under `key` for changes. A missing key is a hash without fields.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn hash_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<HashMut<'t, 'a>> {
+        Editor::open(self, key, CollectionType::Hash).map(HashMut)
+    }
+}
+
+impl HashMut<'_, '_> {
+    /// Returns a field, unless its expiry has passed.
+    pub fn get<'h>(&'h mut self, field: &'h [u8]) -> Done<Option<Member<'h>>> {
+        self.0.get(field)
+    }
+
+    /// Sets a field, with an expiry of its own or without. Returns true if the field is new.
+    pub fn insert(
+        &mut self,
+        field: &[u8],
+        value: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Done<bool> {
+        let is_new = self.0.get(field)?.is_none();
+        self.0.put(field, value, expires.map(millis_at))?;
+        Ok(is_new)
+    }
+
+    /// Removes a field. Returns true if it was there.
+    pub fn remove(&mut self, field: &[u8]) -> Done<bool> {
+        self.0.remove(field)
+    }
+
+    /// Sets or clears the expiry of a field, if it is there. A time that has passed removes it.
+    pub fn set_expiry(&mut self, field: &[u8], expires: Option<SystemTime>) -> Done {
+        let expires = expires.map(millis_at);
+        let has_passed = expires.is_some_and(|at| at <= self.0.transaction.start.now);
+        if has_passed || self.0.get(field)?.is_none() {
+            return self.0.remove(field).map(drop);
+        }
+        self.0.expire(field, expires)
+    }
+
+    /// Does for a field what [`Transaction::add`] does for a key.
+    pub fn add(&mut self, field: &[u8], by: i64) -> Done<i64> {
+        let before = self.0.get(field)?;
+        let expires = before.and_then(|field| field.expires);
+        let sum = integer_plus(before.map(Member::value), by)?;
+        let digits = self.0.add(field, Total::from(by))?;
+        // A field with float increments cannot show every integer, so it is set instead.
+        if integer_plus(Some(&digits), 0) != Ok(sum) {
+            self.0.put(field, sum.to_string().as_bytes(), expires)?;
+        }
+        Ok(sum)
+    }
+
+    /// Does for a field what [`Transaction::add_float`] does for a key.
+    pub fn add_float(&mut self, field: &[u8], by: f64) -> Done<Vec<u8>> {
+        float_plus(self.0.get(field)?.map(Member::value), by)?;
+        self.0.add(field, Total::from(by))
+    }
+}

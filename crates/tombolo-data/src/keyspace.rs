@@ -1,0 +1,55 @@
+//! The state that the rules of the data types keep for one table.
+
+use crate::emptied::Emptied;
+use crate::eviction::Evictor;
+use crate::recent::Recent;
+use crate::rules::Rules;
+use crate::upkeep::Cleaner;
+use crate::writes::Writes;
+
+/// The state that the rules of the data types keep for one table on one node. It lives under the
+/// table's lock, and none of it is replicated.
+pub struct Keyspace {
+    pub(crate) rules: Rules,
+    /// The last number that this process has used for a sum or a place.
+    pub(crate) unique: u64,
+    /// Number of transactions so far. It seeds their random numbers.
+    pub(crate) transactions: u64,
+    /// The memory of the last transaction's writes, for the next one.
+    pub(crate) spare: Writes,
+    pub(crate) recent: Recent,
+    pub(crate) evictor: Evictor,
+    pub(crate) evicted: u64,
+    pub(crate) emptied: Emptied,
+    pub(crate) cleaner: Cleaner,
+}
+
+impl Keyspace {
+    /// Creates the state of an empty table.
+    pub fn new(rules: Rules) -> Keyspace {
+        Keyspace {
+            rules,
+            unique: 0,
+            transactions: 0,
+            spare: Writes::default(),
+            recent: Recent::default(),
+            evictor: Evictor::default(),
+            evicted: 0,
+            emptied: Emptied::default(),
+            cleaner: Cleaner::default(),
+        }
+    }
+
+    /// Applies the rules of an altered declaration.
+    pub fn adopt(&mut self, rules: Rules) {
+        self.rules = rules;
+        // The candidates were chosen by the old policy.
+        self.evictor = Evictor::default();
+    }
+
+    /// Returns the number of keys that were evicted since the last call.
+    #[inline]
+    pub fn take_evicted(&mut self) -> u64 {
+        std::mem::take(&mut self.evicted)
+    }
+}

@@ -1,0 +1,125 @@
+//! The work of a table's leader: requests (rule 12) and upkeep. Both are transactions.
+
+use crate::call::{Call, Procedure};
+use crate::commit::{Refusal, Writer};
+use crate::rules::Order;
+use crate::subject::Subject;
+use crate::transaction::Draft;
+use crate::upkeep::{Knowledge, Upkeep};
+use std::sync::Arc;
+use tombolo_core::{Done, Dot, Refused, Reply, Request, Store};
+
+type Served = tombolo_core::Served<'static>;
+
+impl<S: Store> Writer<'_, '_, S> {
+    /// Executes a request under the table's lock.
+    pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> Served {
+        if let Some(served) = self.early_result(request, call) {
+            return served;
+        }
+        let mut transaction = self.begin();
+        let answer = call.run(&mut transaction, run);
+        let served = self.answer(request, call, transaction.finish(), answer);
+        served.expect("nothing changes under the lock")
+    }
+
+    /// Returns the result of a request that has an answer already, or must not be executed here.
+    ///
+    /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass an
+    /// optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
+    pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
+        self.table.early_result(request.id).or_else(|| {
+            let checked = call.condition.checked(self.table.me())?;
+            let is_spared = self.keyspace.recent.spares(call.condition.keys(), checked);
+            (!is_spared).then_some(Served::Reply(Reply::Refused(Refused::Changed)))
+        })
+    }
+
+    /// Commits the transaction that has executed a request, and returns the request's result. `None`
+    /// if a key that the transaction read has changed: run it again.
+    pub fn answer(
+        &mut self,
+        request: &Request,
+        call: &Call<'_>,
+        draft: Draft,
+        answer: Result<Vec<u8>, Refused>,
+    ) -> Option<Served> {
+        // The leases may have been lost while the transaction ran without the lock.
+        if let Some(served) = self.table.early_result(request.id) {
+            return Some(served);
+        }
+        let told: Arc<[u8]> = match answer {
+            Ok(answer) => answer.into(),
+            Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
+        };
+        // The write takes memory on the asker's node too.
+        let own = self.pressure;
+        self.pressure = own.max(call.pressure);
+        let written = self.commit_for(draft, Some((request, &told)));
+        self.pressure = own;
+        match written {
+            Ok(Some(seq)) => {
+                let dot = Dot { origin: self.table.me(), seq };
+                Some(Served::Known { dot, told: Some(told), lost: false })
+            }
+            Ok(None) => {
+                Some(Served::Reply(Reply::Done(Done { told: Some(told), ..Done::nothing() })))
+            }
+            Err(Refusal::Changed) => None,
+            Err(Refusal::MemoryFull) => Some(Served::Reply(Reply::Refused(Refused::Memory))),
+            Err(Refusal::Paused | Refusal::NotLeader) => unreachable!("the node leads"),
+        }
+    }
+
+    /// Does one short step of removing what readers do not see any more. Call this at least once a
+    /// second while the table has collections, and again at once while there is more.
+    pub fn upkeep(&mut self) -> Upkeep {
+        let me = self.table.me();
+        if self.may_write(Order::Table).is_ok()
+            && self.keyspace.emptied.is_due(|| self.table.stable(me))
+        {
+            let mut transaction = self.begin();
+            let done = self.keyspace.emptied.step(&mut transaction, self.table.stable(me));
+            let has_more = done.is_ok() && self.commit(transaction.finish(), Order::Table).is_ok();
+            return Upkeep { has_more, ..Upkeep::default() };
+        }
+        let max_drift = self.table.limits().max_drift;
+        let has_collections = self.keyspace.rules.has_collections;
+        if !has_collections || !self.keyspace.cleaner.has_work(self.records, self.now, max_drift) {
+            return Upkeep::default();
+        }
+        if let Err(refusal) = self.may_write(Order::Leader) {
+            self.keyspace.cleaner.give_up();
+            return Upkeep { needs_leader: refusal == Refusal::NotLeader, ..Upkeep::default() };
+        }
+        Upkeep { has_more: true, needs_leader: false, conflicts: self.clean(max_drift) }
+    }
+
+    /// Cleans the next keys of a round. Returns those that had members of another type.
+    fn clean(&mut self, max_drift: u64) -> Vec<Box<[u8]>> {
+        let mut transaction = self.begin();
+        let table = &*self.table;
+        let is_stable = |record: &[u8]| {
+            let mut all = true;
+            table.store().entries(record, &mut |entry| {
+                all &= table.stable(entry.dot.origin) >= entry.dot.seq;
+            });
+            all
+        };
+        let knowledge = Knowledge { max_drift, is_stable: &is_stable };
+        let Ok(losers) = self.keyspace.cleaner.step(&mut transaction, &knowledge) else {
+            return Vec::new();
+        };
+        let done = self.commit(transaction.finish(), Order::Leader);
+        debug_assert!(done.is_ok(), "upkeep needs no room, and the node leads");
+        let mut keys: Vec<Box<[u8]>> = Vec::new();
+        for (record, entry) in losers {
+            let key = Subject::of(&record).key;
+            if keys.last().is_none_or(|last| **last != *key) {
+                keys.push(key.into());
+            }
+            self.table.note_hidden(self.now, &record, entry);
+        }
+        keys
+    }
+}

@@ -1,0 +1,64 @@
+//! The data types of Tombolo, its transactions and its upkeep, as pure rules.
+//!
+//! The core replicates records. This crate says what they mean: a key holds one [`Value`], which
+//! is a string, a hash, a set, a sorted set or a list (`docs/types.md`).
+//!
+//! Every write takes the same way. A [`Transaction`] reads the table's [`Records`] at one given
+//! time, and gathers writes. [`Writer::commit`] validates what was read, makes room, writes to the
+//! core, and hands the ops to an [`Outbox`]. Requests to the leader, expiry and eviction are
+//! transactions too.
+//!
+//! Like the core, the crate has no clock, lock, task or randomness. So the simulator runs it as it
+//! ships.
+
+mod arrivals;
+mod call;
+mod commit;
+mod counter;
+mod editor;
+mod emptied;
+pub mod encoding;
+mod error;
+mod eviction;
+mod hash;
+mod key;
+mod keyspace;
+mod leader;
+mod list;
+mod members;
+mod operation;
+mod reads;
+mod recent;
+mod records;
+mod rules;
+mod set;
+mod slots;
+mod sorted_set;
+mod string;
+mod subject;
+pub mod time;
+mod transaction;
+mod upkeep;
+mod value;
+mod writes;
+
+pub use arrivals::Arrivals;
+pub use call::{Call, Procedure};
+pub use commit::{Outbox, Refusal, Writer};
+pub use encoding::CollectionType;
+pub use error::TransactionError;
+pub use hash::HashMut;
+pub use keyspace::Keyspace;
+pub use list::{End, ListMut};
+pub use members::Members;
+pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
+pub use reads::Reads;
+pub use records::{Collection, Member, Records};
+pub use rules::{Order, Pressure, Rules};
+pub use set::SetMut;
+pub use sorted_set::SortedSetMut;
+pub use subject::{Aspect, Subject};
+pub use transaction::{Draft, Start, Transaction};
+pub use upkeep::Upkeep;
+pub use value::{Text, Value};
+pub use writes::Savepoint;

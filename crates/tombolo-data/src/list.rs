@@ -1,0 +1,118 @@
+//! Lists: elements whose names are their places, so that two islands' elements all stay.
+
+use crate::editor::Editor;
+use crate::encoding::{CollectionType, Place};
+use crate::error::TransactionError;
+use crate::members::Members;
+use crate::records::Member;
+use crate::transaction::Transaction;
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// An end of a list.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    /// The end with the rank 0.
+    Left,
+    /// The other end.
+    Right,
+}
+
+/// A list that a transaction changes; from [`Transaction::list_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+pub struct ListMut<'t, 'a>(Editor<'t, 'a>);
+
+impl<'a> Transaction<'a> {
+    /// Opens the list under `key` for changes. A missing key is a list without elements.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn list_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<ListMut<'t, 'a>> {
+        Editor::open(self, key, CollectionType::List).map(ListMut)
+    }
+}
+
+impl ListMut<'_, '_> {
+    /// Returns the elements as they are now. The first call after a change copies part of the list.
+    pub fn elements(&mut self) -> Done<Members> {
+        self.0.members().cloned()
+    }
+
+    /// Pushes elements one after the other. Returns the new length.
+    pub fn push<'e>(&mut self, end: End, elements: impl Iterator<Item = &'e [u8]>) -> Done<usize> {
+        self.0.push(end, elements)
+    }
+
+    /// Removes up to `count` elements from one end, and passes each to `see`. Returns their number.
+    pub fn pop(&mut self, end: End, count: usize, mut see: impl FnMut(&[u8])) -> Done<usize> {
+        let list = self.elements()?;
+        let count = count.min(list.len());
+        let mut take = |element: Member<'_>| {
+            see(element.value());
+            self.remove(element)
+        };
+        match end {
+            End::Left => list.range(0..count).try_for_each(&mut take)?,
+            End::Right => {
+                list.range_back(list.len() - count..list.len()).try_for_each(&mut take)?
+            }
+        }
+        Ok(count)
+    }
+
+    /// Removes one of [`ListMut::elements`].
+    pub fn remove(&mut self, element: Member<'_>) -> Done {
+        self.0.remove_known(element.name())
+    }
+
+    /// Gives one of [`ListMut::elements`] another value.
+    pub fn replace(&mut self, element: Member<'_>, value: &[u8]) -> Done {
+        self.0.put(element.name(), value, None)
+    }
+
+    /// Inserts an element so that it has the rank `rank`, or is the last if the list is shorter.
+    pub fn insert(&mut self, rank: usize, value: &[u8]) -> Done {
+        let list = self.elements()?;
+        let rank = rank.min(list.len());
+        // The new element is named after its predecessor. At the head there is none.
+        let Some(previous) = rank.checked_sub(1) else {
+            return self.push(End::Left, [value].into_iter()).map(drop);
+        };
+        let mut around = list.range(previous..list.len().min(rank + 1)).map(Member::name);
+        let before = around.next().unwrap_or_default();
+        let transaction = &mut self.0.transaction;
+        let unique = transaction.unique_above(Place::latest_behind(before, around.next()));
+        let name = Place::behind(before, transaction.start.writer, unique);
+        self.0.put(&name, value, None)
+    }
+}
+
+impl Editor<'_, '_> {
+    /// Pushes elements onto a list. Returns its new length.
+    pub(crate) fn push<'e>(
+        &mut self,
+        end: End,
+        elements: impl Iterator<Item = &'e [u8]>,
+    ) -> Done<usize> {
+        let list = self.members()?;
+        let mut len = list.len();
+        let outermost = match end {
+            End::Left => list.range(0..1).next(),
+            End::Right => list.range_back(0..len).next(),
+        };
+        let mut last = outermost.map(|element| element.name().to_vec());
+        for element in elements {
+            let used = last.as_deref().and_then(Place::parse).map_or(0, |place| place.number);
+            let unique = self.transaction.unique_above(used.unsigned_abs());
+            let writer = self.transaction.start.writer;
+            let name = Place::pushed(last.as_deref(), writer, unique, end == End::Right);
+            debug_assert!(last.is_none_or(|last| (name > last) == (end == End::Right)));
+            self.put(&name, element, None)?;
+            last = Some(name);
+            len += 1;
+        }
+        Ok(len)
+    }
+}

@@ -1,0 +1,163 @@
+//! Operations as data, so that a program can send them to the leader.
+
+use crate::error::TransactionError;
+use crate::transaction::Transaction;
+use crate::value::Value;
+use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
+
+/// An operation on one key: a condition, and the change to make if it holds.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct AtomicOp {
+    /// Key that the operation reads and changes.
+    pub key: Vec<u8>,
+    /// Condition on the key's value.
+    pub expect: Expect,
+    /// Change to make.
+    pub edit: Edit,
+    /// True to return the string that an [`Edit::Put`] or [`Edit::Delete`] replaced.
+    pub tell_previous: bool,
+}
+
+/// The state that a key must have for an operation to be executed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Expect {
+    /// No condition: the key may or may not have a value.
+    Anything,
+    /// The key must have no value.
+    Absent,
+    /// The key must have a value.
+    Present,
+    /// The key must have exactly this string.
+    Value(Box<[u8]>),
+}
+
+/// The change that an operation makes to a key, and the result that it returns.
+///
+/// Numbers are returned in decimal digits. A missing number counts as 0.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Edit {
+    /// Sets the key to a string.
+    Put {
+        /// The new value of the key.
+        value: Box<[u8]>,
+        /// The expiry of the new value.
+        expiry: Expiry,
+    },
+    /// Deletes the key.
+    Delete,
+    /// Appends these bytes to the string. Returns the new length.
+    Append(Box<[u8]>),
+    /// Adds to a 64-bit integer. Returns the new number.
+    Add(i64),
+    /// Adds to a floating-point number. Returns the new number.
+    AddFloat(f64),
+    /// Sets a field of a hash to a value. Returns 1 if the field is new, else 0.
+    PutField(Box<[u8]>, Box<[u8]>),
+    /// Adds to the integer in a field of a hash. Returns the new number.
+    AddToField(Box<[u8]>, i64),
+    /// Removes a field of a hash. Returns 1 if it was there, else 0.
+    RemoveField(Box<[u8]>),
+    /// Adds a member to a set. Returns 1 if it is new, else 0.
+    PutMember(Box<[u8]>),
+    /// Removes a member of a set. Returns 1 if it was there, else 0.
+    RemoveMember(Box<[u8]>),
+    /// Sets the score of a member of a sorted set. Returns 1 if the member is new, else 0.
+    PutScore(Box<[u8]>, f64),
+    /// Adds to the score of a member of a sorted set. Returns the new score.
+    AddToScore(Box<[u8]>, f64),
+    /// Removes a member of a sorted set. Returns 1 if it was there, else 0.
+    RemoveScore(Box<[u8]>),
+}
+
+/// The expiry of a string that an operation writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Expiry {
+    /// The table's TTL applies, if it has one.
+    Default,
+    /// The new value keeps the expiry of the old one. Without an old value, the TTL applies.
+    Keep,
+    /// The value expires at this time.
+    At(#[serde(with = "crate::time::in_millis")] SystemTime),
+}
+
+/// Result of an operation.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AtomicResult {
+    /// The operation was executed. Contains the result that its [`Edit`] names, or the previous
+    /// string if that was asked for.
+    Done(Option<Box<[u8]>>),
+    /// The condition did not hold, and nothing was changed. Contains the key's string.
+    Unmet(Option<Box<[u8]>>),
+}
+
+impl AtomicOp {
+    /// An operation without a condition, which does not return the previous value.
+    pub fn new(key: impl Into<Vec<u8>>, edit: Edit) -> AtomicOp {
+        AtomicOp { key: key.into(), expect: Expect::Anything, edit, tell_previous: false }
+    }
+}
+
+impl Transaction<'_> {
+    /// Executes an operation.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError`].
+    pub fn execute(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
+        let AtomicOp { key, expect, edit, tell_previous } = op;
+        let mut previous = None;
+        if *expect != Expect::Anything || *tell_previous {
+            let is_met = self.value(key, |value| {
+                let string =
+                    if let Value::String(text) = value { Some(text.bytes()) } else { None };
+                let is_met = match expect {
+                    Expect::Anything => true,
+                    Expect::Absent => value.is_missing(),
+                    Expect::Present => !value.is_missing(),
+                    Expect::Value(wanted) => string == Some(wanted),
+                };
+                previous = string.filter(|_| *tell_previous || !is_met).map(Box::from);
+                is_met
+            });
+            if !is_met {
+                return Ok(AtomicResult::Unmet(previous));
+            }
+        }
+        Ok(AtomicResult::Done(self.edit(key, edit)?.map(Vec::into).or(previous)))
+    }
+
+    /// Makes a change, and returns its result.
+    fn edit(&mut self, key: &[u8], edit: &Edit) -> Result<Option<Vec<u8>>, TransactionError> {
+        let flag = |is_set: bool| u8::from(is_set).to_string();
+        let digits = match edit {
+            Edit::Put { value, expiry } => {
+                let expires = match expiry {
+                    Expiry::Default => None,
+                    Expiry::Keep => self.value(key, |value| value.expires()),
+                    Expiry::At(at) => Some(*at),
+                };
+                return self.put(key, value, expires).map(|()| None);
+            }
+            Edit::Delete => return self.delete(key).map(|_| None),
+            Edit::Append(bytes) => self.update(key, |value| {
+                value.extend_from_slice(bytes);
+                value.len().to_string()
+            })?,
+            Edit::Add(by) => self.add(key, *by)?.to_string(),
+            Edit::AddFloat(by) => return self.add_float(key, *by).map(Some),
+            Edit::PutField(field, value) => flag(self.hash_mut(key)?.insert(field, value, None)?),
+            Edit::AddToField(field, by) => self.hash_mut(key)?.add(field, *by)?.to_string(),
+            Edit::RemoveField(field) => flag(self.hash_mut(key)?.remove(field)?),
+            Edit::PutMember(member) => flag(self.set_mut(key)?.insert(member)?),
+            Edit::RemoveMember(member) => flag(self.set_mut(key)?.remove(member)?),
+            Edit::PutScore(member, score) => {
+                flag(self.sorted_set_mut(key)?.insert(member, *score)?.is_none())
+            }
+            Edit::AddToScore(member, by) => self.sorted_set_mut(key)?.add(member, *by)?.to_string(),
+            Edit::RemoveScore(member) => flag(self.sorted_set_mut(key)?.remove(member)?),
+        };
+        Ok(Some(digits.into_bytes()))
+    }
+}

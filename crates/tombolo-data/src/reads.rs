@@ -1,0 +1,125 @@
+//! The one validation of reads: for transactions that ran without the table's lock, for those that
+//! ran on another node, and for watched keys (Kung and Robinson, 1981).
+
+use crate::records::{Collection, Records};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tombolo_core::{EntryRef, Incarnation, Millis, fingerprint_of};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The fingerprints of what some keys held. They are equal on nodes that have the same writes.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct Reads {
+    keys: BTreeMap<Box<[u8]>, Seen>,
+    /// True if two reads of one key differed. Such reads never hold.
+    is_torn: bool,
+    /// For watched keys: for each origin, the last write that the watcher's node has checked.
+    checked: Option<Vec<(u64, u64)>>,
+}
+
+/// The fingerprints of one key. `None` for what was not read, 0 for what was missing.
+#[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
+struct Seen {
+    record: Option<u64>,
+    members: Option<u64>,
+    lifetime: Option<u64>,
+}
+
+impl Reads {
+    /// Adds a key that must keep the value that it has at `now`.
+    ///
+    /// The lifetime of a collection is left out, because upkeep changes it. A client that changes it
+    /// causes an [arrival](crate::Subject::arrival).
+    pub fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
+        let record = Some(stored_record(records, key, now));
+        let members = Some(of_members(records.collection(key, now).as_deref()));
+        self.keys.entry(key.into()).or_insert(Seen { record, members, lifetime: None });
+    }
+
+    /// Adds the keys of other reads. Of a key that both have, these reads count.
+    pub fn extend(&mut self, other: &Reads) {
+        for (key, seen) in &other.keys {
+            self.keys.entry(key.clone()).or_insert(*seen);
+        }
+    }
+
+    /// Requires also that the leader has put nothing under the keys since its write in `checked`.
+    ///
+    /// A key that came and went has the fingerprint that it had before. The watcher's node notices
+    /// that by the [arrivals](crate::Subject::arrival) among the writes that it has. So only the
+    /// later writes are left to the leader.
+    pub fn checked_up_to(&mut self, checked: impl Iterator<Item = (Incarnation, u64)>) {
+        self.checked = Some(checked.map(|(origin, seq)| (origin.0, seq)).collect());
+    }
+
+    /// The last write of `origin` that was checked for arrivals. `None` if arrivals do not matter.
+    pub(crate) fn checked(&self, origin: Incarnation) -> Option<u64> {
+        let found = self.checked.as_ref()?.iter().find(|(known, _)| *known == origin.0);
+        Some(found.map_or(0, |(_, seq)| *seq))
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.keys().map(|key| &key[..])
+    }
+
+    pub(crate) fn note_record(&mut self, key: &[u8], entry: Option<&EntryRef<'_>>) {
+        let record = Some(entry.map_or(0, |entry| of_record(key, entry)));
+        self.note(key, Seen { record, ..Seen::default() });
+    }
+
+    pub(crate) fn note_collection(&mut self, key: &[u8], found: Option<&dyn Collection>) {
+        let members = Some(of_members(found));
+        self.note(key, Seen { record: None, members, lifetime: Some(of_lifetime(found)) });
+    }
+
+    /// Adds reads that were validated when a transaction began, and must hold at its commit too.
+    pub(crate) fn note_all(&mut self, other: &Reads) {
+        other.keys.iter().for_each(|(key, seen)| self.note(key, *seen));
+    }
+
+    fn note(&mut self, key: &[u8], new: Seen) {
+        let Some(seen) = self.keys.get_mut(key) else {
+            self.keys.insert(key.into(), new);
+            return;
+        };
+        let pairs = [
+            (&mut seen.record, new.record),
+            (&mut seen.members, new.members),
+            (&mut seen.lifetime, new.lifetime),
+        ];
+        for (first, again) in pairs {
+            self.is_torn |= again.is_some_and(|again| *first.get_or_insert(again) != again);
+        }
+    }
+
+    /// Returns true if every key holds at `now` what was read.
+    pub fn hold(&self, records: &dyn Records, now: Millis) -> bool {
+        let is_same = |(key, seen): (&Box<[u8]>, &Seen)| {
+            let found = seen.members.and_then(|_| records.collection(key, now));
+            seen.record.is_none_or(|record| record == stored_record(records, key, now))
+                && seen.members.is_none_or(|members| members == of_members(found.as_deref()))
+                && seen.lifetime.is_none_or(|lifetime| lifetime == of_lifetime(found.as_deref()))
+        };
+        !self.is_torn && self.keys.iter().all(is_same)
+    }
+}
+
+fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    let mut found = 0;
+    records.read(key, now, &mut |entry| found = of_record(key, &entry));
+    found
+}
+
+/// Hashes the dot and the value. The dot alone would not do: a value that a policy merges from
+/// siblings has the dot of the newest one, whichever older siblings a node has.
+fn of_record(key: &[u8], entry: &EntryRef<'_>) -> u64 {
+    fingerprint_of(key, entry).unwrap_or(0)
+}
+
+fn of_members(found: Option<&dyn Collection>) -> u64 {
+    found.map_or(0, Collection::fingerprint)
+}
+
+fn of_lifetime(found: Option<&dyn Collection>) -> u64 {
+    found.and_then(Collection::lifetime).map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()))
+}

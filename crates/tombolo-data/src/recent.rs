@@ -1,0 +1,42 @@
+//! The keys under which this node has put something recently. A leader checks watched keys against
+//! them.
+
+use std::collections::{BTreeSet, VecDeque};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Number of arrivals that are remembered, in 256 KiB. They must cover the time that a request
+/// takes from its asker to its execution.
+const KEPT: usize = 16_384;
+
+/// The latest [arrivals](crate::Subject::arrival) among this node's own writes.
+#[derive(Default)]
+pub(crate) struct Recent {
+    /// Sequence number and hash of the key, the oldest first.
+    arrivals: VecDeque<(u64, u64)>,
+    /// The sequence number up to which arrivals may be missing.
+    forgotten: u64,
+}
+
+impl Recent {
+    /// Notes an arrival under `key` by the write `seq`.
+    #[inline]
+    pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
+        let hash = xxh3_64(key);
+        // A later arrival under the same key stands for the earlier one.
+        if let Some(last) = self.arrivals.back_mut().filter(|(_, known)| *known == hash) {
+            last.0 = seq;
+            return;
+        }
+        if self.arrivals.len() == KEPT {
+            self.forgotten = self.arrivals.pop_front().map_or(0, |(seq, _)| seq);
+        }
+        self.arrivals.push_back((seq, hash));
+    }
+
+    /// Returns true if it is certain that none of `keys` had an arrival after the write `seq`.
+    pub(crate) fn spares<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, seq: u64) -> bool {
+        let hashes: BTreeSet<u64> = keys.map(xxh3_64).collect();
+        let mut later = self.arrivals.iter().rev().take_while(|(at, _)| *at > seq);
+        seq >= self.forgotten && !later.any(|(_, hash)| hashes.contains(hash))
+    }
+}

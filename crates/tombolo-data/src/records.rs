@@ -1,0 +1,197 @@
+//! The interface by which the rules read a table. The store implements it.
+
+use crate::encoding::{CollectionType, Lifetime, PartKey};
+use crate::time::moment;
+use std::{ops::Range, sync::Arc, time::SystemTime};
+use tombolo_core::{EntryRef, Millis, Stamp};
+
+/// The records of one table, as readers see them.
+///
+/// A cursor is 0 at the start and at the end of a scan, and below 2^62. A key that exists
+/// throughout a scan is passed at least once.
+pub trait Records {
+    /// Calls `see` with the entry that the record `key` shows at `now`, if it shows one.
+    fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>));
+
+    /// The collection under `key` as it is at `now`. `None` if no record of one is left.
+    fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
+
+    /// A collection without records, to apply a transaction's writes to.
+    fn new_collection(&self, key: &[u8]) -> Arc<dyn Collection>;
+
+    /// Notes that a client has used a collection, if the table evicts by use. [`Records::read`] does
+    /// that for a string.
+    fn note_use(&self, found: &dyn Collection);
+
+    /// Passes the keys of about `count` visible records that belong to no collection to `see`.
+    /// Returns the next cursor.
+    fn scan_strings(
+        &self,
+        cursor: u64,
+        count: usize,
+        now: Millis,
+        see: &mut dyn FnMut(&[u8]),
+    ) -> u64;
+
+    /// Passes about `count` collections to `see`, which may have expired. Returns the next cursor.
+    fn scan_collections(
+        &self,
+        cursor: u64,
+        count: usize,
+        see: &mut dyn FnMut(&dyn Collection),
+    ) -> u64;
+
+    /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
+    /// was removed.
+    fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>>;
+
+    /// Passes the next few hundred visible records to `see` with their usage level, and lowers that
+    /// level by `fade`. The level is 0 for an unused record, plus one for each doubling of the uses.
+    /// Of a collection at least the first record is passed. Returns the next cursor.
+    fn sample(
+        &self,
+        cursor: u64,
+        now: Millis,
+        fade: u32,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>, u32),
+    ) -> u64;
+
+    /// A key that `dice` selects, if there is any. It may be a collection's that has expired.
+    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>>;
+
+    /// Number of keys that hold a value. One that has expired counts until it is removed.
+    fn keys(&self) -> usize;
+
+    /// Memory of all records, in bytes.
+    fn bytes(&self) -> usize;
+}
+
+/// An immutable view of the records of one collection, with an index of its members.
+///
+/// Members that the [`Lifetime`] hides, and sums that were reset, are *remains*. The other members
+/// may be of several types after a split. The methods on members concern the first type.
+pub trait Collection: Send + Sync {
+    /// The key of the collection.
+    fn key(&self) -> &[u8];
+
+    /// The lifetime, if the key has or had an expiry.
+    fn lifetime(&self) -> Option<Lifetime>;
+
+    /// The first type that has members.
+    fn of(&self) -> Option<CollectionType>;
+
+    /// Number of types that have members.
+    fn types(&self) -> usize;
+
+    /// Number of members, those whose own expiry has passed included.
+    fn count(&self) -> usize;
+
+    /// The member with this name, its increments added.
+    fn get(&self, name: &[u8]) -> Option<Member<'_>>;
+
+    /// The rank of a member: by its score in a sorted set, by its place in a list.
+    fn rank(&self, name: &[u8]) -> Option<usize>;
+
+    /// Number of members of a sorted set that sort before `score` and `name`.
+    fn count_before(&self, score: f64, name: &[u8]) -> usize;
+
+    /// The members with these ranks, from the first to the last.
+    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
+
+    /// The members with these ranks, from the last to the first.
+    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
+
+    /// Passes about `count` members to `see`, in an order that all nodes share. Returns the next
+    /// cursor.
+    fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64;
+
+    /// The value that a member was set to, without its increments.
+    fn base(&self, name: &[u8]) -> Option<&[u8]>;
+
+    /// Passes the name and the entry of each sum of a member to `see`, except those that were
+    /// reset. The sums of a counter belong to the empty name.
+    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>));
+
+    /// The records of the members of all types.
+    fn entries(&self) -> Box<dyn Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + '_>;
+
+    /// The records that readers do not see any more.
+    fn remains(&self) -> Box<dyn Iterator<Item = PartKey<'_>> + '_>;
+
+    /// A hash of the members of all types, equal on nodes with the same writes. 0 without members.
+    fn fingerprint(&self) -> u64;
+
+    /// Approximate memory of the collection, in bytes.
+    fn bytes(&self) -> usize;
+
+    /// Raises the collection's usage level: see [`Records::note_use`].
+    fn note_use(&self);
+
+    /// Returns the collection as it is at `now` if the record `part` holds `entry`. Copies as little
+    /// as it can: nothing if this is the only reference.
+    fn with(
+        self: Arc<Self>,
+        part: PartKey<'_>,
+        entry: Option<EntryRef<'_>>,
+        now: Millis,
+    ) -> Arc<dyn Collection>;
+}
+
+/// A member of a collection: a field with its value, a member with its score, or an element.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Member<'a> {
+    name: &'a [u8],
+    value: &'a [u8],
+    pub(crate) expires: Option<Millis>,
+    pub(crate) stamp: Stamp,
+}
+
+impl<'a> Member<'a> {
+    /// The member whose record has this name and shows `entry`.
+    #[inline]
+    pub fn new(name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
+        Member {
+            name,
+            value: entry.value.unwrap_or_default(),
+            expires: entry.expires,
+            stamp: entry.original().stamp,
+        }
+    }
+
+    /// The field, or the member itself. For an element of a list, bytes that identify it.
+    #[inline]
+    pub fn name(self) -> &'a [u8] {
+        self.name
+    }
+
+    /// The value of a field, or the element of a list.
+    #[inline]
+    pub fn value(self) -> &'a [u8] {
+        self.value
+    }
+
+    /// The score of a member of a sorted set.
+    #[inline]
+    pub fn score(self) -> f64 {
+        self.value.try_into().map_or(0.0, f64::from_be_bytes)
+    }
+
+    /// The expiry of a field.
+    pub fn expires(self) -> Option<SystemTime> {
+        self.expires.map(moment)
+    }
+
+    /// OLD
+    pub fn is_visible(self, now: SystemTime) -> bool {
+        self.expires().is_none_or(|at| now < at)
+    }
+
+    /// OLD
+    pub fn stamp(self) -> Stamp {
+        self.stamp
+    }
+
+    pub(crate) fn lives_at(self, now: Millis) -> bool {
+        self.expires.is_none_or(|at| now < at)
+    }
+}

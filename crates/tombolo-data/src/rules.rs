@@ -1,0 +1,61 @@
+//! The conditions under which a table is written.
+
+use serde::{Deserialize, Serialize};
+use tombolo_core::{Consistency, Declaration, Evict, Millis};
+
+/// The part of a table's declaration that transactions obey.
+#[derive(Clone, Copy, Debug)]
+pub struct Rules {
+    /// True if the table can have collections and counters.
+    pub has_collections: bool,
+    /// True if the leader orders every write.
+    pub is_ordered: bool,
+    /// Time to live of values without an expiry of their own, in milliseconds.
+    pub ttl: Option<u64>,
+    /// The keys that may be deleted to make room.
+    pub evict: Evict,
+    /// Number of bytes that the records may take; `usize::MAX` without a limit.
+    pub max_bytes: usize,
+}
+
+impl Rules {
+    /// Returns the rules of a table with this declaration.
+    pub fn of(declaration: &Declaration) -> Rules {
+        Rules {
+            has_collections: declaration.takes_collections(),
+            is_ordered: declaration.consistency == Consistency::Ordered,
+            ttl: declaration.ttl_millis(),
+            evict: declaration.evict,
+            max_bytes: declaration.max_memory.map_or(usize::MAX, |bytes| bytes as usize),
+        }
+    }
+
+    /// Returns the expiry of a value that is written at `now` with the expiry `own`, or without.
+    #[inline]
+    pub(crate) fn expiry(self, own: Option<Millis>, now: Millis) -> Option<Millis> {
+        own.or_else(|| self.ttl.map(|ttl| now.plus(ttl)))
+    }
+}
+
+/// The node that must execute a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Order {
+    /// As the table's consistency says: the leader if it is `ordered`, else any node.
+    Table,
+    /// The leader, in any table. For writes that must happen once in an island, such as a pop.
+    Leader,
+}
+
+/// Shortage of a node's memory, from none to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum Pressure {
+    /// There is room.
+    #[default]
+    None,
+    /// The limit is near. A write evicts if its table allows that, and passes in any case.
+    Short,
+    /// The limit is reached. A write that needs memory passes only if it has evicted something.
+    Full,
+    /// The limit is exceeded by far. No write that needs memory passes.
+    Over,
+}

@@ -1,0 +1,63 @@
+//! Sorted sets: members with a score each. The later score counts, and increments are added to it.
+
+use crate::editor::Editor;
+use crate::encoding::{CollectionType, Total};
+use crate::error::TransactionError;
+use crate::records::Member;
+use crate::transaction::Transaction;
+
+type Done<T> = Result<T, TransactionError>;
+
+/// A sorted set that a transaction changes; from [`Transaction::sorted_set_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+pub struct SortedSetMut<'t, 'a>(Editor<'t, 'a>);
+
+impl<'a> Transaction<'a> {
+    /// Opens the sorted set under `key` for changes. A missing key is one without members.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn sorted_set_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<SortedSetMut<'t, 'a>> {
+        Editor::open(self, key, CollectionType::SortedSet).map(SortedSetMut)
+    }
+}
+
+impl SortedSetMut<'_, '_> {
+    /// Returns the score of a member.
+    pub fn score(&mut self, member: &[u8]) -> Done<Option<f64>> {
+        Ok(self.0.get(member)?.map(Member::score))
+    }
+
+    /// Sets the score of a member, and returns the one that it had. NaN is
+    /// [`TransactionError::NotAFloat`].
+    pub fn insert(&mut self, member: &[u8], score: f64) -> Done<Option<f64>> {
+        if score.is_nan() {
+            return Err(TransactionError::NotAFloat);
+        }
+        let before = self.score(member)?;
+        self.0.put(member, &score.to_be_bytes(), None)?;
+        Ok(before)
+    }
+
+    /// Adds to the score of a member, which is 0 if the member is new. Returns the new score. A sum
+    /// that is NaN is [`TransactionError::OutOfRange`].
+    pub fn add(&mut self, member: &[u8], by: f64) -> Done<f64> {
+        let sum = self.score(member)?.unwrap_or(0.0) + by;
+        if sum.is_nan() {
+            return Err(TransactionError::OutOfRange);
+        }
+        // An infinite sum would absorb the increments of all islands, so it is set instead.
+        if sum.is_infinite() {
+            return self.insert(member, sum).map(|_| sum);
+        }
+        let score = self.0.add(member, Total::from(by))?;
+        Ok(score.try_into().map_or(sum, f64::from_be_bytes))
+    }
+
+    /// Removes a member. Returns true if it was there.
+    pub fn remove(&mut self, member: &[u8]) -> Done<bool> {
+        self.0.remove(member)
+    }
+}

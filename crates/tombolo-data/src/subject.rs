@@ -1,0 +1,87 @@
+//! The meaning of a stored record, for code that reports changes and must not know the encoding.
+
+use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role};
+use crate::time::moment;
+use std::time::SystemTime;
+
+/// The key that a stored record belongs to, and the part of its value that the record holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Subject<'a> {
+    /// The key, as users know it.
+    pub key: &'a [u8],
+    /// The part of the key's value.
+    pub aspect: Aspect<'a>,
+}
+
+/// A part of a key's value that is a record of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Aspect<'a> {
+    /// The string under the key.
+    String,
+    /// The expiry of a collection or a counter.
+    Lifetime,
+    /// The member with this name.
+    Member(CollectionType, &'a [u8]),
+    /// One writer's increments of the member with this name, or of a counter.
+    Increments(CollectionType, &'a [u8]),
+}
+
+impl<'a> Subject<'a> {
+    /// Returns the subject of the record with this key.
+    #[inline]
+    pub fn of(record: &'a [u8]) -> Subject<'a> {
+        let Some(part) = PartKey::parse(record) else {
+            return Subject { key: record, aspect: Aspect::String };
+        };
+        let aspect = match part.role {
+            Role::Lifetime => Aspect::Lifetime,
+            Role::Member(CollectionType::Counter) => {
+                Aspect::Increments(CollectionType::Counter, &[])
+            }
+            Role::Member(of) => Aspect::Member(of, part.name),
+            Role::Increments(of) => Aspect::Increments(of, part.member_name()),
+        };
+        Subject { key: part.key, aspect }
+    }
+
+    /// Returns the key that gains something when `record` gets `value`: a string, a member, an
+    /// increment or an expiry. `None` for values that stand for a removal, which upkeep writes too.
+    #[inline]
+    pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
+        let subject = Subject::of(record);
+        (!subject.is_removal(value)).then_some(subject.key)
+    }
+
+    /// Returns true if this value of the record stands for a removal: increments that were taken
+    /// away, or the confirmation that a collection has expired.
+    #[inline]
+    pub fn is_removal(self, value: &[u8]) -> bool {
+        match self.aspect {
+            Aspect::String | Aspect::Member(..) => false,
+            Aspect::Lifetime => Lifetime::parse(value).is_some_and(Lifetime::has_ended),
+            Aspect::Increments(..) => crate::encoding::Sum::is_reset(value),
+        }
+    }
+
+    /// Returns the expiry that this value of a lifetime's record sets.
+    pub fn expiry(self, value: &[u8]) -> Option<SystemTime> {
+        let lifetime = Lifetime::parse(value).filter(|_| self.aspect == Aspect::Lifetime)?;
+        lifetime.expires().map(moment)
+    }
+
+    /// For an element of a list: true if it was pushed on the right, false if on the left. `None`
+    /// if it was inserted, and for all other records.
+    pub fn was_pushed_right(self) -> Option<bool> {
+        let Aspect::Member(CollectionType::List, name) = self.aspect else { return None };
+        Place::was_pushed_right(name)
+    }
+
+    /// Merges concurrent values of a collection's record, the newest last. `None` for a string,
+    /// about which the table's policy decides.
+    pub fn merge<'v>(
+        record: &[u8],
+        values: impl ExactSizeIterator<Item = &'v [u8]>,
+    ) -> Option<Merged> {
+        Some(PartKey::parse(record)?.role.merge(values))
+    }
+}

@@ -1,0 +1,297 @@
+//! The one transaction: reads of records at one time, and writes that wait for the commit.
+//!
+//! This file knows records. The files of the types add the operations on values.
+
+use crate::encoding::{PartKey, RESERVED};
+use crate::error::TransactionError;
+use crate::reads::Reads;
+use crate::records::{Collection, Records};
+use crate::rules::Rules;
+use crate::time::moment;
+use crate::writes::{Kind, Savepoint, Writes};
+use std::{fmt, mem, sync::Arc, time::SystemTime};
+use tombolo_core::{EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
+
+/// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
+#[derive(Clone, Copy, Debug)]
+pub struct Start {
+    pub(crate) rules: Rules,
+    /// The time of the transaction. No write of the table has a later stamp.
+    pub(crate) now: Millis,
+    /// The stamp that the table's next write would get.
+    pub(crate) stamp: Stamp,
+    /// The id under which increments are summed and elements are placed.
+    pub(crate) writer: Incarnation,
+    /// The last number that `writer` has used for a sum or a place in this table.
+    pub(crate) unique: u64,
+    /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
+    pub(crate) room: Option<usize>,
+    /// The state from which the next random number follows.
+    pub(crate) seed: u64,
+}
+
+impl Start {
+    /// The conditions of a transaction that only reads, at the time `now`. Its random numbers follow
+    /// from `seed`.
+    #[inline]
+    pub fn reading(rules: Rules, now: Millis, seed: u64) -> Start {
+        Start { rules, now, stamp: Stamp(0), writer: Incarnation(0), unique: 0, room: None, seed }
+    }
+
+    /// The same conditions for a transaction whose writes the leader will make. It gets sums of its
+    /// own: this process extends its usual ones meanwhile, which would lose an increment.
+    #[must_use]
+    pub fn proposing(self) -> Start {
+        Start { writer: Incarnation(!self.writer.0), ..self }
+    }
+}
+
+/// Reads and writes of several keys of one table that take effect together, or not at all.
+///
+/// Reads see the writes that the same transaction made before. Other readers see these writes only
+/// after the commit. Time stands still during a transaction, so no key expires in the middle of
+/// one. A transaction has no limit but memory.
+pub struct Transaction<'a> {
+    pub(crate) records: &'a dyn Records,
+    pub(crate) start: Start,
+    /// The reads so far. `None` if they need no validation.
+    pub(crate) reads: Option<Reads>,
+    pub(crate) writes: Writes,
+    /// Number of keys that were looked up, or more.
+    lookups: usize,
+}
+
+/// A transaction that has ended, and waits for its commit.
+pub struct Draft {
+    pub(crate) start: Start,
+    pub(crate) reads: Option<Reads>,
+    pub(crate) writes: Writes,
+}
+
+impl fmt::Debug for Transaction<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let writes = self.writes.iter().len();
+        f.debug_struct("Transaction").field("writes", &writes).finish_non_exhaustive()
+    }
+}
+
+impl Draft {
+    /// Returns true if every key still holds what the transaction read. Keys are read at the
+    /// transaction's time, so one that has expired since has not changed.
+    pub fn holds(&self, records: &dyn Records) -> bool {
+        self.reads.as_ref().is_none_or(|reads| reads.hold(records, self.start.now))
+    }
+}
+
+impl<'a> Transaction<'a> {
+    /// Begins a transaction while others may write. It notes its reads, for the commit to validate.
+    pub fn optimistic(records: &'a dyn Records, start: Start) -> Transaction<'a> {
+        Transaction { reads: Some(Reads::default()), ..Transaction::new(records, start) }
+    }
+
+    /// Begins a transaction that notes no reads. The caller must make sure that nothing it reads
+    /// changes meanwhile.
+    #[inline]
+    pub fn new(records: &'a dyn Records, start: Start) -> Transaction<'a> {
+        Transaction::reusing(records, start, Writes::default())
+    }
+
+    #[inline]
+    pub(crate) fn reusing(records: &'a dyn Records, start: Start, mut writes: Writes) -> Self {
+        writes.begin(start.writer, start.stamp);
+        Transaction { records, start, reads: None, writes, lookups: 0 }
+    }
+
+    /// Ends the transaction.
+    #[inline]
+    pub fn finish(mut self) -> Draft {
+        self.writes.release_copies();
+        Draft { start: self.start, reads: self.reads, writes: self.writes }
+    }
+
+    /// Returns the time of the transaction, in whole milliseconds.
+    #[inline]
+    pub fn now(&self) -> SystemTime {
+        moment(self.start.now)
+    }
+
+    /// Returns true if the table can have hashes, sets, sorted sets and lists.
+    pub fn takes_collections(&self) -> bool {
+        self.start.rules.has_collections
+    }
+
+    /// Returns a random number, which is not fit for secrets (SplitMix64: Steele, Lea and Flood).
+    pub fn random(&mut self) -> u64 {
+        self.start.seed = self.start.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.start.seed;
+        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
+    }
+
+    /// Returns true if the transaction has looked up one key at most.
+    #[inline]
+    pub fn is_single_read(&self) -> bool {
+        self.lookups <= 1
+    }
+
+    /// Returns a savepoint, to which the transaction can roll back its later writes.
+    pub fn savepoint(&mut self) -> Savepoint {
+        self.writes.savepoint()
+    }
+
+    /// Drops the writes since `savepoint`.
+    pub fn roll_back_to(&mut self, savepoint: Savepoint) {
+        self.writes.roll_back_to(savepoint);
+    }
+
+    /// Drops all writes that the transaction has made so far.
+    pub fn roll_back(&mut self) {
+        self.writes.roll_back_to(Savepoint::default());
+    }
+
+    /// Returns true if `condition` holds. It must then also hold at the commit.
+    pub(crate) fn requires(&mut self, condition: &Reads) -> bool {
+        let holds = condition.hold(self.records, self.start.now);
+        if let Some(reads) = self.reads.as_mut().filter(|_| holds) {
+            reads.note_all(condition);
+        }
+        holds
+    }
+
+    /// Returns true if `key` cannot be a user's key, because it looks like a collection's record.
+    #[inline]
+    pub(crate) fn is_reserved(&self, key: &[u8]) -> bool {
+        key.starts_with(&RESERVED) && self.takes_collections()
+    }
+
+    /// Calls `look` with the entry that a record shows.
+    #[inline]
+    pub(crate) fn record<R>(
+        &mut self,
+        record: &[u8],
+        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
+        let now = self.start.now;
+        self.lookups += 1;
+        if let Some(written) = self.writes.entry(record) {
+            return look(written.filter(|entry| entry.is_visible(now)));
+        }
+        let mut look = Some(look);
+        let mut result = None;
+        let mut show = |entry: Option<EntryRef<'_>>| {
+            let Some(look) = look.take() else { return };
+            if let Some(reads) = &mut self.reads {
+                reads.note_record(record, entry.as_ref());
+            }
+            result = Some(look(entry));
+        };
+        self.records.read(record, now, &mut |entry| show(Some(entry)));
+        show(None);
+        result.expect("the first call of `show` sets the result")
+    }
+
+    /// Returns the collection under `key`, with the transaction's own writes. `None` if no record
+    /// of one is left.
+    #[inline]
+    pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
+        let Transaction { records, start, reads, writes, .. } = self;
+        let mut stored = || {
+            let found = records.collection(key, start.now);
+            found.iter().for_each(|found| records.note_use(&**found));
+            if let Some(reads) = reads {
+                reads.note_collection(key, found.as_deref());
+            }
+            found.filter(|_| start.rules.has_collections)
+        };
+        let or_new = || stored().unwrap_or_else(|| records.new_collection(key));
+        writes.collection(key, start.now, or_new).or_else(stored)
+    }
+
+    /// Returns a number that is greater than `floor`, and than all that this writer has used.
+    pub(crate) fn unique_above(&mut self, floor: u64) -> u64 {
+        self.start.unique = self.start.unique.max(floor).saturating_add(1);
+        self.start.unique
+    }
+
+    /// Writes a record. In a table with collections, its key tells if it belongs to one.
+    pub(crate) fn write(
+        &mut self,
+        record: &[u8],
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let room = self.start.room.ok_or(TransactionError::ReadOnly)?;
+        let size = record.len() + value.len();
+        if size > MAX_RECORD {
+            return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
+        }
+        if kind != Kind::Delete && self.writes.bytes() > room {
+            return Err(TransactionError::MemoryFull);
+        }
+        let expires = self.start.rules.expiry(expires, self.start.now);
+        self.writes.set(record, self.is_reserved(record), kind, value, expires);
+        Ok(())
+    }
+
+    /// Calls `then` with the key of the record `part`, which is built in a buffer that is reused.
+    pub(crate) fn with_record<R>(
+        &mut self,
+        part: PartKey<'_>,
+        then: impl FnOnce(&mut Self, &[u8]) -> R,
+    ) -> R {
+        let mut record = mem::take(&mut self.writes.scratch);
+        part.encode(&mut record);
+        let result = then(self, &record);
+        self.writes.scratch = record;
+        result
+    }
+
+    /// Writes a record of a collection.
+    pub(crate) fn put_part(
+        &mut self,
+        part: PartKey<'_>,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        if !self.takes_collections() {
+            return Err(TransactionError::OnlyStrings);
+        }
+        self.with_record(part, |this, record| this.write(record, Kind::Put, value, expires))
+    }
+
+    /// Deletes a record of a collection.
+    pub(crate) fn delete_part(&mut self, part: PartKey<'_>) -> Result<(), TransactionError> {
+        self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], None))
+    }
+
+    /// Gives a record another expiry, if it shows a value. Its value and its owner stay (rule 9).
+    pub(crate) fn renew(
+        &mut self,
+        record: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let copy = |entry: EntryRef<'_>| {
+            Some((entry.value?.to_vec(), Kind::Renew(entry.owner(), entry.original())))
+        };
+        let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
+            return Ok(());
+        };
+        // A value that this transaction has put has no original yet, and stays a new value.
+        let kind = self.writes.get(record).map_or(renewal, |written| written.kind);
+        self.write(record, kind, &value, expires)
+    }
+
+    /// Sets or clears the deadline of the collection under `key`.
+    pub(crate) fn put_lifetime(
+        &mut self,
+        key: &[u8],
+        before: Option<&dyn Collection>,
+        deadline: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let before = before.and_then(Collection::lifetime).unwrap_or_default();
+        let after = before.renewed(self.start.now, deadline);
+        self.put_part(PartKey::lifetime(key), &after.to_bytes(), None)
+    }
+}

@@ -1,0 +1,174 @@
+//! Upkeep of collections: the removal of records that readers do not see any more.
+//!
+//! These are the members of expired collections, sums that were reset, and members whose key shows
+//! another type. The leader deletes them once every member of the cluster has the write that hides
+//! them. Until then, another island may turn out to have renewed the collection in time.
+
+use crate::encoding::PartKey;
+use crate::error::TransactionError;
+use crate::records::{Collection, Records};
+use crate::transaction::Transaction;
+use crate::value::shown_type;
+use std::collections::BTreeSet;
+use tombolo_core::{Entry, Millis};
+
+/// Time between two rounds, in milliseconds.
+const ROUND: u64 = 1_000;
+
+/// Maximum number of expired keys that one round takes on.
+const MOST_DUE: usize = 1_024;
+
+/// Number of collections that a round searches for other leftovers.
+const SEARCHED: usize = 4_096;
+
+/// Number of records after which a step ends.
+pub(crate) const STEP: usize = 256;
+
+/// The result of a step of [`Writer::upkeep`](crate::Writer::upkeep).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Upkeep {
+    /// True if another step should follow at once.
+    pub has_more: bool,
+    /// True if there is work that only the leader may do, and this node does not hold the leases.
+    pub needs_leader: bool,
+    /// The keys under which two islands wrote different types. The conflict ledger has the members
+    /// that this step dropped.
+    pub conflicts: Vec<Box<[u8]>>,
+}
+
+/// Facts about the cluster that a step needs.
+pub(crate) struct Knowledge<'k> {
+    /// Assumed largest difference between two clocks, in milliseconds.
+    pub(crate) max_drift: u64,
+    /// Returns true if every member of the cluster has what a record holds here.
+    pub(crate) is_stable: &'k dyn Fn(&[u8]) -> bool,
+}
+
+/// Members that a step dropped because their key shows another type, with their records' keys.
+pub(crate) type Losers = Vec<(Vec<u8>, Entry)>;
+
+/// Progress of a table's upkeep.
+#[derive(Default)]
+pub(crate) struct Cleaner {
+    /// The keys that the present round has yet to visit.
+    keys: BTreeSet<Box<[u8]>>,
+    /// Number of keys that the present round has changed.
+    changed: usize,
+    last_round: Millis,
+    /// The cursor at which the next round goes on searching.
+    cursor: u64,
+}
+
+impl Cleaner {
+    /// Begins a round if one is due. Returns true if the present round has keys left.
+    pub(crate) fn has_work(&mut self, records: &dyn Records, now: Millis, max_drift: u64) -> bool {
+        // If more keys have expired than one round takes on, the next one begins at once.
+        let is_due = now.0.abs_diff(self.last_round.0) >= ROUND || self.changed >= MOST_DUE;
+        if self.keys.is_empty() && is_due {
+            self.last_round = now;
+            self.changed = 0;
+            self.keys.extend(records.due(Millis(now.0.saturating_sub(max_drift)), MOST_DUE));
+            self.cursor = records.scan_collections(self.cursor, SEARCHED, &mut |found| {
+                let mut has_string = false;
+                records.read(found.key(), now, &mut |_| has_string = true);
+                if has_losers(found, has_string) || found.remains().next().is_some() {
+                    self.keys.insert(found.key().into());
+                }
+            });
+        }
+        !self.keys.is_empty()
+    }
+
+    /// Ends the present round.
+    pub(crate) fn give_up(&mut self) {
+        self.keys.clear();
+        self.changed = 0;
+    }
+
+    /// Cleans the next keys of the round in `transaction`. Returns the members that lost.
+    pub(crate) fn step(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        knowledge: &Knowledge<'_>,
+    ) -> Result<Losers, TransactionError> {
+        let mut losers = Losers::new();
+        for _ in 0..STEP {
+            let Some(key) = self.keys.pop_first() else { break };
+            let Some(found) = transaction.collection(&key) else { continue };
+            let before = transaction.writes.iter().len();
+            let is_unfinished = drop_remains(transaction, &*found, knowledge)?;
+            drop_losers(transaction, &*found, knowledge, &mut losers)?;
+            let after = transaction.writes.iter().len();
+            if is_unfinished {
+                self.keys.insert(key);
+                break;
+            }
+            self.changed += usize::from(after > before);
+            if after >= STEP {
+                break;
+            }
+        }
+        Ok(losers)
+    }
+}
+
+/// Confirms that a collection has expired, or deletes some records that readers do not see. Returns
+/// true if more can be deleted at once.
+fn drop_remains(
+    transaction: &mut Transaction<'_>,
+    found: &dyn Collection,
+    knowledge: &Knowledge<'_>,
+) -> Result<bool, TransactionError> {
+    let now = transaction.start.now;
+    let record = PartKey::lifetime(found.key());
+    let lifetime = found.lifetime();
+    if let Some(lifetime) = lifetime.filter(|lifetime| lifetime.deadline <= now) {
+        // The end is written late, so that a node with a fast clock does not decide for all.
+        if lifetime.deadline.plus(knowledge.max_drift) <= now {
+            transaction.put_part(record, &lifetime.ended().to_bytes(), None)?;
+        }
+        return Ok(false);
+    }
+    let remains: Vec<PartKey<'_>> = found.remains().take(STEP).collect();
+    if !remains.iter().chain([&record]).all(|part| (knowledge.is_stable)(&part.to_bytes())) {
+        return Ok(false);
+    }
+    remains.iter().try_for_each(|part| transaction.delete_part(*part))?;
+    // The lifetime hides the remains, so it goes with the last of them.
+    let is_last = remains.len() < STEP;
+    if is_last && lifetime.is_some_and(|lifetime| lifetime.expires().is_none()) {
+        transaction.delete_part(record)?;
+    }
+    Ok(!is_last)
+}
+
+/// Deletes the members that readers cannot see, because the key shows a string or another type.
+fn drop_losers(
+    transaction: &mut Transaction<'_>,
+    found: &dyn Collection,
+    knowledge: &Knowledge<'_>,
+    losers: &mut Losers,
+) -> Result<(), TransactionError> {
+    let has_string = transaction.record(found.key(), |entry| entry.is_some());
+    // Drop nothing until every node has all records: one in transit could change the type.
+    let is_settled = || {
+        let mut parts = found.entries().map(|(part, _)| part.to_bytes());
+        (knowledge.is_stable)(found.key()) && parts.all(|record| (knowledge.is_stable)(&record))
+    };
+    if !has_losers(found, has_string) || !is_settled() {
+        return Ok(());
+    }
+    let shown = shown_type(found, has_string);
+    for (part, entry) in found.entries().filter(|(part, _)| part.role.of() != shown) {
+        transaction.remove_part(part, entry)?;
+        // Sums mean nothing to a reader of the ledger.
+        if !part.role.is_sum() {
+            losers.push((part.to_bytes(), entry.to_entry()));
+        }
+    }
+    Ok(())
+}
+
+fn has_losers(found: &dyn Collection, has_string: bool) -> bool {
+    found.types() > 1 || found.types() == 1 && found.of() != shown_type(found, has_string)
+}

@@ -1,0 +1,167 @@
+//! The one answer to what a key holds.
+//!
+//! Under a key there may be a string, sums of increments, and members of several types, because two
+//! islands may have written different things. Readers see one of them (`docs/types.md`).
+
+use crate::encoding::{CollectionType, Sum, Total};
+use crate::error::TransactionError;
+use crate::members::Members;
+use crate::records::Collection;
+use crate::time::moment;
+use crate::transaction::Transaction;
+use std::{sync::Arc, time::SystemTime};
+use tombolo_core::{EntryRef, Millis};
+
+/// The value of a key.
+#[derive(Clone, Debug)]
+pub enum Value<'a> {
+    /// The key holds nothing.
+    Missing,
+    /// Bytes. A counter is a string too: its decimal digits, with all increments added.
+    String(Text<'a>),
+    /// Fields with a value each.
+    Hash(Members),
+    /// Members without values.
+    Set(Members),
+    /// Members with a score each.
+    SortedSet(Members),
+    /// Elements in the order that their writers chose.
+    List(Members),
+}
+
+/// A string with its expiry.
+#[derive(Clone, Copy, Debug)]
+pub struct Text<'a>(EntryRef<'a>);
+
+impl<'a> Text<'a> {
+    /// The bytes of the string.
+    #[inline]
+    pub fn bytes(self) -> &'a [u8] {
+        self.0.value.unwrap_or_default()
+    }
+
+    /// The expiry of the string.
+    #[inline]
+    pub fn expires(self) -> Option<SystemTime> {
+        self.0.expires.map(moment)
+    }
+}
+
+impl<'a> From<Text<'a>> for EntryRef<'a> {
+    /// Returns the string as an entry. That of a counter has the dot and stamp of its latest write.
+    #[inline]
+    fn from(text: Text<'a>) -> EntryRef<'a> {
+        text.0
+    }
+}
+
+impl Value<'_> {
+    /// Returns true if the key holds nothing.
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Value::Missing)
+    }
+
+    /// The members, if the value is a collection.
+    pub fn members(self) -> Option<Members> {
+        match self {
+            Value::Missing | Value::String(_) => None,
+            Value::Hash(members)
+            | Value::Set(members)
+            | Value::SortedSet(members)
+            | Value::List(members) => Some(members),
+        }
+    }
+
+    /// The expiry of the key.
+    pub fn expires(self) -> Option<SystemTime> {
+        match self {
+            Value::String(text) => text.expires(),
+            other => other.members()?.expires(),
+        }
+    }
+}
+
+/// Returns the type whose records readers see under a key. A string hides all members but the sums
+/// of a counter, which are added to it.
+pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<CollectionType> {
+    if has_string { Some(CollectionType::Counter) } else { found.of() }
+}
+
+/// Calls `look` with the value that these records make at `now`.
+#[inline]
+pub(crate) fn show<R>(
+    string: Option<EntryRef<'_>>,
+    found: Option<Arc<dyn Collection>>,
+    now: Millis,
+    look: impl FnOnce(Value<'_>) -> R,
+) -> R {
+    let shown = |found: &Arc<dyn Collection>| {
+        found.of().filter(|of| Some(*of) == shown_type(&**found, string.is_some()))
+    };
+    let Some((of, found)) = found.and_then(|found| Some((shown(&found)?, found))) else {
+        return look(string.map_or(Value::Missing, |entry| Value::String(Text(entry))));
+    };
+    let value = match of {
+        CollectionType::Counter => return show_counter(string, &*found, now, look),
+        CollectionType::Hash => Value::Hash,
+        CollectionType::Set => Value::Set,
+        CollectionType::SortedSet => Value::SortedSet,
+        CollectionType::List => Value::List,
+    };
+    look(value(Members::new(of, Some(found), now)))
+}
+
+/// Calls `look` with the value that was set last, plus all increments since.
+fn show_counter<R>(
+    base: Option<EntryRef<'_>>,
+    found: &dyn Collection,
+    now: Millis,
+    look: impl FnOnce(Value<'_>) -> R,
+) -> R {
+    let mut total = Total::default();
+    let mut newest = base;
+    found.sums(&[], &mut |_, entry| {
+        total = total + Sum::total_in(entry.value);
+        newest = newest.filter(|newest| newest.wins_over(&entry)).or(Some(entry));
+    });
+    let newest = newest.expect("a counter has a sum");
+    let digits = total.added_to(base.and_then(|base| base.value));
+    let deadline = || found.lifetime()?.expires().filter(|at| now < *at);
+    let expires = base.map_or_else(deadline, |base| base.expires);
+    look(Value::String(Text(EntryRef { value: Some(&digits), expires, ..newest })))
+}
+
+impl Transaction<'_> {
+    /// Calls `look` with the value of `key`.
+    #[inline]
+    pub fn value<R>(&mut self, key: &[u8], look: impl FnOnce(Value<'_>) -> R) -> R {
+        if self.is_reserved(key) {
+            return look(Value::Missing);
+        }
+        let now = self.start.now;
+        let found = self.collection(key);
+        self.record(key, |string| show(string, found, now, look))
+    }
+
+    /// Returns the members under `key`, which are none if the key is missing.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type than `of`.
+    pub fn members(&mut self, key: &[u8], of: CollectionType) -> Result<Members, TransactionError> {
+        let now = self.start.now;
+        self.value(key, |value| members_of(value, of, now))
+    }
+}
+
+/// Returns the members of a value that must be missing or of the type `of`.
+pub(crate) fn members_of(
+    value: Value<'_>,
+    of: CollectionType,
+    now: Millis,
+) -> Result<Members, TransactionError> {
+    if value.is_missing() {
+        return Ok(Members::new(of, None, now));
+    }
+    value.members().filter(|members| members.of() == of).ok_or(TransactionError::WrongType)
+}

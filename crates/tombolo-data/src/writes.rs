@@ -1,0 +1,271 @@
+//! The writes that a transaction has gathered, and its collections as these writes leave them.
+
+use crate::encoding::PartKey;
+use crate::records::Collection;
+use crate::slots::{Reusable, Slots};
+use std::sync::Arc;
+use tombolo_core::{Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
+
+/// Memory in bytes that a write takes beside its key and value.
+const OVERHEAD: usize = 128;
+
+/// The last write of a transaction to one record.
+#[derive(Clone, Default)]
+pub(crate) struct Write {
+    pub(crate) kind: Kind,
+    pub(crate) value: Vec<u8>,
+    pub(crate) expires: Option<Millis>,
+    /// True if the write is not applied to the transaction's copy of its collection yet.
+    is_pending: bool,
+    /// Number of savepoints that were taken before this write.
+    savepoints: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Kind {
+    #[default]
+    Delete,
+    Put,
+    /// A new expiry for the value that the table has, with its owner and its original.
+    Renew(Incarnation, Original),
+}
+
+impl Reusable for Write {
+    fn reset(&mut self) {
+        self.value.reset();
+        *self = Write { value: std::mem::take(&mut self.value), ..Write::default() };
+    }
+}
+
+impl Write {
+    /// The change to make. A new value belongs to `owner`.
+    pub(crate) fn change(&self, owner: Option<Incarnation>) -> Change<'_> {
+        let Write { ref value, expires, .. } = *self;
+        match self.kind {
+            Kind::Delete => Change::Delete,
+            Kind::Put => Change::Put { value, expires, owner },
+            Kind::Renew(owner, _) => Change::Renew { value, expires, owner },
+        }
+    }
+
+    /// The entry that the record will show. Its dot is not known yet.
+    fn entry(&self, stamp: Stamp) -> Option<EntryRef<'_>> {
+        let original = match self.kind {
+            Kind::Delete => return None,
+            Kind::Put => None,
+            Kind::Renew(_, original) => Some(original),
+        };
+        let dot = Dot { origin: Incarnation(0), seq: 0 };
+        let mark = Mark { original, ..Mark::default() };
+        Some(EntryRef { dot, stamp, mark, expires: self.expires, value: Some(&self.value) })
+    }
+
+    fn size(&self, record: &[u8]) -> usize {
+        // Deletes are free, so that a full node can always be emptied.
+        if self.kind == Kind::Delete { 0 } else { OVERHEAD + record.len() + self.value.len() }
+    }
+}
+
+/// A collection that a transaction has written to. Its copy is made only if it is read again.
+#[derive(Default)]
+struct Touched {
+    copy: Option<Arc<dyn Collection>>,
+    /// The numbers of the writes that the copy lacks.
+    pending: Vec<usize>,
+    /// True if a member was removed.
+    has_shrunk: bool,
+}
+
+impl Reusable for Touched {
+    fn reset(&mut self) {
+        self.copy = None;
+        self.pending.reset();
+        self.has_shrunk = false;
+    }
+}
+
+/// Point in a [`Transaction`](crate::Transaction) to roll back to.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Savepoint {
+    writes: usize,
+    replaced: usize,
+    bytes: usize,
+}
+
+/// The writes of a transaction, one for each record, in the order of the records' first writes.
+#[derive(Default)]
+pub(crate) struct Writes {
+    records: Slots<Write>,
+    touched: Slots<Touched>,
+    /// Writes that were replaced after a savepoint, with their numbers.
+    replaced: Vec<(usize, Write)>,
+    savepoints: usize,
+    bytes: usize,
+    /// The stamp of the first write.
+    first: Stamp,
+    /// Buffer for the key of a collection's record.
+    pub(crate) scratch: Vec<u8>,
+}
+
+impl Writes {
+    /// Prepares the buffer for a transaction of `writer` whose first write has the stamp `first`.
+    #[inline]
+    pub(crate) fn begin(&mut self, writer: Incarnation, first: Stamp) {
+        debug_assert!(self.is_empty(), "a transaction begins without writes");
+        self.records.seed = writer.0;
+        self.touched.seed = writer.0;
+        self.first = first;
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.records.len() == 0
+    }
+
+    /// Memory of the written values, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&[u8], &Write)> + Clone {
+        self.records.iter()
+    }
+
+    /// The keys of the collections that were written to.
+    pub(crate) fn collections(&self) -> impl Iterator<Item = &[u8]> {
+        self.touched.iter().map(|(key, _)| key)
+    }
+
+    /// The keys of the collections that have lost a member.
+    pub(crate) fn shrunk(&self) -> impl Iterator<Item = &[u8]> {
+        self.touched.iter().filter(|(_, touched)| touched.has_shrunk).map(|(key, _)| key)
+    }
+
+    /// Returns true if a write concerns this key, as users know it.
+    pub(crate) fn concern(&self, key: &[u8]) -> bool {
+        self.records.find(key).is_some() || self.touched.find(key).is_some()
+    }
+
+    pub(crate) fn get(&self, record: &[u8]) -> Option<&Write> {
+        Some(self.records.get(self.records.find(record)?).1)
+    }
+
+    /// The entry that a record will show, if it was written: `Some(None)` after a delete.
+    #[inline]
+    pub(crate) fn entry(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
+        let at = self.records.find(record)?;
+        Some(self.records.get(at).1.entry(stamp(self.first, at)))
+    }
+
+    /// As [`Writes::entry`], but only for a write since the last read of its collection.
+    pub(crate) fn pending(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
+        let at = self.records.find(record)?;
+        let (_, write) = self.records.get(at);
+        write.is_pending.then(|| write.entry(stamp(self.first, at)))
+    }
+
+    /// Writes a record. `is_part` is true if it belongs to a collection.
+    pub(crate) fn set(
+        &mut self,
+        record: &[u8],
+        is_part: bool,
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) {
+        let known = self.records.find(record);
+        let at = known.unwrap_or_else(|| self.records.push(record));
+        let (_, write) = self.records.get_mut(at);
+        // Only the first write after a savepoint replaces one that a rollback needs.
+        if known.is_some() && write.savepoints < self.savepoints {
+            self.replaced.push((at, write.clone()));
+        }
+        self.bytes -= write.size(record);
+        write.kind = kind;
+        write.value.clear();
+        write.value.extend_from_slice(value);
+        write.expires = expires;
+        write.savepoints = self.savepoints;
+        self.bytes += write.size(record);
+        if is_part {
+            touch(&mut self.touched, record, write, at);
+        }
+    }
+
+    /// Returns the collection under `key` with the writes to it, or `None` if there were none.
+    /// `stored` returns the collection as the table has it.
+    #[inline]
+    pub(crate) fn collection(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        stored: impl FnOnce() -> Arc<dyn Collection>,
+    ) -> Option<Arc<dyn Collection>> {
+        let (_, touched) = self.touched.get_mut(self.touched.find(key)?);
+        let mut copy = touched.copy.take().unwrap_or_else(stored);
+        for at in touched.pending.drain(..) {
+            let (record, write) = self.records.get_mut(at);
+            let part = PartKey::parse(record).expect("only records of collections are pending");
+            write.is_pending = false;
+            copy = copy.with(part, write.entry(stamp(self.first, at)), now);
+        }
+        Some(Arc::clone(touched.copy.insert(copy)))
+    }
+
+    /// Releases the copies of collections. A write to the table would have to copy what they share.
+    pub(crate) fn release_copies(&mut self) {
+        for at in 0..self.touched.len() {
+            self.touched.get_mut(at).1.copy = None;
+        }
+    }
+
+    pub(crate) fn savepoint(&mut self) -> Savepoint {
+        self.savepoints += 1;
+        Savepoint { writes: self.records.len(), replaced: self.replaced.len(), bytes: self.bytes }
+    }
+
+    /// Drops the writes since `savepoint`.
+    pub(crate) fn roll_back_to(&mut self, savepoint: Savepoint) {
+        while self.replaced.len() > savepoint.replaced {
+            let Some((at, before)) = self.replaced.pop() else { break };
+            *self.records.get_mut(at).1 = before;
+        }
+        self.records.truncate(savepoint.writes);
+        self.bytes = savepoint.bytes;
+        // Each copy is made again at its next read, from the writes that are left.
+        let had_collections = self.touched.len() > 0;
+        self.touched.truncate(0);
+        for at in (0..self.records.len()).filter(|_| had_collections) {
+            let (record, write) = self.records.get_mut(at);
+            write.is_pending = false;
+            touch(&mut self.touched, record, write, at);
+        }
+    }
+
+    /// Drops all writes, and keeps a little memory for the next transaction.
+    pub(crate) fn clear(&mut self) {
+        self.records.truncate(0);
+        self.touched.truncate(0);
+        self.replaced.reset();
+        self.scratch.reset();
+        self.savepoints = 0;
+        self.bytes = 0;
+    }
+}
+
+/// Notes that `write`, which has the number `at`, is not applied to its collection yet.
+fn touch(touched: &mut Slots<Touched>, record: &[u8], write: &mut Write, at: usize) {
+    let Some(part) = PartKey::parse(record) else { return };
+    let known = touched.find(part.key).unwrap_or_else(|| touched.push(part.key));
+    let (_, touched) = touched.get_mut(known);
+    touched.has_shrunk |= write.kind == Kind::Delete || part.is_reset(&write.value);
+    if !std::mem::replace(&mut write.is_pending, true) {
+        touched.pending.push(at);
+    }
+}
+
+/// The stamp under which a transaction sees its write number `at`. Stamps order the fields of a
+/// hash, and must stay within the transaction's millisecond.
+fn stamp(first: Stamp, at: usize) -> Stamp {
+    Stamp(first.0.saturating_add(at as u64).min(first.0 | 0xffff))
+}
