@@ -181,6 +181,9 @@ impl Batches {
                 }
             }
         }
+        debug_assert_eq!(self.by_first.len(), self.by_age.len());
+        debug_assert_eq!(self.by_age.is_empty(), self.by_key.is_empty());
+        debug_assert_eq!(self.by_age.is_empty(), self.bytes == 0);
     }
 }
 

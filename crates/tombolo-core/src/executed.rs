@@ -119,6 +119,7 @@ impl Executed {
         // forget all earlier requests.
         self.span += 1;
         self.askers.retain(|_, asker| {
+            debug_assert!(asker.done.keys().all(|number| *number >= asker.floor));
             asker.done.retain(|_, execution| execution.span + SPANS > self.span);
             !asker.done.is_empty()
         });
@@ -127,6 +128,7 @@ impl Executed {
     /// Returns the remembered requests starting at position `after`, up to about `most` bytes, and
     /// the position at which to continue.
     pub fn after(&self, after: u64, most: usize) -> (Vec<Remembered>, u64) {
+        assert!(after <= self.next, "a response continues where it was told to");
         let mut later = Vec::new();
         for (&origin, asker) in &self.askers {
             for (&number, execution) in asker.done.iter().filter(|(_, it)| it.learned >= after) {

@@ -107,6 +107,7 @@ impl Feed {
         let Open { changes, head, .. } = self.open.as_deref().ok_or(TooOld)?;
         // Change numbers have no gaps, so the first kept number follows from the last one.
         let missed = head - changes.len() as u64;
+        debug_assert!(changes.front().is_none_or(|first| first.number == missed + 1));
         // A number above the head comes from an earlier process, and is meaningless here.
         let known = number.checked_sub(missed).filter(|_| number <= *head);
         let skip = known.ok_or(TooOld)? as usize;

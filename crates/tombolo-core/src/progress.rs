@@ -28,8 +28,9 @@ impl Peers {
 
     /// Forgets the progress of `peer`, whose link is gone.
     pub fn detach(&mut self, peer: Incarnation) {
-        self.attached.remove(&peer);
-        self.early.remove(&peer);
+        let attached = self.attached.remove(&peer);
+        let early = self.early.remove(&peer);
+        assert!(attached.is_none() || early.is_none(), "a peer has one progress");
     }
 
     /// The progress of `peer`, if our ops go there.
@@ -163,6 +164,7 @@ impl Progress {
     /// Our last op that the peer has acknowledged, or that predates the link and needs no
     /// acknowledgement.
     pub fn acked(&self) -> u64 {
+        debug_assert!(self.base.max(self.held) <= self.acked);
         self.acked
     }
 
@@ -246,6 +248,7 @@ impl Progress {
     /// The sequence number to acknowledge to the peer.
     pub(crate) fn ack(&mut self) -> u64 {
         self.arrivals.as_mut().map_or(0, |arrivals| {
+            debug_assert!(arrivals.ack <= arrivals.to, "an acknowledgement is never taken back");
             // After a gap, the last acknowledgement is repeated until a sync has filled the gap
             // (rule 6).
             if arrivals.unbroken {
@@ -260,6 +263,7 @@ impl Arrivals {
     /// Notes that the next op comes after `seq`. If that leaves a gap, the interval restarts after
     /// the gap, which a sync must fill. Returns true for a gap.
     fn skip_to(&mut self, seq: u64) -> bool {
+        debug_assert!(self.from <= self.to.saturating_add(1), "the interval is at worst empty");
         let hole = seq > self.to;
         if hole {
             // One interval is enough: the sync that fills this gap also covers the ops before it.

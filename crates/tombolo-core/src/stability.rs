@@ -53,6 +53,7 @@ impl Reports {
         let news: VersionVector = news.collect();
         self.fingerprint = fingerprint;
         if self.waiting.is_empty() {
+            assert!(self.later.is_empty(), "changes are later only behind waiting ones");
             self.waiting = news;
             self.waiting_since = now;
         } else {
@@ -64,6 +65,7 @@ impl Reports {
     fn count(&mut self, covers: impl Fn(&VersionVector) -> bool, now: Millis) {
         while !self.waiting.is_empty() && covers(&self.waiting) {
             self.counted.join(&self.waiting);
+            debug_assert!(covers(&self.counted), "a report counts only once `seen` covers it");
             // The later changes now wait as one group, which the next iteration may count too.
             self.waiting = core::mem::take(&mut self.later);
             self.waiting_since = now;

@@ -39,6 +39,7 @@ impl LiveDots {
         if seq <= self.highest {
             self.removed.push(seq);
         }
+        debug_assert!(self.removed.len() <= GATHERED);
         if self.removed.len() == GATHERED {
             self.apply_removals();
         }

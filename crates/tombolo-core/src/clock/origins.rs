@@ -136,6 +136,19 @@ impl Origins {
             }
             !goes
         });
+        debug_assert!(self.is_consistent());
+    }
+
+    /// Returns true if each origin is kept once, and its removed-ahead dots lie above `seen` and
+    /// are counted.
+    fn is_consistent(&self) -> bool {
+        let ahead: usize = self.known.iter().map(|(_, known)| known.removed_ahead.len()).sum();
+        ahead == self.removed_ahead
+            && self.known.is_sorted_by(|(one, _), (next, _)| one < next)
+            && self.known.iter().all(|(origin, known)| {
+                !self.settled.contains_key(origin)
+                    && known.removed_ahead.first().is_none_or(|first| *first > known.seen)
+            })
     }
 
     /// Number of origins that are not settled.

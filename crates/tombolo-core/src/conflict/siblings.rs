@@ -99,6 +99,7 @@ impl Siblings {
         };
         let is_over = before.flatten().is_some();
         self.alarms -= usize::from(is_over);
+        debug_assert!(self.alarms <= self.keys.len(), "only a key with siblings has an alarm");
         is_over
     }
 

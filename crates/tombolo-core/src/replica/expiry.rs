@@ -109,6 +109,7 @@ impl<S: Store> Replica<S> {
         self.delta.remove(dot, Some(print));
         self.record_values(key, None);
         self.store.replace(key, &[dot], Some(tombstone.as_ref()));
+        debug_assert_eq!(self.count_values(key), values - 1, "exactly one value expired");
         self.origins.expire(dot, print);
         self.tombstones.insert(dot, key, true);
         // The value that expired was counted, so there is at least one.

@@ -291,6 +291,8 @@ impl<S: Store> Replica<S> {
         self.owners.count(&self.store, key, self.delta.removed(), new);
         let mut before = kept;
         for (dot, print) in self.delta.removed_with_prints() {
+            // A hostile peer can forge a dot of this process, which then stands for two events.
+            debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
             if print.is_none() {
                 self.tombstones.remove(dot);
@@ -300,6 +302,10 @@ impl<S: Store> Replica<S> {
         }
         let mut after = kept;
         if let Some(entry) = new {
+            debug_assert!(
+                entry.dot.origin == self.me || !self.origins.is_live(entry.dot),
+                "a dot is stored once"
+            );
             self.origins.insert(entry.dot, fingerprint_of(key, &entry));
             // The next local write must win over this event.
             self.clock.observe(entry.stamp);
@@ -312,10 +318,18 @@ impl<S: Store> Replica<S> {
         }
         self.recount(before, after);
         self.store.replace(key, self.delta.removed(), new);
+        debug_assert_eq!(self.count_values(key), after, "the store holds what was counted");
+    }
+
+    fn count_values(&self, key: &[u8]) -> usize {
+        let mut values = 0;
+        self.store.entries(key, &mut |entry| values += usize::from(entry.value.is_some()));
+        values
     }
 
     /// Updates the key count after a key went from `before` to `after` values.
     fn recount(&mut self, before: usize, after: usize) {
+        debug_assert!(before == 0 || self.keys > 0, "a key with a value was counted");
         self.keys = self.keys + usize::from(after > 0) - usize::from(before > 0);
         self.delta.count_values(before, after);
     }

@@ -72,6 +72,7 @@ impl Owners {
 
     fn count_one(&mut self, entry: &EntryRef<'_>, by: i64) {
         let Some(owner) = entry.mark.owner else { return };
+        debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
         self.lent = self.lent.saturating_add_signed(by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to
         // its owner's.

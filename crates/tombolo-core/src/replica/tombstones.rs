@@ -32,7 +32,8 @@ impl Tombstones {
     pub(super) fn remove(&mut self, dot: Dot) -> bool {
         let known = take(&mut self.all, dot);
         if known {
-            self.keys.remove(&dot);
+            let key = self.keys.remove(&dot);
+            debug_assert!(key.is_some(), "every tombstone has its key");
             take(&mut self.expired, dot);
         }
         known

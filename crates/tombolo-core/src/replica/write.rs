@@ -81,6 +81,7 @@ impl<S: Store> Replica<S> {
         // because a dot that is covered and not live counts as dead.
         self.substitute(key, kept, self.precedence.to_keep(event));
         self.origins.advance(self.me, event.dot.seq);
+        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
         Some(event)
     }
 

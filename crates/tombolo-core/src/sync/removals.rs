@@ -58,6 +58,7 @@ impl Removals {
             self.dead = self.search(seen, replica);
             self.next = Some(0);
         }
+        debug_assert!(self.dead.values().all(|dots| !dots.is_empty()), "the search can end");
         let from = self.next.filter(|_| !self.dead.is_empty())?;
         Some(self.walk(from, replica))
     }

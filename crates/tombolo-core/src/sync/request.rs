@@ -146,6 +146,7 @@ impl Syncs {
         whole: Vec<u8>,
         now: Millis,
     ) -> (u64, SyncBody) {
+        assert!(!matches!(aim, Aim::Fill { index, of } if index >= of), "{aim:?} names no part");
         // Use a new session number, so that late messages of an earlier response are recognised.
         self.last_session += 1;
         let replica = content.replica();

@@ -255,6 +255,7 @@ impl Response {
         if chunk.keys.is_empty() {
             return None;
         }
+        debug_assert!(content.replica().origins().covers_all(&self.seen), "`seen` never shrinks");
         chunk.seen_since = content.replica().origins().seen_vector().beyond(&self.seen);
         Some(chunk)
     }
