@@ -27,6 +27,7 @@ mod error;
 mod executed;
 mod feed;
 mod fragment;
+pub mod glob;
 mod id;
 mod lease;
 mod members;

@@ -61,4 +61,3 @@ pub use subject::{Aspect, Subject};
 pub use transaction::{Draft, Start, Transaction};
 pub use upkeep::Upkeep;
 pub use value::{Text, Value};
-pub use writes::Savepoint;

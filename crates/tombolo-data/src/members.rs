@@ -30,6 +30,11 @@ impl Members {
         Members { of, found, now }
     }
 
+    /// The members of a missing key.
+    pub fn none(of: CollectionType) -> Members {
+        Members::new(of, None, Millis(0))
+    }
+
     /// The type of the collection.
     pub fn of(&self) -> CollectionType {
         self.of

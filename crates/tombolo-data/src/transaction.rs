@@ -8,7 +8,7 @@ use crate::reads::Reads;
 use crate::records::{Collection, Records};
 use crate::rules::Rules;
 use crate::time::moment;
-use crate::writes::{Kind, Savepoint, Writes};
+use crate::writes::{Kind, Writes};
 use std::{fmt, mem, sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
 
@@ -59,6 +59,10 @@ pub struct Transaction<'a> {
     pub(crate) writes: Writes,
     /// Number of keys that were looked up, or more.
     lookups: usize,
+    /// Number of times that a value was asked for and found.
+    pub(crate) hits: u64,
+    /// Number of times that a value was asked for and missing.
+    pub(crate) misses: u64,
 }
 
 /// A transaction that has ended, and waits for its commit.
@@ -99,7 +103,7 @@ impl<'a> Transaction<'a> {
     #[inline]
     pub(crate) fn reusing(records: &'a dyn Records, start: Start, mut writes: Writes) -> Self {
         writes.begin(start.writer, start.stamp);
-        Transaction { records, start, reads: None, writes, lookups: 0 }
+        Transaction { records, start, reads: None, writes, lookups: 0, hits: 0, misses: 0 }
     }
 
     /// Ends the transaction.
@@ -135,19 +139,27 @@ impl<'a> Transaction<'a> {
         self.lookups <= 1
     }
 
-    /// Returns a savepoint, to which the transaction can roll back its later writes.
-    pub fn savepoint(&mut self) -> Savepoint {
-        self.writes.savepoint()
+    /// Calls `run`, and drops its writes if it fails. Earlier writes stay. Attempts can be nested.
+    #[inline]
+    pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
+        let outer = self.writes.begin_attempt();
+        let result = run(self);
+        if result.is_err() {
+            self.writes.roll_back();
+        }
+        self.writes.end_attempt(outer);
+        result
     }
 
-    /// Drops the writes since `savepoint`.
-    pub fn roll_back_to(&mut self, savepoint: Savepoint) {
-        self.writes.roll_back_to(savepoint);
-    }
-
-    /// Drops all writes that the transaction has made so far.
+    /// Drops the writes of the transaction so far, or inside an [attempt](Self::attempt) its writes.
     pub fn roll_back(&mut self) {
-        self.writes.roll_back_to(Savepoint::default());
+        self.writes.roll_back();
+    }
+
+    /// Returns the numbers of keys whose values were found, and of those that were missing.
+    #[inline]
+    pub fn hits_and_misses(&self) -> (u64, u64) {
+        (self.hits, self.misses)
     }
 
     /// Returns true if `condition` holds. It must then also hold at the commit.

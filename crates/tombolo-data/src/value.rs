@@ -140,7 +140,11 @@ impl Transaction<'_> {
         }
         let now = self.start.now;
         let found = self.collection(key);
-        self.record(key, |string| show(string, found, now, look))
+        let look = |value: Value<'_>| (value.is_missing(), look(value));
+        let (is_missing, result) = self.record(key, |string| show(string, found, now, look));
+        self.hits += u64::from(!is_missing);
+        self.misses += u64::from(is_missing);
+        result
     }
 
     /// Returns the members under `key`, which are none if the key is missing.

@@ -17,8 +17,8 @@ pub(crate) struct Write {
     pub(crate) expires: Option<Millis>,
     /// True if the write is not applied to the transaction's copy of its collection yet.
     is_pending: bool,
-    /// Number of savepoints that were taken before this write.
-    savepoints: usize,
+    /// Number of the attempt that made this write.
+    attempt: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -84,9 +84,11 @@ impl Reusable for Touched {
     }
 }
 
-/// Point in a [`Transaction`](crate::Transaction) to roll back to.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Savepoint {
+/// The state of the writes at the beginning of an attempt. The default is that of the transaction.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Savepoint {
+    /// Number of the attempt. Later attempts have greater numbers.
+    attempt: usize,
     writes: usize,
     replaced: usize,
     bytes: usize,
@@ -99,7 +101,10 @@ pub(crate) struct Writes {
     touched: Slots<Touched>,
     /// Writes that were replaced after a savepoint, with their numbers.
     replaced: Vec<(usize, Write)>,
-    savepoints: usize,
+    /// The beginning of the innermost attempt.
+    savepoint: Savepoint,
+    /// Number of attempts so far.
+    attempts: usize,
     bytes: usize,
     /// The stamp of the first write.
     first: Stamp,
@@ -177,7 +182,7 @@ impl Writes {
         let at = known.unwrap_or_else(|| self.records.push(record));
         let (_, write) = self.records.get_mut(at);
         // Only the first write after a savepoint replaces one that a rollback needs.
-        if known.is_some() && write.savepoints < self.savepoints {
+        if known.is_some() && write.attempt < self.savepoint.attempt {
             self.replaced.push((at, write.clone()));
         }
         self.bytes -= write.size(record);
@@ -185,7 +190,7 @@ impl Writes {
         write.value.clear();
         write.value.extend_from_slice(value);
         write.expires = expires;
-        write.savepoints = self.savepoints;
+        write.attempt = self.savepoint.attempt;
         self.bytes += write.size(record);
         if is_part {
             touch(&mut self.touched, record, write, at);
@@ -219,13 +224,38 @@ impl Writes {
         }
     }
 
-    pub(crate) fn savepoint(&mut self) -> Savepoint {
-        self.savepoints += 1;
-        Savepoint { writes: self.records.len(), replaced: self.replaced.len(), bytes: self.bytes }
+    /// Begins an attempt, and returns the savepoint of the one around it.
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> Savepoint {
+        self.attempts += 1;
+        let savepoint = Savepoint {
+            attempt: self.attempts,
+            writes: self.records.len(),
+            replaced: self.replaced.len(),
+            bytes: self.bytes,
+        };
+        std::mem::replace(&mut self.savepoint, savepoint)
     }
 
-    /// Drops the writes since `savepoint`.
-    pub(crate) fn roll_back_to(&mut self, savepoint: Savepoint) {
+    /// Ends an attempt. Keeps only the replaced writes that a rollback to `outer` needs, so that a
+    /// script that rewrites one key does not hoard its values.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, outer: Savepoint) {
+        for at in (self.savepoint.replaced..self.replaced.len()).rev() {
+            if self.replaced[at].1.attempt >= outer.attempt {
+                self.replaced.swap_remove(at);
+            }
+        }
+        self.savepoint = outer;
+    }
+
+    /// Drops the writes since the savepoint.
+    pub(crate) fn roll_back(&mut self) {
+        let savepoint = self.savepoint;
+        // Most attempts fail before their first write, and the copies of collections stay valid then.
+        if self.records.len() == savepoint.writes && self.replaced.len() == savepoint.replaced {
+            return;
+        }
         while self.replaced.len() > savepoint.replaced {
             let Some((at, before)) = self.replaced.pop() else { break };
             *self.records.get_mut(at).1 = before;
@@ -248,7 +278,7 @@ impl Writes {
         self.touched.truncate(0);
         self.replaced.reset();
         self.scratch.reset();
-        self.savepoints = 0;
+        self.attempts = 0;
         self.bytes = 0;
     }
 }
@@ -268,4 +298,29 @@ fn touch(touched: &mut Slots<Touched>, record: &[u8], write: &mut Write, at: usi
 /// hash, and must stay within the transaction's millisecond.
 fn stamp(first: Stamp, at: usize) -> Stamp {
     Stamp(first.0.saturating_add(at as u64).min(first.0 | 0xffff))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Kind, Writes};
+
+    fn put_in_attempt(writes: &mut Writes, value: u8) {
+        let outer = writes.begin_attempt();
+        writes.set(b"k", false, Kind::Put, &[value], None);
+        writes.end_attempt(outer);
+    }
+
+    #[test]
+    fn attempts_keep_only_the_value_that_a_rollback_needs() {
+        let mut writes = Writes::default();
+        put_in_attempt(&mut writes, 0);
+        let outer = writes.begin_attempt();
+        (1..100).for_each(|value| put_in_attempt(&mut writes, value));
+        assert_eq!(writes.replaced.len(), 1);
+        writes.roll_back();
+        writes.end_attempt(outer);
+        assert_eq!(writes.get(b"k").unwrap().value, [0]);
+        put_in_attempt(&mut writes, 1);
+        assert!(writes.replaced.is_empty());
+    }
 }

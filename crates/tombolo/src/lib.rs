@@ -87,8 +87,8 @@ pub mod raw {
     pub use crate::table::info::TableInfo;
     pub use crate::table::pause::Turn;
     pub use crate::table::{Change, RawTable, Value, Version};
-    pub use crate::topics::glob;
     pub use crate::watch::{CursorError, Filter, Watch};
+    pub use tombolo_core::glob;
     pub use tombolo_core::{Expect, INTEGER};
     pub use tombolo_data::Member;
     pub use tombolo_data::encoding::{CollectionType, PartKey, Place, RESERVED, Role, Sum, Total};

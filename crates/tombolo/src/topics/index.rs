@@ -1,8 +1,8 @@
 //! Subscriptions by topic and by pattern.
 
-use super::glob;
 use std::collections::HashMap;
 use std::sync::Arc;
+use tombolo_core::glob;
 
 /// Longest name of a topic or pattern that can be subscribed to.
 const NAME_LIMIT: usize = 4 * 1024;

@@ -9,7 +9,6 @@
 //! Each node tells its peers how many subscribers it has for each topic. So a message goes only to
 //! nodes with subscribers, and the publisher learns how many there are.
 
-pub mod glob;
 mod inbox;
 mod index;
 mod peer;

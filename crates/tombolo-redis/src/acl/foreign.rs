@@ -1,0 +1,70 @@
+//! Commands that only Redis has. Rules may name them, so that ACL files of Redis work unchanged.
+
+/// The commands and subcommands of Redis 7 that this server lacks, in alphabetical order.
+const NAMES: &[&str] = &[
+    "bgrewriteaof",
+    "bgsave",
+    "command|getkeysandflags",
+    "config|rewrite",
+    "debug",
+    "failover",
+    "lastsave",
+    "latency|graph",
+    "lolwut",
+    "memory|doctor",
+    "memory|malloc-stats",
+    "memory|purge",
+    "memory|stats",
+    "migrate",
+    "module|load",
+    "module|loadex",
+    "module|unload",
+    "object|freq",
+    "object|idletime",
+    "pfdebug",
+    "pfselftest",
+    "psync",
+    "replconf",
+    "replicaof",
+    "restore-asking",
+    "save",
+    "script|debug",
+    "shutdown",
+    "slaveof",
+    "swapdb",
+    "sync",
+    "xack",
+    "xadd",
+    "xautoclaim",
+    "xclaim",
+    "xdel",
+    "xgroup",
+    "xinfo",
+    "xlen",
+    "xpending",
+    "xrange",
+    "xread",
+    "xreadgroup",
+    "xrevrange",
+    "xsetid",
+    "xtrim",
+];
+
+/// True for a command of Redis that this server lacks, or a subcommand of it.
+pub(super) fn is_known(name: &str) -> bool {
+    let has = |name| NAMES.binary_search(&name).is_ok();
+    has(name) || name.split_once('|').is_some_and(|(command, _)| has(command))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NAMES, is_known};
+    use crate::table::tests::named;
+
+    #[test]
+    fn no_command_of_this_server_is_listed() {
+        assert!(NAMES.is_sorted());
+        assert_eq!(NAMES.iter().find(|name| named(name.as_bytes()).is_some()), None);
+        assert!(is_known("xinfo|stream") && is_known("debug") && !is_known("get"));
+    }
+}

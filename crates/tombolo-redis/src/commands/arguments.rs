@@ -1,0 +1,104 @@
+//! Counts, ranks, numbers of keys and other arguments that several groups have, by Redis's rules.
+
+use tombolo_core::MAX_RECORD;
+
+use crate::{
+    protocol::{Args, DATABASES, Failure, parse_i64},
+    spec::Done,
+};
+
+/// Error of an increment whose result would be infinite.
+pub(super) const NO_NUMBER: &str = "ERR increment would produce NaN or Infinity";
+
+/// Refuses to make a string of this length, before its memory is taken.
+pub(super) fn check_length(size: usize) -> Done {
+    if size > MAX_RECORD { Err(Failure::TooLarge { size, limit: MAX_RECORD }) } else { Ok(()) }
+}
+
+/// Parses a count that must not be negative.
+pub(super) fn parse_count(text: &[u8]) -> Result<usize, Failure> {
+    let count = parse_i64(text).and_then(|count| usize::try_from(count).ok());
+    count.ok_or_else(|| Failure::other("ERR value is out of range, must be positive"))
+}
+
+pub(super) fn parse_integer(text: &[u8]) -> Result<i64, Failure> {
+    parse_i64(text).ok_or(Failure::NotInteger)
+}
+
+/// The ranks from `start` to `stop` of `len` items. Negative ones count from the end, and `stop` is
+/// included.
+pub(super) fn ranks(start: i64, stop: i64, len: usize) -> std::ops::Range<usize> {
+    let len = len as i64;
+    let from_start = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };
+    let start = from_start(start).max(0);
+    let stop = from_start(stop).min(len - 1);
+    if start > stop { 0..0 } else { start as usize..stop as usize + 1 }
+}
+
+/// Parses a number of keys and the keys. Returns the index of the next word, too.
+pub(super) fn parse_keys(args: Args<'_>, first: usize) -> Result<(Vec<&[u8]>, usize), Failure> {
+    let count = parse_i64(args.at(first)).and_then(|count| usize::try_from(count).ok());
+    let count = count.filter(|count| *count > 0);
+    let count = count.ok_or_else(|| Failure::other("ERR numkeys should be greater than 0"))?;
+    let rest = first.saturating_add(1).saturating_add(count);
+    if rest >= args.len() {
+        return Err(Failure::Syntax);
+    }
+    Ok((args.from(first + 1).take(count).collect(), rest))
+}
+
+/// Parses the option COUNT, which may be given once.
+pub(super) fn parse_pop_count(args: Args<'_>, from: usize) -> Result<usize, Failure> {
+    let Some(word) = args.get(from) else { return Ok(1) };
+    let is_option = word.eq_ignore_ascii_case(b"count") && args.len() == from + 2;
+    let count = args.get(from + 1).filter(|_| is_option).ok_or(Failure::Syntax)?;
+    let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
+    let count = count.filter(|count| *count > 0);
+    count.ok_or_else(|| Failure::other("ERR count should be greater than 0"))
+}
+
+/// Parses the number of keys and the limit of SINTERCARD and ZINTERCARD.
+pub(super) fn parse_intercard(args: Args<'_>) -> Result<(usize, usize), Failure> {
+    let keys = parse_i64(args.at(1)).and_then(|keys| usize::try_from(keys).ok());
+    let keys = keys.filter(|keys| *keys > 0);
+    let keys = keys.ok_or_else(|| Failure::other("ERR numkeys should be greater than 0"))?;
+    if keys > args.len() - 2 {
+        return Err(Failure::other("ERR Number of keys can't be greater than number of args"));
+    }
+    let mut most = usize::MAX;
+    let mut words = args.from(2 + keys);
+    while let Some(word) = words.next() {
+        if !word.eq_ignore_ascii_case(b"limit") {
+            return Err(Failure::Syntax);
+        }
+        let limit = parse_i64(words.next().ok_or(Failure::Syntax)?);
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok());
+        let limit = limit.ok_or_else(|| Failure::other("ERR LIMIT can't be negative"))?;
+        // As in Redis, a LIMIT of 0 means no limit.
+        most = if limit == 0 { usize::MAX } else { limit };
+    }
+    Ok((keys, most))
+}
+
+/// Parses the number of a database.
+pub(crate) fn parse_database(word: &[u8]) -> Result<u8, Failure> {
+    let number = parse_i64(word).ok_or(Failure::NotInteger)?;
+    let number = u8::try_from(number).ok().filter(|number| *number < DATABASES);
+    number.ok_or_else(|| Failure::other("ERR DB index is out of range"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ranks;
+
+    #[test]
+    fn ranks_count_from_both_ends() {
+        assert_eq!(ranks(0, -1, 3), 0..3);
+        assert_eq!(ranks(-2, 100, 3), 1..3);
+        assert_eq!(ranks(-100, 0, 3), 0..1);
+        assert_eq!(ranks(2, 1, 3), 0..0);
+        assert_eq!(ranks(3, 5, 3), 0..0);
+        assert_eq!(ranks(0, -1, 0), 0..0);
+        assert_eq!(ranks(i64::MIN, i64::MAX, 2), 0..2);
+    }
+}

@@ -1,0 +1,198 @@
+//! Strings as arrays of bits: SETBIT, GETBIT, BITCOUNT, BITPOS and BITOP.
+
+use std::ops::Range;
+
+use tombolo_data::Transaction;
+
+use crate::{
+    commands::arguments::{check_length, parse_integer, ranks},
+    protocol::{Args, Failure, Reply, parse_i64},
+    spec::Done,
+};
+
+/// Maximum number of bits in a Redis string.
+const MOST_BITS: i64 = 1 << 32;
+
+pub(super) fn parse_offset(text: &[u8]) -> Result<usize, Failure> {
+    let offset = parse_i64(text).filter(|offset| (0..MOST_BITS).contains(offset));
+    let text = "ERR bit offset is not an integer or out of range";
+    offset.map(|offset| offset as usize).ok_or_else(|| Failure::other(text))
+}
+
+fn parse_bit(text: &[u8], refusal: &str) -> Result<bool, Failure> {
+    match parse_i64(text) {
+        Some(0) => Ok(false),
+        Some(1) => Ok(true),
+        _ => Err(Failure::other(refusal)),
+    }
+}
+
+/// The bit with an index, counted from the highest bit of the first byte.
+pub(super) fn bit(value: &[u8], index: usize) -> bool {
+    value.get(index / 8).is_some_and(|byte| byte >> (7 - index % 8) & 1 == 1)
+}
+
+pub(super) fn set_bit(value: &mut [u8], index: usize, bit: bool) {
+    let mask = 1 << (7 - index % 8);
+    if bit {
+        value[index / 8] |= mask;
+    } else {
+        value[index / 8] &= !mask;
+    }
+}
+
+pub(super) fn setbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let index = parse_offset(args.at(2))?;
+    let new = parse_bit(args.at(3), "ERR bit is not an integer or out of range")?;
+    check_length(index / 8 + 1)?;
+    let old = at.update(args.at(1), |value| {
+        let old = bit(value, index);
+        // The string grows to include the addressed bit, even if that bit is set to 0.
+        value.resize(value.len().max(index / 8 + 1), 0);
+        set_bit(value, index, new);
+        old
+    })?;
+    reply.integer(old.into());
+    Ok(())
+}
+
+pub(super) fn getbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let index = parse_offset(args.at(2))?;
+    let is_set = at.string(args.at(1), |text| text.is_some_and(|text| bit(text.bytes(), index)))?;
+    reply.integer(is_set.into());
+    Ok(())
+}
+
+/// Parses the unit of a range. Returns true for BIT, and false for BYTE, the default.
+fn counts_bits(word: Option<&[u8]>) -> Result<bool, Failure> {
+    match word.map(<[u8]>::to_ascii_lowercase).as_deref() {
+        None | Some(b"byte") => Ok(false),
+        Some(b"bit") => Ok(true),
+        _ => Err(Failure::Syntax),
+    }
+}
+
+/// Returns the range of bits between two positions. As in Redis, an end before the string's
+/// beginning is clamped to position 0.
+fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
+    if start < 0 && end < 0 && start > end {
+        return 0..0;
+    }
+    let units = if count_bits { length * 8 } else { length };
+    let end = if end < 0 { end.max(-(units as i64)) } else { end };
+    let found = ranks(start, end, units);
+    if count_bits { found } else { found.start * 8..found.end * 8 }
+}
+
+pub(super) fn bitcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let Some(value) = at.get(args.at(1))? else {
+        reply.integer(0);
+        return Ok(());
+    };
+    let within = match args.len() {
+        2 => 0..value.len() * 8,
+        // The optional fifth word, BYTE or BIT, gives the unit of the range.
+        4 | 5 => {
+            let start = parse_integer(args.at(2))?;
+            let end = parse_integer(args.at(3))?;
+            bits(start, end, counts_bits(args.get(4))?, value.len())
+        }
+        _ => return Err(Failure::Syntax),
+    };
+    reply.count(count_ones(&value, within));
+    Ok(())
+}
+
+fn count_ones(value: &[u8], within: Range<usize>) -> usize {
+    // Whole bytes are counted at once, and the bits before and after them one by one.
+    let first = within.start.next_multiple_of(8).min(within.end);
+    let last = (within.end / 8 * 8).max(first);
+    let ones = |bits: Range<usize>| bits.filter(|index| bit(value, *index)).count();
+    let bytes = value.get(first / 8..last / 8).unwrap_or_default();
+    let whole: u32 = bytes.iter().map(|byte| byte.count_ones()).sum();
+    ones(within.start..first) + whole as usize + ones(last..within.end)
+}
+
+pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
+    let Some(value) = at.get(args.at(1))? else {
+        // A missing key counts as a string of zero bits.
+        reply.integer(if wanted { -1 } else { 0 });
+        return Ok(());
+    };
+    if args.len() > 6 {
+        return Err(Failure::Syntax);
+    }
+    let start = args.get(3).map_or(Ok(0), parse_integer)?;
+    let end = args.get(4).map(parse_integer).transpose()?;
+    let within = bits(start, end.unwrap_or(-1), counts_bits(args.get(5))?, value.len());
+    let is_empty = within.is_empty();
+    let end_of_value = within.end;
+    let skipped = if wanted { 0 } else { u8::MAX };
+    let mut index = within.start;
+    while index < end_of_value && bit(&value, index) != wanted {
+        // Skip whole bytes that do not contain the wanted bit.
+        let is_skipped = index.is_multiple_of(8) && value[index / 8] == skipped;
+        index += if is_skipped { 8 } else { 1 };
+    }
+    reply.integer(match index < end_of_value {
+        true => index as i64,
+        // If no end is given, the string counts as padded with zeros.
+        false if !wanted && end.is_none() && !is_empty => end_of_value as i64,
+        false => -1,
+    });
+    Ok(())
+}
+
+pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let operation: fn(u8, u8) -> u8 = match args.at(1).to_ascii_lowercase().as_slice() {
+        b"and" => |one, other| one & other,
+        b"or" => |one, other| one | other,
+        b"xor" => |one, other| one ^ other,
+        // There is only one source, whose bits are inverted below.
+        b"not" if args.len() == 4 => |one, _| one,
+        b"not" => {
+            return Err(Failure::other("ERR BITOP NOT must be called with a single source key."));
+        }
+        _ => return Err(Failure::Syntax),
+    };
+    let mut result = at.get(args.at(3))?.unwrap_or_default();
+    // Read the sources one at a time, because many large values together could fill the memory.
+    for key in args.from(4) {
+        let mut value = at.get(key)?.unwrap_or_default();
+        // The shorter operand is padded with zeros.
+        let length = result.len().max(value.len());
+        result.resize(length, 0);
+        value.resize(length, 0);
+        result.iter_mut().zip(value).for_each(|(one, other)| *one = operation(*one, other));
+    }
+    if args.at(1).eq_ignore_ascii_case(b"not") {
+        result.iter_mut().for_each(|byte| *byte = !*byte);
+    }
+    at.delete(args.at(2))?;
+    if !result.is_empty() {
+        at.put(args.at(2), &result, None)?;
+    }
+    reply.count(result.len());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{bit, count_ones, set_bit};
+
+    #[test]
+    fn bits_are_counted_from_the_highest() {
+        let mut value = vec![0; 3];
+        set_bit(&mut value, 0, true);
+        set_bit(&mut value, 15, true);
+        assert_eq!(value, [0x80, 0x01, 0]);
+        assert!(bit(&value, 15) && !bit(&value, 14) && !bit(&value, 99));
+        let value = [0xff; 4];
+        for start in 0..32 {
+            for end in start..=32 {
+                assert_eq!(count_ones(&value, start..end), end - start);
+            }
+        }
+    }
+}

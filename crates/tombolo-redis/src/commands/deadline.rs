@@ -1,0 +1,171 @@
+//! Expiry times as clients send and get them, and the conditions under which they are changed.
+
+use std::time::SystemTime;
+
+use crate::protocol::{Failure, parse_i64};
+
+/// Converts a time to milliseconds since the Unix epoch.
+pub(super) fn millis(at: SystemTime) -> u64 {
+    tombolo_data::time::millis_at(at).0
+}
+
+/// Converts milliseconds since the Unix epoch to a time.
+pub(super) fn moment(millis: u64) -> SystemTime {
+    tombolo_data::time::moment(tombolo_core::Millis(millis))
+}
+
+/// Unit and base of an expiry time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expiry {
+    /// Seconds from now.
+    Seconds,
+    /// Milliseconds from now.
+    Millis,
+    /// Unix time in seconds.
+    UnixSeconds,
+    /// Unix time in milliseconds.
+    UnixMillis,
+}
+
+impl Expiry {
+    /// Parses the option name that SET and GETEX use.
+    pub(super) fn from_word(word: &[u8]) -> Option<Expiry> {
+        let words: [(&[u8], Expiry); 4] = [
+            (b"ex", Expiry::Seconds),
+            (b"px", Expiry::Millis),
+            (b"exat", Expiry::UnixSeconds),
+            (b"pxat", Expiry::UnixMillis),
+        ];
+        words.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
+    }
+
+    /// Parses a client's `time` as an expiry. Refuses times of 0 and below, as SET does.
+    pub(super) fn positive(
+        self,
+        time: &[u8],
+        now: SystemTime,
+        command: &'static str,
+    ) -> Result<SystemTime, Failure> {
+        let time = parse_i64(time).ok_or(Failure::NotInteger)?;
+        let when = if time > 0 { self.resolve(time, now) } else { None };
+        when.and_then(|when| u64::try_from(when).ok())
+            .map(moment)
+            .ok_or(Failure::ExpireTime(command))
+    }
+
+    /// Converts `time` to Unix milliseconds, which may be negative. `None` if they overflow.
+    pub(super) fn resolve(self, time: i64, now: SystemTime) -> Option<i64> {
+        let base = i64::try_from(millis(now)).ok()?;
+        match self {
+            Expiry::Seconds => time.checked_mul(1000)?.checked_add(base),
+            Expiry::Millis => time.checked_add(base),
+            Expiry::UnixSeconds => time.checked_mul(1000),
+            Expiry::UnixMillis => Some(time),
+        }
+    }
+}
+
+/// Conditions of EXPIRE: the options NX, XX, GT and LT.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Conditions {
+    if_none: bool,
+    if_some: bool,
+    if_later: bool,
+    if_earlier: bool,
+}
+
+impl Conditions {
+    pub(super) fn parse<'a>(words: impl Iterator<Item = &'a [u8]>) -> Result<Conditions, Failure> {
+        let mut given = Conditions::default();
+        for word in words {
+            match word.to_ascii_lowercase().as_slice() {
+                b"nx" => given.if_none = true,
+                b"xx" => given.if_some = true,
+                b"gt" => given.if_later = true,
+                b"lt" => given.if_earlier = true,
+                _ => {
+                    let word = String::from_utf8_lossy(word);
+                    return Err(Failure::other(format!("ERR Unsupported option {word}")));
+                }
+            }
+        }
+        if given.if_none && (given.if_some || given.if_later || given.if_earlier) {
+            let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
+            return Err(Failure::other(text));
+        }
+        if given.if_later && given.if_earlier {
+            let text = "ERR GT and LT options at the same time are not compatible";
+            return Err(Failure::other(text));
+        }
+        Ok(given)
+    }
+
+    /// Tests the conditions against the present expiry. A key without expiry counts as infinitely
+    /// late.
+    pub(super) fn hold(self, when: i64, current: Option<SystemTime>) -> bool {
+        let current = current.map(millis);
+        // Compare in 128 bits: `when` may be negative, and the current expiry may not fit into an
+        // `i64`.
+        let later = current.is_some_and(|current| i128::from(when) > i128::from(current));
+        let earlier = current.is_none_or(|current| i128::from(when) < i128::from(current));
+        (!self.if_none || current.is_none())
+            && (!self.if_some || current.is_some())
+            && (!self.if_later || later)
+            && (!self.if_earlier || earlier)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Conditions, Expiry};
+    use crate::commands::deadline::moment;
+    use crate::protocol::{Failure, with_args};
+
+    fn parse(line: &str) -> Result<Conditions, Failure> {
+        with_args(line, |args| Conditions::parse(args.from(3)))
+    }
+
+    #[test]
+    fn all_conditions_of_expire_must_hold() {
+        let cases = [
+            ("nx", None, true),
+            ("nx", Some(5), false),
+            ("xx", None, false),
+            ("xx", Some(5), true),
+            ("gt", None, false),
+            ("gt", Some(10), false),
+            ("gt", Some(9), true),
+            ("lt", None, true),
+            ("lt", Some(10), false),
+            ("lt", Some(11), true),
+            ("xx lt", None, false),
+        ];
+        for (words, current, expected) in cases {
+            let conditions = parse(&format!("expire k 10 {words}")).unwrap();
+            assert_eq!(conditions.hold(10, current.map(moment)), expected, "{words} {current:?}");
+        }
+    }
+
+    #[test]
+    fn contradictory_options_are_refused_like_in_redis() {
+        let refusal = |line| parse(line).unwrap_err().to_string();
+        assert_eq!(
+            refusal("expire k 1 nx gt"),
+            "ERR NX and XX, GT or LT options at the same time are not compatible"
+        );
+        assert_eq!(
+            refusal("expire k 1 gt lt"),
+            "ERR GT and LT options at the same time are not compatible"
+        );
+        assert_eq!(refusal("expire k 1 foo"), "ERR Unsupported option foo");
+    }
+
+    #[test]
+    fn overflowing_times_are_refused() {
+        assert_eq!(Expiry::Seconds.resolve(i64::MAX / 1000, moment(1_000)), None);
+        assert_eq!(Expiry::Seconds.resolve(i64::MIN, moment(1_000)), None);
+        assert_eq!(Expiry::Millis.resolve(i64::MAX, moment(1)), None);
+        assert_eq!(Expiry::Seconds.resolve(-3, moment(1_000)), Some(-2_000));
+        assert_eq!(Expiry::UnixMillis.resolve(i64::MAX, moment(1)), Some(i64::MAX));
+    }
+}

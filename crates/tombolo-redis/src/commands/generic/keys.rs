@@ -1,0 +1,77 @@
+//! DEL, EXISTS, TYPE and OBJECT.
+
+use tombolo_data::{Members, Transaction, Value};
+
+use crate::{
+    protocol::{Args, Reply, parse_i64},
+    spec::Done,
+};
+
+pub(super) fn del(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut deleted = 0;
+    for key in args.from(1) {
+        deleted += i64::from(at.delete(key)?);
+    }
+    reply.integer(deleted);
+    Ok(())
+}
+
+pub(super) fn exists(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    // As in Redis, a key that is named twice counts twice.
+    reply.count(args.from(1).filter(|key| at.exists(key)).count());
+    Ok(())
+}
+
+pub(super) fn type_of(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.simple(at.value(args.at(1), type_name));
+    Ok(())
+}
+
+/// Returns Redis's name for the type of a value.
+pub(super) fn type_name(value: Value<'_>) -> &'static str {
+    match value {
+        Value::Missing => "none",
+        Value::String(_) => "string",
+        Value::Hash(_) => "hash",
+        Value::Set(_) => "set",
+        Value::SortedSet(_) => "zset",
+        Value::List(_) => "list",
+    }
+}
+
+/// OBJECT ENCODING. Replies with the encoding that Redis would choose with its default settings,
+/// because tools tell by it what a value looks like.
+pub(super) fn encoding(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let is_small = |members: &Members, most| {
+        members.len() <= most
+            && members.iter().all(|it| it.name().len().max(it.value().len()) <= 64)
+    };
+    let are_numbers = |members: &Members| {
+        members.len() <= 512 && members.iter().all(|it| parse_i64(it.name()).is_some())
+    };
+    let name = at.value(args.at(2), |value| {
+        Some(match value {
+            Value::Missing => return None,
+            Value::String(text) if parse_i64(text.bytes()).is_some() => "int",
+            // Redis keeps strings of up to 44 bytes in one allocation with their header.
+            Value::String(text) if text.bytes().len() <= 44 => "embstr",
+            Value::String(_) => "raw",
+            Value::Hash(fields) if is_small(&fields, 512) => "listpack",
+            Value::Set(members) if are_numbers(&members) => "intset",
+            Value::Hash(_) | Value::Set(_) => "hashtable",
+            Value::SortedSet(members) if is_small(&members, 128) => "listpack",
+            Value::SortedSet(_) => "skiplist",
+            Value::List(_) => "quicklist",
+        })
+    });
+    reply.bulk_or_null(name.map(str::as_bytes));
+    Ok(())
+}
+
+pub(super) fn refcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    match at.exists(args.at(2)) {
+        true => reply.integer(1),
+        false => reply.null(),
+    }
+    Ok(())
+}

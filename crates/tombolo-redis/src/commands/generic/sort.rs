@@ -1,0 +1,228 @@
+//! SORT and SORT_RO: sorting the elements of a list, set or sorted set, optionally with lookups in
+//! other keys.
+
+use std::cmp::Ordering;
+
+use tombolo_data::{CollectionType, End, Transaction, Value};
+
+use crate::{
+    commands::arguments::parse_integer,
+    protocol::{Args, Failure, Reply, parse_float},
+    spec::{Access, Done, Store},
+};
+
+/// Maximum memory for the values that one request looks up in other keys, in bytes.
+const MOST: usize = 64 << 20;
+
+/// Options of SORT.
+#[derive(Default)]
+struct Request<'a> {
+    /// BY pattern of the keys whose values decide the order. A pattern without `*` turns sorting
+    /// off.
+    by: Option<&'a [u8]>,
+    /// GET patterns of the keys whose values are returned instead of the elements.
+    get: Vec<&'a [u8]>,
+    /// Offset and count of LIMIT. A negative count means all remaining elements.
+    limit: Option<(i64, i64)>,
+    descending: bool,
+    /// True if elements are compared as bytes and not as numbers (ALPHA).
+    alphabetic: bool,
+    store: Option<&'a [u8]>,
+}
+
+/// Values of other keys by which elements are sorted, or that are returned for them.
+struct LookUps<'t, 'a> {
+    at: &'t mut Transaction<'a>,
+    /// Memory that the results take, in bytes.
+    size: usize,
+}
+
+impl LookUps<'_, '_> {
+    /// Looks up the key that `pattern` names for an element, and counts the result against the
+    /// memory limit.
+    fn find(&mut self, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+        let found = look_up(self.at, pattern, element);
+        self.size += size_of_val(&found) + found.as_ref().map_or(0, Vec::len);
+        // A pattern may name the same large value for every element.
+        if self.size > MOST {
+            let text = format!(
+                "ERR SORT takes more than {MOST} bytes from other keys; give a LIMIT, or fewer \
+                 patterns"
+            );
+            return Err(Failure::Other(text));
+        }
+        Ok(found)
+    }
+}
+
+/// The sort key of an element.
+enum Weight {
+    Number(f64),
+    /// A textual sort key. `None` stands for a missing value, which sorts first.
+    Text(Option<Vec<u8>>),
+}
+
+impl Weight {
+    fn compare(&self, other: &Weight) -> Ordering {
+        match (self, other) {
+            (Weight::Number(one), Weight::Number(other)) => {
+                one.partial_cmp(other).unwrap_or(Ordering::Equal)
+            }
+            (Weight::Text(one), Weight::Text(other)) => one.cmp(other),
+            // All weights of one request are numbers, or all are texts.
+            _ => Ordering::Equal,
+        }
+    }
+}
+
+impl<'a> Request<'a> {
+    fn parse(args: Args<'a>) -> Result<Request<'a>, Failure> {
+        let mut request = Request::default();
+        let mut words = args.from(2);
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or(Failure::Syntax);
+            match word.to_ascii_lowercase().as_slice() {
+                b"asc" => request.descending = false,
+                b"desc" => request.descending = true,
+                b"alpha" => request.alphabetic = true,
+                b"by" => request.by = Some(value()?),
+                b"get" => request.get.push(value()?),
+                b"store" => request.store = Some(value()?),
+                b"limit" => {
+                    let skip = parse_integer(value()?)?;
+                    request.limit = Some((skip, parse_integer(value()?)?));
+                }
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        Ok(request)
+    }
+
+    fn weight(&self, others: &mut LookUps<'_, '_>, element: &[u8]) -> Result<Weight, Failure> {
+        let text = match self.by {
+            Some(pattern) => others.find(pattern, element)?,
+            None => Some(element.to_vec()),
+        };
+        if self.alphabetic {
+            return Ok(Weight::Text(text));
+        }
+        let number = match text.as_deref() {
+            None | Some(b"") => Some(0.0),
+            // Redis parses numbers with C's `strtod`, which skips leading spaces.
+            Some(text) => parse_float(text.trim_ascii_start()),
+        };
+        let text = "ERR One or more scores can't be converted into double";
+        number.map(Weight::Number).ok_or_else(|| Failure::other(text))
+    }
+
+    /// Brings the elements into the order of the request, and drops those outside of its limit.
+    fn arrange(
+        &self,
+        others: &mut LookUps<'_, '_>,
+        (of, mut elements): (CollectionType, Vec<Vec<u8>>),
+    ) -> Result<Vec<Vec<u8>>, Failure> {
+        if self.by.is_none_or(|pattern| pattern.contains(&b'*')) {
+            let weighed = elements.into_iter().map(|it| Ok((self.weight(others, &it)?, it)));
+            let mut weighed: Vec<(Weight, Vec<u8>)> = weighed.collect::<Result<_, Failure>>()?;
+            weighed.sort_unstable_by(|(one, first), (other, second)| {
+                // Redis also orders elements of equal weight by their bytes.
+                let order = one.compare(other).then_with(|| first.cmp(second));
+                if self.descending { order.reverse() } else { order }
+            });
+            elements = weighed.into_iter().map(|(_, element)| element).collect();
+        } else if self.descending && of == CollectionType::SortedSet {
+            // Only sorted sets have an order of their own that can be reversed.
+            elements.reverse();
+        } else if of == CollectionType::Set {
+            // A set has no order, and the result must not depend on the node.
+            elements.sort_unstable();
+        }
+        if let Some((skip, count)) = self.limit {
+            let skip = usize::try_from(skip).unwrap_or(0).min(elements.len());
+            elements.drain(..skip);
+            elements.truncate(usize::try_from(count).unwrap_or(usize::MAX));
+        }
+        Ok(elements)
+    }
+}
+
+/// Returns the elements of a list, set or sorted set in their own order.
+fn elements(
+    at: &mut Transaction<'_>,
+    key: &[u8],
+) -> Result<(CollectionType, Vec<Vec<u8>>), Failure> {
+    at.value(key, |value| match value {
+        Value::Missing => Ok((CollectionType::List, Vec::new())),
+        Value::List(all) => Ok((all.of(), all.iter().map(|it| it.value().to_vec()).collect())),
+        Value::Set(all) | Value::SortedSet(all) => {
+            Ok((all.of(), all.iter().map(|it| it.name().to_vec()).collect()))
+        }
+        Value::String(_) | Value::Hash(_) => Err(Failure::WrongType),
+    })
+}
+
+/// Looks up the key that a pattern names for an element. `weight_*` names a string, and
+/// `object_*->weight` a field of a hash.
+fn look_up(at: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
+    if pattern == b"#" {
+        return Some(element.to_vec());
+    }
+    let star = pattern.iter().position(|byte| *byte == b'*')?;
+    let rest = &pattern[star + 1..];
+    let arrow = rest.windows(2).position(|pair| pair == b"->");
+    let arrow = arrow.filter(|arrow| arrow + 2 < rest.len());
+    let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
+
+    at.value(&key, |value| match (value, arrow) {
+        (Value::String(text), None) => Some(text.bytes().to_vec()),
+        (Value::Hash(fields), Some(arrow)) => {
+            fields.get(&rest[arrow + 2..]).map(|field| field.value().to_vec())
+        }
+        // As in Redis, a key of another type counts as missing.
+        _ => None,
+    })
+}
+
+pub(super) fn sort(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let request = Request::parse(args)?;
+    let elements = elements(at, args.at(1))?;
+    let mut others = LookUps { at, size: 0 };
+    let elements = request.arrange(&mut others, elements)?;
+    let mut found = Vec::new();
+    for element in elements {
+        for pattern in &request.get {
+            found.push(others.find(pattern, &element)?);
+        }
+        // Without GET, the result has the elements themselves.
+        if request.get.is_empty() {
+            found.push(Some(element));
+        }
+    }
+    let Some(destination) = request.store else {
+        reply.array(found.len());
+        found.iter().for_each(|value| match value {
+            Some(value) => reply.bulk(value),
+            None => reply.null(),
+        });
+        return Ok(());
+    };
+    // Delete the old value first, because it may have another type.
+    at.delete(destination)?;
+    let elements = found.iter().map(|it| it.as_deref().unwrap_or_default());
+    at.list_mut(destination)?.push(End::Right, elements)?;
+    reply.count(found.len());
+    Ok(())
+}
+
+pub(super) fn sort_ro(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    match Request::parse(args)?.store {
+        Some(_) => Err(Failure::Syntax),
+        None => sort(at, args, reply),
+    }
+}
+
+/// Patterns of BY and GET build key names from the elements, so they can read any key.
+pub(super) fn needs_on_all(args: Args<'_>) -> Option<Access> {
+    let mut patterns = Store { from: 2, options: &["by", "get"] }.positions(args);
+    patterns.any(|at| args.at(at).contains(&b'*')).then_some(Access::READ)
+}

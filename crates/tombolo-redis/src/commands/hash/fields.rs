@@ -1,0 +1,180 @@
+//! Hashes: fields with a value each.
+
+use tombolo_data::{CollectionType::Hash, Member, Transaction, TransactionError};
+
+use crate::{
+    commands::{
+        arguments::{NO_NUMBER, parse_integer},
+        paging::ORDERED,
+        random,
+    },
+    protocol::{Args, Failure, Protocol, Reply, parse_float},
+    spec::Done,
+};
+
+pub(super) fn hset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let new = set_fields(at, args, "hset")?;
+    reply.count(new);
+    Ok(())
+}
+
+pub(super) fn hmset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    set_fields(at, args, "hmset")?;
+    reply.ok();
+    Ok(())
+}
+
+/// Writes pairs of fields and values. Returns the number of new fields.
+fn set_fields(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    name: &'static str,
+) -> Result<usize, Failure> {
+    if !args.len().is_multiple_of(2) {
+        return Err(Failure::Arity(name));
+    }
+    let mut hash = at.hash_mut(args.at(1))?;
+    let mut new = 0;
+    for pair in (2..args.len()).step_by(2) {
+        new += usize::from(hash.insert(args.at(pair), args.at(pair + 1), None)?);
+    }
+    Ok(new)
+}
+
+pub(super) fn hsetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut hash = at.hash_mut(args.at(1))?;
+    let is_new = hash.get(args.at(2))?.is_none() && hash.insert(args.at(2), args.at(3), None)?;
+    reply.integer(is_new.into());
+    Ok(())
+}
+
+pub(super) fn hget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let fields = at.members(args.at(1), Hash)?;
+    reply_value(fields.get(args.at(2)), reply);
+    Ok(())
+}
+
+pub(super) fn hmget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let fields = at.members(args.at(1), Hash)?;
+    reply.array(args.len() - 2);
+    args.from(2).for_each(|field| reply_value(fields.get(field), reply));
+    Ok(())
+}
+
+/// Writes the value of a field, or null if there is none.
+pub(super) fn reply_value(member: Option<Member<'_>>, reply: &mut Reply) {
+    reply.bulk_or_null(member.map(Member::value));
+}
+
+pub(super) fn hgetall(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let see = |member: Member<'_>, reply: &mut Reply| {
+        reply.bulk(member.name());
+        reply.bulk(member.value());
+    };
+    let (start, count) = reply_fields(at, args.at(1), reply, see)?;
+    // The number of unexpired fields is known only after the walk, so the header is inserted last.
+    reply.put_before(start, |reply| reply.map(count));
+    Ok(())
+}
+
+pub(super) fn hkeys(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let see = |member: Member<'_>, reply: &mut Reply| reply.bulk(member.name());
+    let (start, count) = reply_fields(at, args.at(1), reply, see)?;
+    reply.put_before(start, |reply| reply.array(count));
+    Ok(())
+}
+
+pub(super) fn hvals(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let see = |member: Member<'_>, reply: &mut Reply| reply.bulk(member.value());
+    let (start, count) = reply_fields(at, args.at(1), reply, see)?;
+    reply.put_before(start, |reply| reply.array(count));
+    Ok(())
+}
+
+/// Calls `see` to write each visible field. Returns the reply offset of the first field, and the
+/// number of fields.
+fn reply_fields(
+    at: &mut Transaction<'_>,
+    key: &[u8],
+    reply: &mut Reply,
+    see: fn(Member<'_>, &mut Reply),
+) -> Result<(usize, usize), Failure> {
+    let fields = at.members(key, Hash)?;
+
+    let start = reply.len();
+    let show = |member: Member<'_>| see(member, reply);
+    let count = match fields.len() <= ORDERED {
+        true => fields.by_age().into_iter().map(show).count(),
+        false => fields.iter().map(show).count(),
+    };
+    Ok((start, count))
+}
+
+pub(super) fn hdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut hash = at.hash_mut(args.at(1))?;
+    let mut gone = 0;
+    for field in args.from(2) {
+        gone += usize::from(hash.remove(field)?);
+    }
+    reply.count(gone);
+    Ok(())
+}
+
+pub(super) fn hexists(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let fields = at.members(args.at(1), Hash)?;
+    reply.integer(fields.get(args.at(2)).is_some().into());
+    Ok(())
+}
+
+pub(super) fn hlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    // As in Redis, individually expired fields count until they are deleted.
+    reply.count(at.members(args.at(1), Hash)?.len());
+    Ok(())
+}
+
+pub(super) fn hstrlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let fields = at.members(args.at(1), Hash)?;
+    reply.count(fields.get(args.at(2)).map_or(0, |member| member.value().len()));
+    Ok(())
+}
+
+pub(super) fn hincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let by = parse_integer(args.at(3))?;
+    let sum = at.hash_mut(args.at(1))?.add(args.at(2), by);
+    reply.integer(sum.map_err(|error| match error {
+        TransactionError::NotAnInteger => Failure::other("ERR hash value is not an integer"),
+        error => error.into(),
+    })?);
+    Ok(())
+}
+
+pub(super) fn hincrbyfloat(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let by = parse_float(args.at(3)).ok_or(Failure::NotFloat)?;
+    if by.is_infinite() {
+        return Err(Failure::other("ERR value is NaN or Infinity"));
+    }
+    let sum = at.hash_mut(args.at(1))?.add_float(args.at(2), by);
+    reply.bulk(&sum.map_err(|error| match error {
+        TransactionError::NotAFloat => Failure::other("ERR hash value is not a float"),
+        TransactionError::OutOfRange => Failure::other(NO_NUMBER),
+        error => error.into(),
+    })?);
+    Ok(())
+}
+
+pub(super) fn hrandfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let request = random::Request::parse(args, Some("withvalues"))?;
+    let fields = at.members(args.at(1), Hash)?;
+    // RESP3 has an array for each pair, and RESP2 one for all.
+    let nested = reply.protocol == Protocol::Resp3;
+    random::reply(at, &fields, &request, reply, |member, reply| {
+        if request.with_more && nested {
+            reply.array(2);
+        }
+        reply.bulk(member.name());
+        if request.with_more {
+            reply.bulk(member.value());
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! Commands on hashes.
+
+mod expiry;
+mod fields;
+mod with_expiry;
+
+use crate::{
+    commands::paging,
+    spec::{FAST, LEADER, ONE, READ, Run::Data, Spec, WRITE, row},
+};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Spec] = &[
+    row("hset", -4, WRITE | FAST, ONE, "key field value [field value ...]",
+        "Sets fields of a hash.", Data(fields::hset)),
+    row("hmset", -4, WRITE | FAST, ONE, "key field value [field value ...]",
+        "Sets fields of a hash, as HSET.", Data(fields::hmset)),
+    row("hsetnx", 4, WRITE | FAST | LEADER, ONE, "key field value",
+        "Sets a field if it does not exist.", Data(fields::hsetnx)),
+    row("hget", 3, READ | FAST, ONE, "key field", "The value of a field.", Data(fields::hget)),
+    row("hmget", -3, READ | FAST, ONE, "key field [field ...]", "The values of several fields.",
+        Data(fields::hmget)),
+    row("hgetall", 2, READ, ONE, "key", "All fields and their values.", Data(fields::hgetall)),
+    row("hkeys", 2, READ, ONE, "key", "All fields.", Data(fields::hkeys)),
+    row("hvals", 2, READ, ONE, "key", "All values.", Data(fields::hvals)),
+    row("hdel", -3, WRITE | FAST, ONE, "key field [field ...]", "Deletes fields.",
+        Data(fields::hdel)),
+    row("hexists", 3, READ | FAST, ONE, "key field", "Tests if a field exists.",
+        Data(fields::hexists)).shows_no_content(),
+    row("hlen", 2, READ | FAST, ONE, "key", "The number of fields.", Data(fields::hlen))
+        .shows_no_content(),
+    row("hstrlen", 3, READ | FAST, ONE, "key field", "The length of a value.",
+        Data(fields::hstrlen)).shows_no_content(),
+    row("hincrby", 4, WRITE | FAST | LEADER, ONE, "key field increment",
+        "Adds to the number in a field.", Data(fields::hincrby)).shows_content(),
+    row("hincrbyfloat", 4, WRITE | FAST | LEADER, ONE, "key field increment",
+        "Adds a floating-point number to the number in a field.", Data(fields::hincrbyfloat))
+        .shows_content(),
+    row("hrandfield", -2, READ, ONE, "key [count [WITHVALUES]]", "Random fields.",
+        Data(fields::hrandfield)),
+    row("hscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count] [NOVALUES]",
+        "Some of the fields, and a cursor for the next call.", Data(paging::hscan)),
+    row("hexpire", -6, WRITE | FAST, ONE,
+        "key seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Lets fields expire after some seconds.", Data(expiry::hexpire)),
+    row("hpexpire", -6, WRITE | FAST, ONE,
+        "key milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Lets fields expire after some milliseconds.", Data(expiry::hpexpire)),
+    row("hexpireat", -6, WRITE | FAST, ONE,
+        "key unix-seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Lets fields expire at a time in seconds.", Data(expiry::hexpireat)),
+    row("hpexpireat", -6, WRITE | FAST, ONE,
+        "key unix-milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Lets fields expire at a time in milliseconds.", Data(expiry::hpexpireat)),
+    row("hpersist", -5, WRITE | FAST, ONE, "key FIELDS numfields field [field ...]",
+        "Removes the expiry of fields.", Data(expiry::hpersist)),
+    row("httl", -5, READ | FAST, ONE, "key FIELDS numfields field [field ...]",
+        "The seconds that fields have left.", Data(expiry::httl)),
+    row("hpttl", -5, READ | FAST, ONE, "key FIELDS numfields field [field ...]",
+        "The milliseconds that fields have left.", Data(expiry::hpttl)),
+    row("hexpiretime", -5, READ | FAST, ONE, "key FIELDS numfields field [field ...]",
+        "The expiry times of fields in Unix seconds.", Data(expiry::hexpiretime)),
+    row("hpexpiretime", -5, READ | FAST, ONE, "key FIELDS numfields field [field ...]",
+        "The expiry times of fields in Unix milliseconds.", Data(expiry::hpexpiretime)),
+    row("hgetdel", -5, WRITE | FAST | LEADER, ONE, "key FIELDS numfields field [field ...]",
+        "Deletes fields, and returns their values.", Data(with_expiry::hgetdel)).shows_content(),
+    row("hgetex", -5, WRITE | FAST, ONE,
+        "key [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|PERSIST] FIELDS numfields field \
+         [field ...]", "The values of fields. Can change their expiry.", Data(with_expiry::hgetex))
+        .shows_content(),
+    row("hsetex", -6, WRITE | FAST, ONE,
+        "key [FNX|FXX] [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|KEEPTTL] FIELDS \
+         numfields field value [field value ...]", "Sets fields together with their expiry.",
+        Data(with_expiry::hsetex)).routed_by(with_expiry::hsetex_route),
+];

@@ -1,0 +1,243 @@
+//! Lists: elements in the order that their writers chose.
+
+use tombolo_data::{CollectionType::List, End, Member, Members, Transaction};
+
+use crate::{
+    commands::arguments::{parse_count, parse_integer, ranks},
+    protocol::{Args, Failure, Reply, parse_i64},
+    spec::Done,
+};
+
+fn push_all(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    end: End,
+    only_present: bool,
+) -> Done {
+    let mut list = at.list_mut(args.at(1))?;
+    let is_refused = only_present && list.elements()?.is_empty();
+    reply.count(if is_refused { 0 } else { list.push(end, args.from(2))? });
+    Ok(())
+}
+
+pub(super) fn lpush(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    push_all(at, args, reply, End::Left, false)
+}
+
+pub(super) fn rpush(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    push_all(at, args, reply, End::Right, false)
+}
+
+pub(super) fn lpushx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    push_all(at, args, reply, End::Left, true)
+}
+
+pub(super) fn rpushx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    push_all(at, args, reply, End::Right, true)
+}
+
+fn pop_some(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
+    if args.len() > 3 {
+        return Err(Failure::Arity(if end == End::Left { "lpop" } else { "rpop" }));
+    }
+    let count = args.get(2).map(parse_count).transpose()?;
+    let mut list = at.list_mut(args.at(1))?;
+    match (count, list.elements()?.len()) {
+        // Redis distinguishes a missing list (null) from a count of 0 (empty array).
+        (Some(_), 0) => reply.null_array(),
+        (Some(count), len) => reply.array(count.min(len)),
+        (None, 0) => reply.null(),
+        (None, _) => {}
+    }
+    list.pop(end, count.unwrap_or(1), |element| reply.bulk(element))?;
+    Ok(())
+}
+
+pub(super) fn lpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    pop_some(at, args, reply, End::Left)
+}
+
+pub(super) fn rpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    pop_some(at, args, reply, End::Right)
+}
+
+pub(super) fn llen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(at.members(args.at(1), List)?.len());
+    Ok(())
+}
+
+pub(super) fn lrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let start = parse_integer(args.at(2))?;
+    let stop = parse_integer(args.at(3))?;
+    let list = at.members(args.at(1), List)?;
+    let ranks = ranks(start, stop, list.len());
+    reply.array(ranks.len());
+    list.range(ranks).for_each(|member| reply.bulk(member.value()));
+    Ok(())
+}
+
+/// The element with an index, which counts from the end if it is negative.
+fn element(list: &Members, index: i64) -> Option<Member<'_>> {
+    let ranks = ranks(index, index, list.len());
+    // `ranks` would clamp an index before the list's beginning to the first element.
+    let is_inside = index >= -(list.len() as i64);
+    list.range(ranks).next().filter(|_| is_inside)
+}
+
+pub(super) fn lindex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let list = at.members(args.at(1), List)?;
+    // Redis validates the index only if the list exists.
+    if list.is_empty() {
+        reply.null();
+        return Ok(());
+    }
+    match element(&list, parse_integer(args.at(2))?) {
+        Some(member) => reply.bulk(member.value()),
+        None => reply.null(),
+    }
+    Ok(())
+}
+
+pub(super) fn lset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let key = args.at(1);
+    let list = at.members(key, List)?;
+    // Redis validates the index only if the list exists.
+    if list.is_empty() {
+        return Err(Failure::other("ERR no such key"));
+    }
+    let found = element(&list, parse_integer(args.at(2))?);
+    let member = found.ok_or_else(|| Failure::other("ERR index out of range"))?;
+    at.list_mut(key)?.replace(member, args.at(3))?;
+    reply.ok();
+    Ok(())
+}
+
+pub(super) fn linsert(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let key = args.at(1);
+    let pivot = args.at(3);
+    let is_after = match args.at(2).to_ascii_lowercase().as_slice() {
+        b"after" => true,
+        b"before" => false,
+        _ => return Err(Failure::Syntax),
+    };
+    let list = at.members(key, List)?;
+    let Some(rank) = list.iter().position(|member| member.value() == pivot) else {
+        reply.integer(if list.is_empty() { 0 } else { -1 });
+        return Ok(());
+    };
+    at.list_mut(key)?.insert(rank + usize::from(is_after), args.at(4))?;
+    reply.count(list.len() + 1);
+    Ok(())
+}
+
+pub(super) fn lrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let key = args.at(1);
+    let element = args.at(3);
+    let count = parse_integer(args.at(2))?;
+    let list = at.members(key, List)?;
+    // As in Redis, a count of 0 removes all matches.
+    let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
+    let is_equal = |member: &Member<'_>| member.value() == element;
+    let gone: Vec<Member<'_>> = match count < 0 {
+        false => list.iter().filter(is_equal).take(most).collect(),
+        true => list.range_back(0..list.len()).filter(is_equal).take(most).collect(),
+    };
+    let mut changed = at.list_mut(key)?;
+    gone.iter().try_for_each(|member| changed.remove(*member))?;
+    reply.count(gone.len());
+    Ok(())
+}
+
+pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let key = args.at(1);
+    let start = parse_integer(args.at(2))?;
+    let stop = parse_integer(args.at(3))?;
+    let list = at.members(key, List)?;
+    let kept = ranks(start, stop, list.len());
+    let mut changed = at.list_mut(key)?;
+    // Deletes what is outside of the range. Elements that stay are not written.
+    for member in list.range(0..kept.start).chain(list.range(kept.end..list.len())) {
+        changed.remove(member)?;
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// Options of LPOS.
+struct Search {
+    /// Number of the match to begin with. If negative, the search goes from the end.
+    first: i64,
+    /// Number of matches to return, 0 for all. `None` asks for a single match instead of an array.
+    count: Option<usize>,
+    /// Number of elements to compare.
+    most: usize,
+}
+
+impl Search {
+    fn parse(args: Args<'_>) -> Result<Search, Failure> {
+        let mut search = Search { first: 1, count: None, most: usize::MAX };
+        let mut words = args.from(3);
+        while let Some(word) = words.next() {
+            let value = words.next().ok_or(Failure::Syntax)?;
+            let count = |name| {
+                let refusal = || Failure::Other(format!("ERR {name} can't be negative"));
+                let count = parse_i64(value).and_then(|count| usize::try_from(count).ok());
+                count.ok_or_else(refusal)
+            };
+            match word.to_ascii_lowercase().as_slice() {
+                b"rank" => search.first = parse_rank(value)?,
+                b"count" => search.count = Some(count("COUNT")?),
+                // A MAXLEN of 0 means no limit.
+                b"maxlen" => {
+                    search.most =
+                        Some(count("MAXLEN")?).filter(|most| *most > 0).unwrap_or(usize::MAX);
+                }
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        Ok(search)
+    }
+}
+
+fn parse_rank(value: &[u8]) -> Result<i64, Failure> {
+    let text = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... \
+                or use negative to start from the end of the list";
+    match parse_i64(value) {
+        Some(0) => Err(Failure::other(text)),
+        Some(i64::MIN) => Err(Failure::other("ERR value is out of range")),
+        Some(rank) => Ok(rank),
+        None => Err(Failure::NotInteger),
+    }
+}
+
+pub(super) fn lpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let search = Search::parse(args)?;
+    let list = at.members(args.at(1), List)?;
+    let element = args.at(2);
+    // The rank is not 0, which `parse_rank` refuses.
+    let skipped = search.first.unsigned_abs() as usize - 1;
+    let wanted = match search.count {
+        None => 1,
+        Some(0) => usize::MAX,
+        Some(count) => count,
+    };
+    let found: Vec<usize> = if search.first > 0 {
+        let compared = list.iter().take(search.most).enumerate();
+        let matches = compared.filter(|(_, member)| member.value() == element);
+        matches.skip(skipped).take(wanted).map(|(rank, _)| rank).collect()
+    } else {
+        let compared = list.range_back(0..list.len()).take(search.most).enumerate();
+        let matches = compared.filter(|(_, member)| member.value() == element);
+        matches.skip(skipped).take(wanted).map(|(back, _)| list.len() - 1 - back).collect()
+    };
+    match (search.count, found.first()) {
+        (Some(_), _) => {
+            reply.array(found.len());
+            found.iter().for_each(|rank| reply.count(*rank));
+        }
+        (None, Some(rank)) => reply.count(*rank),
+        (None, None) => reply.null(),
+    }
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! Commands on lists.
+
+mod elements;
+mod moves;
+
+use crate::{
+    commands::waits::{self, pop},
+    protocol::Reply,
+    spec::{Access, BOTH, BUT_LAST, FAST, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
+};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Spec] = &[
+    row("lpush", -3, WRITE | FAST, ONE, "key element [element ...]",
+        "Adds elements at the beginning.", Data(elements::lpush)),
+    row("rpush", -3, WRITE | FAST, ONE, "key element [element ...]", "Adds elements at the end.",
+        Data(elements::rpush)),
+    row("lpushx", -3, WRITE | FAST, ONE, "key element [element ...]",
+        "Adds elements at the beginning if the list exists.", Data(elements::lpushx)),
+    row("rpushx", -3, WRITE | FAST, ONE, "key element [element ...]",
+        "Adds elements at the end if the list exists.", Data(elements::rpushx)),
+    row("lpop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
+        "Removes the first elements, and returns them.", Data(elements::lpop)).shows_content(),
+    row("rpop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
+        "Removes the last elements, and returns them.", Data(elements::rpop)).shows_content(),
+    row("llen", 2, READ | FAST, ONE, "key", "The number of elements.", Data(elements::llen))
+        .shows_no_content(),
+    row("lrange", 4, READ, ONE, "key start stop", "A range of elements.", Data(elements::lrange)),
+    row("lindex", 3, READ, ONE, "key index", "The element with an index.", Data(elements::lindex)),
+    row("lset", 4, WRITE, ONE, "key index element", "Replaces the element with an index.",
+        Data(elements::lset)),
+    row("linsert", 5, WRITE, ONE, "key BEFORE|AFTER pivot element",
+        "Inserts an element beside another.", Data(elements::linsert)),
+    row("lrem", 4, WRITE | LEADER, ONE, "key count element", "Removes equal elements.",
+        Data(elements::lrem)),
+    row("ltrim", 4, WRITE, ONE, "key start stop", "Removes the elements outside of a range.",
+        Data(elements::ltrim)),
+    row("lpos", -3, READ, ONE, "key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
+        "The indexes of equal elements.", Data(elements::lpos)),
+    row("lmove", 5, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT",
+        "Moves an element to another list.", Data(moves::lmove)).needs(Access::BOTH, Access::WRITE),
+    row("rpoplpush", 3, WRITE | LEADER, BOTH, "source destination",
+        "Moves the last element to the beginning of another list.", Data(moves::rpoplpush))
+        .needs(Access::BOTH, Access::WRITE),
+    row("lmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+        "Removes elements of the first list that has any.", Data(moves::lmpop))
+        .counted_at(1)
+        .shows_content(),
+    row("blpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
+        "Removes the first element of a list. Waits for one.",
+        pop(moves::blpop, waits::all_keys, Reply::null_array)).shows_content(),
+    row("brpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
+        "Removes the last element of a list. Waits for one.",
+        pop(moves::brpop, waits::all_keys, Reply::null_array)).shows_content(),
+    row("blmove", 6, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT timeout",
+        "Moves an element to another list. Waits for one.",
+        pop(moves::blmove, waits::source, Reply::null)).needs(Access::BOTH, Access::WRITE),
+    row("brpoplpush", 4, WRITE | LEADER, BOTH, "source destination timeout",
+        "Moves the last element to another list. Waits for one.",
+        pop(moves::brpoplpush, waits::source, Reply::null)).needs(Access::BOTH, Access::WRITE),
+    row("blmpop", -5, WRITE | LEADER, NONE,
+        "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+        "Removes elements of the first list that has any. Waits for them.",
+        pop(moves::blmpop, waits::counted_keys, Reply::null_array))
+        .counted_at(2)
+        .shows_content(),
+];

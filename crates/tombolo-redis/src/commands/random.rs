@@ -1,0 +1,102 @@
+//! Random members: HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
+
+use std::collections::BTreeSet;
+
+use tombolo_data::{Member, Members, Transaction};
+
+use crate::protocol::{Args, Failure, Protocol, Reply, parse_i64};
+
+/// Number and form of the random members that a command asks for.
+pub(super) struct Request {
+    /// Number of members. If negative, members may repeat. `None` asks for a single member instead
+    /// of an array.
+    count: Option<i64>,
+    /// True if each member comes with its value or score.
+    pub(super) with_more: bool,
+}
+
+impl Request {
+    /// Parses the words after the key. `more` is the option for values or scores, if there is one.
+    pub(super) fn parse(args: Args<'_>, more: Option<&str>) -> Result<Request, Failure> {
+        let Some(count) = args.get(2) else { return Ok(Request { count: None, with_more: false }) };
+        let count = Some(parse_i64(count).ok_or(Failure::NotInteger)?).filter(|it| *it != i64::MIN);
+        let count = count.ok_or_else(|| Failure::other("ERR value is out of range"))?;
+        let with_more = match (args.get(3), more) {
+            (None, _) => false,
+            (Some(word), Some(more)) if word.eq_ignore_ascii_case(more.as_bytes()) => true,
+            _ => return Err(Failure::Syntax),
+        };
+        if args.len() > 4 {
+            return Err(Failure::Syntax);
+        }
+        // The reply has two items per member, and its length must fit into an `i64`.
+        if with_more && count.unsigned_abs() > i64::MAX as u64 / 2 {
+            return Err(Failure::other("ERR value is out of range"));
+        }
+        Ok(Request { count: Some(count), with_more })
+    }
+}
+
+/// Writes random members to the reply, calling `see` for each.
+pub(super) fn reply(
+    at: &mut Transaction<'_>,
+    members: &Members,
+    request: &Request,
+    reply: &mut Reply,
+    mut see: impl FnMut(Member<'_>, &mut Reply),
+) {
+    let Some(count) = request.count else {
+        match any(at, members) {
+            Some(member) => see(member, reply),
+            None => reply.null(),
+        }
+        return;
+    };
+    let start = reply.len();
+    let mut written = 0;
+    let mut show = |member: Member<'_>, reply: &mut Reply| {
+        see(member, reply);
+        written += 1;
+    };
+    if count < 0 {
+        for _ in 0..count.unsigned_abs() {
+            // The count is unbounded, so the loop also stops when the reply reaches its size limit.
+            let Some(member) = any(at, members).filter(|_| !reply.has_overflowed()) else { break };
+            show(member, reply);
+        }
+    } else {
+        for rank in distinct(at, members.len(), count.unsigned_abs() as usize) {
+            let member =
+                members.range(rank..rank + 1).next().filter(|member| members.shows(*member));
+            member.into_iter().for_each(|member| show(member, reply));
+        }
+    }
+    let flat = request.with_more && reply.protocol == Protocol::Resp2;
+    reply.put_before(start, |reply| reply.array(if flat { 2 * written } else { written }));
+}
+
+/// Returns a random member. If that member has expired, returns the next unexpired one.
+fn any<'m>(at: &mut Transaction<'_>, members: &'m Members) -> Option<Member<'m>> {
+    let first = below(at, members.len());
+    let mut from_first = members.range(first..members.len()).chain(members.range(0..first));
+    from_first.find(|member| members.shows(*member))
+}
+
+/// Returns up to `count` distinct random ranks below `len`.
+pub(super) fn distinct(at: &mut Transaction<'_>, len: usize, count: usize) -> Vec<usize> {
+    if count >= len {
+        return (0..len).collect();
+    }
+    // Floyd's sampling algorithm needs only one step per wanted rank.
+    let mut chosen = BTreeSet::new();
+    for last in len - count..len {
+        let rank = below(at, last + 1);
+        chosen.insert(if chosen.contains(&rank) { last } else { rank });
+    }
+    chosen.into_iter().collect()
+}
+
+/// Returns a random number below `end`, or 0 if `end` is 0.
+fn below(at: &mut Transaction<'_>, end: usize) -> usize {
+    at.random().checked_rem(end as u64).unwrap_or(0) as usize
+}

@@ -1,0 +1,37 @@
+//! The commands that run scripts. The executor runs them, because scripts call other commands.
+
+use crate::{
+    lua,
+    protocol::Args,
+    spec::{LEADER, LONG, NONE, READ, Route, Run::Script, Spec, WRITE, row},
+};
+
+use crate::spec::ScriptKind::{Function, Sha1, Text};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Spec] = &[
+    row("eval", -3, WRITE | LONG, NONE, "script numkeys [key ...] [arg ...]",
+        "Executes a script in Lua.", Script(Text))
+        .counted_at(2)
+        .shows_content()
+        .routed_by(route),
+    row("evalsha", -3, WRITE | LONG | LEADER, NONE, "sha1 numkeys [key ...] [arg ...]",
+        "Executes a loaded script.", Script(Sha1))
+        .counted_at(2)
+        .shows_content(),
+    row("eval_ro", -3, READ | LONG, NONE, "script numkeys [key ...] [arg ...]",
+        "Executes a script that only reads.", Script(Text)).counted_at(2),
+    row("evalsha_ro", -3, READ | LONG, NONE, "sha1 numkeys [key ...] [arg ...]",
+        "Executes a loaded script that only reads.", Script(Sha1)).counted_at(2),
+    row("fcall", -3, WRITE | LONG | LEADER, NONE, "function numkeys [key ...] [arg ...]",
+        "Calls a function of a library.", Script(Function))
+        .counted_at(2)
+        .shows_content(),
+    row("fcall_ro", -3, READ | LONG, NONE, "function numkeys [key ...] [arg ...]",
+        "Calls a function that only reads.", Script(Function)).counted_at(2),
+];
+
+/// A script that says that it only reads needs no round trip to the leader.
+fn route(args: Args<'_>) -> Route {
+    if lua::only_reads(args.at(1)) { Route::Read } else { Route::Leader }
+}

@@ -1,0 +1,255 @@
+//! Sets: members without order.
+
+use std::collections::BTreeSet;
+
+use tombolo_data::{CollectionType::Set, Members, Transaction};
+
+use crate::{
+    commands::{
+        arguments::{parse_count, parse_intercard},
+        paging, random,
+    },
+    protocol::{Args, Failure, Reply},
+    spec::{ALL, Access, BOTH, Done, FAST, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
+};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Spec] = &[
+    row("sadd", -3, WRITE | FAST, ONE, "key member [member ...]", "Adds members.", Data(sadd)),
+    row("srem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.", Data(srem)),
+    row("smembers", 2, READ, ONE, "key", "All members.", Data(smembers)),
+    row("sismember", 3, READ | FAST, ONE, "key member", "Tests if a set has a member.",
+        Data(sismember)).shows_no_content(),
+    row("smismember", -3, READ | FAST, ONE, "key member [member ...]",
+        "Tests for each member if a set has it.", Data(smismember)),
+    row("scard", 2, READ | FAST, ONE, "key", "The number of members.", Data(scard))
+        .shows_no_content(),
+    row("smove", 4, WRITE | FAST | LEADER, BOTH, "source destination member",
+        "Moves a member to another set.", Data(smove)).needs(Access::BOTH, Access::WRITE),
+    row("spop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
+        "Removes random members, and returns them.", Data(spop)).shows_content(),
+    row("srandmember", -2, READ, ONE, "key [count]", "Random members.", Data(srandmember)),
+    row("sunion", -2, READ, ALL, "key [key ...]", "The members of any of the sets.", Data(sunion)),
+    row("sinter", -2, READ, ALL, "key [key ...]", "The members that all sets have.", Data(sinter)),
+    row("sdiff", -2, READ, ALL, "key [key ...]", "The members that only the first set has.",
+        Data(sdiff)),
+    row("sunionstore", -3, WRITE, ALL, "destination key [key ...]",
+        "Stores the members of any of the sets.", Data(sunionstore))
+        .needs(Access::WRITE, Access::READ),
+    row("sinterstore", -3, WRITE, ALL, "destination key [key ...]",
+        "Stores the members that all sets have.", Data(sinterstore))
+        .needs(Access::WRITE, Access::READ),
+    row("sdiffstore", -3, WRITE, ALL, "destination key [key ...]",
+        "Stores the members that only the first set has.", Data(sdiffstore))
+        .needs(Access::WRITE, Access::READ),
+    row("sintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
+        "The number of members that all sets have.", Data(sintercard)).counted_at(1),
+    row("sscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count]",
+        "Some of the members, and a cursor for the next call.", Data(paging::sscan)),
+];
+
+fn sadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut set = at.set_mut(args.at(1))?;
+    let mut new = 0;
+    for member in args.from(2) {
+        new += usize::from(set.insert(member)?);
+    }
+    reply.count(new);
+    Ok(())
+}
+
+fn srem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut set = at.set_mut(args.at(1))?;
+    let mut gone = 0;
+    for member in args.from(2) {
+        gone += usize::from(set.remove(member)?);
+    }
+    reply.count(gone);
+    Ok(())
+}
+
+fn smembers(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let members = at.members(args.at(1), Set)?;
+    reply.set(members.len());
+    members.iter().for_each(|member| reply.bulk(member.name()));
+    Ok(())
+}
+
+fn sismember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let members = at.members(args.at(1), Set)?;
+    reply.integer(members.get(args.at(2)).is_some().into());
+    Ok(())
+}
+
+fn smismember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let members = at.members(args.at(1), Set)?;
+    reply.array(args.len() - 2);
+    args.from(2).for_each(|member| reply.integer(members.get(member).is_some().into()));
+    Ok(())
+}
+
+fn scard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(at.members(args.at(1), Set)?.len());
+    Ok(())
+}
+
+fn smove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let from = args.at(1);
+    let to = args.at(2);
+    let member = args.at(3);
+    let source = at.members(from, Set)?;
+    if source.is_empty() {
+        // As in Redis, the destination's type is not checked if the source is empty.
+        reply.integer(0);
+        return Ok(());
+    }
+    at.members(to, Set)?;
+    let moves = source.get(member).is_some();
+    if moves && from != to {
+        at.set_mut(from)?.remove(member)?;
+        at.set_mut(to)?.insert(member)?;
+    }
+    reply.integer(moves.into());
+    Ok(())
+}
+
+fn spop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let key = args.at(1);
+    let count = args.get(2).map(parse_count).transpose()?;
+    if args.len() > 3 {
+        return Err(Failure::Syntax);
+    }
+    let members = at.members(key, Set)?;
+    let ranks = random::distinct(at, members.len(), count.unwrap_or(1));
+    match count {
+        Some(_) => reply.set(ranks.len()),
+        None if ranks.is_empty() => reply.null(),
+        None => {}
+    }
+    let mut set = at.set_mut(key)?;
+    // The ranks stay valid while members are removed, because `members` does not change.
+    for rank in ranks {
+        for member in members.range(rank..rank + 1) {
+            reply.bulk(member.name());
+            set.remove(member.name())?;
+        }
+    }
+    Ok(())
+}
+
+fn srandmember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let request = random::Request::parse(args, None)?;
+    let members = at.members(args.at(1), Set)?;
+    random::reply(at, &members, &request, reply, |member, reply| reply.bulk(member.name()));
+    Ok(())
+}
+
+/// Operation on several sets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Union,
+    Intersection,
+    /// The members of the first set that are in no other set.
+    Difference,
+}
+
+impl Operation {
+    /// Returns up to `most` members of the operation's result.
+    fn apply(self, sets: &[Members], most: usize) -> Vec<&[u8]> {
+        let Some((first, others)) = sets.split_first() else { return Vec::new() };
+        match self {
+            Operation::Union => {
+                let all = sets.iter().flat_map(|set| set.iter().map(|member| member.name()));
+                all.collect::<BTreeSet<_>>().into_iter().take(most).collect()
+            }
+            Operation::Intersection => {
+                // The smallest set has the fewest members to look up in the others.
+                let smallest = sets.iter().min_by_key(|set| set.len()).unwrap_or(first);
+                let names = smallest.iter().map(|member| member.name());
+                names
+                    .filter(|name| sets.iter().all(|set| set.get(name).is_some()))
+                    .take(most)
+                    .collect()
+            }
+            Operation::Difference => {
+                let names = first.iter().map(|member| member.name());
+                names
+                    .filter(|name| others.iter().all(|set| set.get(name).is_none()))
+                    .take(most)
+                    .collect()
+            }
+        }
+    }
+}
+
+/// Returns the sets under some keys, which may be empty.
+fn sets<'a>(
+    at: &mut Transaction<'_>,
+    keys: impl Iterator<Item = &'a [u8]>,
+) -> Result<Vec<Members>, Failure> {
+    keys.map(|key| Ok(at.members(key, Set)?)).collect()
+}
+
+fn combine(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    operation: Operation,
+) -> Done {
+    let sets = sets(at, args.from(1))?;
+    let members = operation.apply(&sets, usize::MAX);
+    reply.set(members.len());
+    members.iter().for_each(|member| reply.bulk(member));
+    Ok(())
+}
+
+/// Stores the result under the first key, replacing whatever that key holds.
+fn combine_and_store(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    operation: Operation,
+) -> Done {
+    let key = args.at(1);
+    let sets = sets(at, args.from(2))?;
+    let members = operation.apply(&sets, usize::MAX);
+    // The source sets are snapshots, so the destination may also be a source.
+    at.delete(key)?;
+    let mut set = at.set_mut(key)?;
+    for member in &members {
+        set.insert(member)?;
+    }
+    reply.count(members.len());
+    Ok(())
+}
+
+fn sunion(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    combine(at, args, reply, Operation::Union)
+}
+
+fn sinter(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    combine(at, args, reply, Operation::Intersection)
+}
+
+fn sdiff(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    combine(at, args, reply, Operation::Difference)
+}
+
+fn sunionstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    combine_and_store(at, args, reply, Operation::Union)
+}
+
+fn sinterstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    combine_and_store(at, args, reply, Operation::Intersection)
+}
+
+fn sdiffstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    combine_and_store(at, args, reply, Operation::Difference)
+}
+
+fn sintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (keys, most) = parse_intercard(args)?;
+    let sets = sets(at, args.from(2).take(keys))?;
+    reply.count(Operation::Intersection.apply(&sets, most).len());
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! Commands on sorted sets.
+
+mod algebra;
+mod ranges;
+mod scores;
+
+use crate::{
+    commands::{
+        paging,
+        waits::{self, pop},
+    },
+    protocol::Reply,
+    spec::{Access, BOTH, BUT_LAST, FAST, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
+};
+
+pub(super) use scores::{store, zadd};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Spec] = &[
+    row("zadd", -4, WRITE | FAST, ONE,
+        "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
+        "Adds members, or changes their scores.", Data(scores::zadd)).routed_by(scores::zadd_route),
+    row("zincrby", 4, WRITE | FAST | LEADER, ONE, "key increment member",
+        "Adds to the score of a member.", Data(scores::zincrby)).shows_content(),
+    row("zrem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.",
+        Data(scores::zrem)).routed_by(scores::zrem_route),
+    row("zcard", 2, READ | FAST, ONE, "key", "The number of members.", Data(scores::zcard))
+        .shows_no_content(),
+    row("zscore", 3, READ | FAST, ONE, "key member", "The score of a member.",
+        Data(scores::zscore)),
+    row("zmscore", -3, READ | FAST, ONE, "key member [member ...]",
+        "The scores of several members.", Data(scores::zmscore)),
+    row("zrank", -3, READ | FAST, ONE, "key member [WITHSCORE]",
+        "The number of members with a lower score.", Data(scores::zrank)),
+    row("zrevrank", -3, READ | FAST, ONE, "key member [WITHSCORE]",
+        "The number of members with a higher score.", Data(scores::zrevrank)),
+    row("zcount", 4, READ | FAST, ONE, "key min max",
+        "The number of members within a range of scores.", Data(ranges::zcount)),
+    row("zlexcount", 4, READ | FAST, ONE, "key min max",
+        "The number of members within a range of names.", Data(ranges::zlexcount)),
+    row("zrange", -4, READ, ONE,
+        "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
+        "Members within a range of ranks, scores or names.", Data(ranges::zrange)),
+    row("zrevrange", -4, READ, ONE, "key start stop [WITHSCORES]",
+        "Members within a range of ranks, the highest score first.", Data(ranges::zrevrange)),
+    row("zrangebyscore", -4, READ, ONE, "key min max [WITHSCORES] [LIMIT offset count]",
+        "Members within a range of scores.", Data(ranges::zrangebyscore)),
+    row("zrevrangebyscore", -4, READ, ONE, "key max min [WITHSCORES] [LIMIT offset count]",
+        "Members within a range of scores, the highest first.", Data(ranges::zrevrangebyscore)),
+    row("zrangebylex", -4, READ, ONE, "key min max [LIMIT offset count]",
+        "Members within a range of names.", Data(ranges::zrangebylex)),
+    row("zrevrangebylex", -4, READ, ONE, "key max min [LIMIT offset count]",
+        "Members within a range of names, the greatest first.", Data(ranges::zrevrangebylex)),
+    row("zrangestore", -5, WRITE, BOTH,
+        "dst src min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", "Stores a range of members.",
+        Data(ranges::zrangestore)).needs(Access::WRITE, Access::READ),
+    row("zremrangebyrank", 4, WRITE, ONE, "key start stop",
+        "Deletes the members within a range of ranks.", Data(ranges::zremrangebyrank)),
+    row("zremrangebyscore", 4, WRITE, ONE, "key min max",
+        "Deletes the members within a range of scores.", Data(ranges::zremrangebyscore)),
+    row("zremrangebylex", 4, WRITE, ONE, "key min max",
+        "Deletes the members within a range of names.", Data(ranges::zremrangebylex)),
+    row("zpopmin", -2, WRITE | FAST | LEADER, ONE, "key [count]",
+        "Removes the members with the lowest scores, and returns them.", Data(scores::zpopmin))
+        .shows_content(),
+    row("zpopmax", -2, WRITE | FAST | LEADER, ONE, "key [count]",
+        "Removes the members with the highest scores, and returns them.", Data(scores::zpopmax))
+        .shows_content(),
+    row("zmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] MIN|MAX [COUNT count]",
+        "Removes members of the first sorted set that has any.", Data(scores::zmpop))
+        .counted_at(1)
+        .shows_content(),
+    row("bzpopmin", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
+        "Removes the member with the lowest score. Waits for one.",
+        pop(scores::bzpopmin, waits::all_keys, Reply::null_array)).shows_content(),
+    row("bzpopmax", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
+        "Removes the member with the highest score. Waits for one.",
+        pop(scores::bzpopmax, waits::all_keys, Reply::null_array)).shows_content(),
+    row("bzmpop", -5, WRITE | LEADER, NONE, "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
+        "Removes members of the first sorted set that has any. Waits for them.",
+        pop(scores::bzmpop, waits::counted_keys, Reply::null_array))
+        .counted_at(2)
+        .shows_content(),
+    row("zrandmember", -2, READ, ONE, "key [count [WITHSCORES]]", "Random members.",
+        Data(scores::zrandmember)),
+    row("zunion", -3, READ, NONE,
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]",
+        "The members of any of the sorted sets.", Data(algebra::zunion)).counted_at(1),
+    row("zinter", -3, READ, NONE,
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]",
+        "The members that all sorted sets have.", Data(algebra::zinter)).counted_at(1),
+    row("zdiff", -3, READ, NONE, "numkeys key [key ...] [WITHSCORES]",
+        "The members that only the first sorted set has.", Data(algebra::zdiff)).counted_at(1),
+    row("zunionstore", -4, WRITE, ONE,
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX]",
+        "Stores the members of any of the sorted sets.", Data(algebra::zunionstore))
+        .counted_at(2)
+        .needs(Access::WRITE, Access::READ),
+    row("zinterstore", -4, WRITE, ONE,
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX]",
+        "Stores the members that all sorted sets have.", Data(algebra::zinterstore))
+        .counted_at(2)
+        .needs(Access::WRITE, Access::READ),
+    row("zdiffstore", -4, WRITE, ONE, "destination numkeys key [key ...]",
+        "Stores the members that only the first sorted set has.", Data(algebra::zdiffstore))
+        .counted_at(2)
+        .needs(Access::WRITE, Access::READ),
+    row("zintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
+        "The number of members that all sorted sets have.", Data(algebra::zintercard))
+        .counted_at(1),
+    row("zscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count]",
+        "Some of the members with their scores, and a cursor.", Data(paging::zscan)),
+];

@@ -1,0 +1,307 @@
+//! Ranges of sorted sets: by rank, by score, and by the bytes of members with equal scores.
+
+use std::ops::Range;
+
+use tombolo_data::{CollectionType::SortedSet, Member, Members, Transaction};
+
+use super::scores::{begin_pairs, reply_pair, store};
+use crate::{
+    commands::arguments::{parse_integer, ranks},
+    protocol::{Args, Failure, Reply, parse_float},
+    spec::Done,
+};
+
+/// Meaning of the two ends of a range.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum By {
+    Rank,
+    Score,
+    Name,
+}
+
+/// An end of a range of scores.
+struct ScoreEnd {
+    score: f64,
+    is_inside: bool,
+}
+
+impl ScoreEnd {
+    fn parse(text: &[u8]) -> Result<ScoreEnd, Failure> {
+        let (text, is_inside) = match text {
+            [b'(', rest @ ..] => (rest, false),
+            _ => (text, true),
+        };
+        // Redis reads a bound with C's `strtod`, which skips spaces and reads no text as 0.
+        let score = if text.is_empty() { Some(0.0) } else { parse_float(text.trim_ascii_start()) };
+        let score = score.ok_or_else(|| Failure::other("ERR min or max is not a float"))?;
+        Ok(ScoreEnd { score, is_inside })
+    }
+
+    /// Returns the number of members below this bound. With `above`, members with exactly this
+    /// score count too.
+    fn rank(&self, members: &Members, above: bool) -> usize {
+        match above {
+            false => members.count_before(self.score, &[]),
+            // Counting up to the next float includes this score. Infinity has no next float.
+            true if self.score == f64::INFINITY => members.len(),
+            true => members.count_before((self.score + 0.0).next_up(), &[]),
+        }
+    }
+}
+
+/// An end of a range of names.
+enum NameEnd<'a> {
+    Lowest,
+    Greatest,
+    At { name: &'a [u8], is_inside: bool },
+}
+
+impl<'a> NameEnd<'a> {
+    fn parse(text: &'a [u8]) -> Result<NameEnd<'a>, Failure> {
+        match text {
+            b"-" => Ok(NameEnd::Lowest),
+            b"+" => Ok(NameEnd::Greatest),
+            [b'[', name @ ..] => Ok(NameEnd::At { name, is_inside: true }),
+            [b'(', name @ ..] => Ok(NameEnd::At { name, is_inside: false }),
+            _ => Err(Failure::other("ERR min or max not valid string range item")),
+        }
+    }
+
+    /// True if a member's name satisfies this bound.
+    fn admits(&self, member: &[u8], is_lower: bool) -> bool {
+        match self {
+            NameEnd::Lowest => is_lower,
+            NameEnd::Greatest => !is_lower,
+            NameEnd::At { name, is_inside } if member == *name => *is_inside,
+            NameEnd::At { name, .. } => (member > *name) == is_lower,
+        }
+    }
+
+    /// Returns the number of members before this bound. All members must have the same score.
+    fn rank(&self, members: &Members, is_lower: bool) -> usize {
+        let score = members.range(0..1).next().map_or(0.0, Member::score);
+        match self {
+            NameEnd::Lowest => 0,
+            NameEnd::Greatest => members.len(),
+            NameEnd::At { name, is_inside } => {
+                let before = members.count_before(score, name);
+                let next = members.range(before..before + 1).next();
+                let is_there = next.is_some_and(|next| next.name() == *name);
+                // A member equal to the bound counts as before an exclusive lower or an inclusive
+                // upper bound.
+                before + usize::from(is_there && is_lower != *is_inside)
+            }
+        }
+    }
+}
+
+/// The ranks between two scores.
+fn by_score(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
+    let min = ScoreEnd::parse(min)?;
+    let max = ScoreEnd::parse(max)?;
+    let start = min.rank(members, !min.is_inside);
+    Ok(start..max.rank(members, max.is_inside).max(start))
+}
+
+/// The ranks between two names.
+fn by_name(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
+    let min = NameEnd::parse(min)?;
+    let max = NameEnd::parse(max)?;
+    let first = members.range(0..1).next();
+    let last = members.range_back(0..members.len()).next();
+    let (Some(first), Some(last)) = (first, last) else { return Ok(0..0) };
+    if first.score() == last.score() {
+        let start = min.rank(members, true);
+        return Ok(start..max.rank(members, false).max(start));
+    }
+    // Redis expects equal scores. If they differ, it returns the first consecutive members within
+    // the bounds.
+    if !min.admits(last.name(), true) || !max.admits(first.name(), false) {
+        return Ok(0..0);
+    }
+    let start = members.iter().take_while(|it| !min.admits(it.name(), true)).count();
+    let inside = members.range(start..members.len());
+    Ok(start..start + inside.take_while(|it| max.admits(it.name(), false)).count())
+}
+
+/// A request for a range, as the options of ZRANGE describe it.
+struct Request {
+    by: By,
+    reverse: bool,
+    with_scores: bool,
+    /// Offset and count of LIMIT. A negative count means all remaining members.
+    limit: Option<(i64, i64)>,
+}
+
+impl Request {
+    fn new(by: By, reverse: bool) -> Request {
+        Request { by, reverse, with_scores: false, limit: None }
+    }
+
+    /// Parses the options from the word `from` on. Those that choose the form of the range are only
+    /// allowed if `any_form` is true.
+    fn options(mut self, args: Args<'_>, from: usize, any_form: bool) -> Result<Request, Failure> {
+        let mut words = args.from(from);
+        while let Some(word) = words.next() {
+            match word.to_ascii_lowercase().as_slice() {
+                b"withscores" => self.with_scores = true,
+                b"limit" => {
+                    let skip = words.next().ok_or(Failure::Syntax)?;
+                    let count = words.next().ok_or(Failure::Syntax)?;
+                    self.limit = Some((parse_integer(skip)?, parse_integer(count)?));
+                }
+                // Only ZRANGE and ZRANGESTORE take these options. The older commands imply the form
+                // by their name.
+                b"rev" if any_form => self.reverse = true,
+                b"byscore" if any_form => self.by = By::Score,
+                b"bylex" if any_form => self.by = By::Name,
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        if self.limit.is_some() && self.by == By::Rank {
+            return Err(Failure::other(
+                "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
+                 BYLEX",
+            ));
+        }
+        if self.with_scores && self.by == By::Name {
+            return Err(Failure::other(
+                "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
+            ));
+        }
+        Ok(self)
+    }
+
+    /// Returns the sorted set that the word `key` names, and its ranks between the next two words.
+    fn find(
+        &self,
+        at: &mut Transaction<'_>,
+        args: Args<'_>,
+        key: usize,
+    ) -> Result<(Members, Range<usize>), Failure> {
+        let ranks = |members: &Members| self.ranks(members, args.at(key + 1), args.at(key + 2));
+        match at.members(args.at(key), SortedSet) {
+            Ok(members) => ranks(&members).map(|ranks| (members, ranks)),
+            // As in Redis, a wrong bound takes precedence over a wrong type.
+            Err(error) => ranks(&Members::none(SortedSet)).and(Err(error.into())),
+        }
+    }
+
+    /// The ranks between two ends, counted from the lowest score.
+    fn ranks(&self, members: &Members, from: &[u8], to: &[u8]) -> Result<Range<usize>, Failure> {
+        // In a reversed range of scores or names the greater end comes first.
+        let (min, max) = if self.reverse { (to, from) } else { (from, to) };
+        let found = match self.by {
+            By::Score => by_score(members, min, max)?,
+            By::Name => by_name(members, min, max)?,
+            By::Rank => {
+                let found = ranks(parse_integer(from)?, parse_integer(to)?, members.len());
+                match self.reverse {
+                    true => members.len() - found.end..members.len() - found.start,
+                    false => found,
+                }
+            }
+        };
+        let Some((skip, count)) = self.limit else { return Ok(found) };
+        // As in Redis, a negative offset gives an empty result.
+        let Ok(skip) = usize::try_from(skip) else { return Ok(0..0) };
+        let skip = skip.min(found.len());
+        let count = usize::try_from(count).unwrap_or(usize::MAX).min(found.len() - skip);
+        Ok(match self.reverse {
+            true => found.end - skip - count..found.end - skip,
+            false => found.start + skip..found.start + skip + count,
+        })
+    }
+}
+
+/// Collects the members with these ranks in the order of the request.
+fn collect(members: &Members, ranks: Range<usize>, reverse: bool) -> Vec<Member<'_>> {
+    if reverse { members.range_back(ranks).collect() } else { members.range(ranks).collect() }
+}
+
+fn range(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, request: &Request) -> Done {
+    let (members, ranks) = request.find(at, args, 1)?;
+    let found = collect(&members, ranks, request.reverse);
+    begin_pairs(found.len(), request.with_scores, reply);
+    for member in found {
+        reply_pair(member.name(), member.score(), request.with_scores, reply);
+    }
+    Ok(())
+}
+
+pub(super) fn zrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    range(at, args, reply, &Request::new(By::Rank, false).options(args, 4, true)?)
+}
+
+pub(super) fn zrevrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    range(at, args, reply, &Request::new(By::Rank, true).options(args, 4, false)?)
+}
+
+pub(super) fn zrangebyscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    range(at, args, reply, &Request::new(By::Score, false).options(args, 4, false)?)
+}
+
+pub(super) fn zrevrangebyscore(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Done {
+    range(at, args, reply, &Request::new(By::Score, true).options(args, 4, false)?)
+}
+
+pub(super) fn zrangebylex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    range(at, args, reply, &Request::new(By::Name, false).options(args, 4, false)?)
+}
+
+pub(super) fn zrevrangebylex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    range(at, args, reply, &Request::new(By::Name, true).options(args, 4, false)?)
+}
+
+pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let request = Request::new(By::Rank, false).options(args, 5, true)?;
+    // ZRANGESTORE always stores the scores, so WITHSCORES is a syntax error.
+    if request.with_scores {
+        return Err(Failure::Syntax);
+    }
+    let (members, ranks) = request.find(at, args, 2)?;
+    let found = collect(&members, ranks, request.reverse);
+    store(at, args.at(1), found.iter().map(|member| (member.name(), member.score())))?;
+    reply.count(found.len());
+    Ok(())
+}
+
+pub(super) fn zcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(Request::new(By::Score, false).find(at, args, 1)?.1.len());
+    Ok(())
+}
+
+pub(super) fn zlexcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(Request::new(By::Name, false).find(at, args, 1)?.1.len());
+    Ok(())
+}
+
+fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
+    let (members, ranks) = Request::new(by, false).find(at, args, 1)?;
+    let mut set = at.sorted_set_mut(args.at(1))?;
+    reply.count(ranks.len());
+    for member in members.range(ranks) {
+        set.remove(member.name())?;
+    }
+    Ok(())
+}
+
+pub(super) fn zremrangebyrank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    remove(at, args, reply, By::Rank)
+}
+
+pub(super) fn zremrangebyscore(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Done {
+    remove(at, args, reply, By::Score)
+}
+
+pub(super) fn zremrangebylex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    remove(at, args, reply, By::Name)
+}

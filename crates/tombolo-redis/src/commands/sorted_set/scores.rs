@@ -1,0 +1,367 @@
+//! Sorted sets: members with a score each.
+
+use tombolo_data::{CollectionType::SortedSet, Member, Members, Transaction};
+
+use crate::{
+    commands::{
+        arguments::{parse_count, parse_keys, parse_pop_count},
+        random,
+        waits::Popped,
+    },
+    protocol::{Args, Failure, Protocol, Reply, parse_float},
+    spec::{Done, Executed, Route},
+};
+
+/// Options of ZADD.
+#[derive(Clone, Copy, Default)]
+struct Options {
+    only_new: bool,
+    only_present: bool,
+    only_greater: bool,
+    only_less: bool,
+    /// Option CH: the reply is the number of changed members, not that of new ones.
+    count_changes: bool,
+    increment: bool,
+}
+
+impl Options {
+    /// Parses the options. Returns the index of the first score, too.
+    fn parse(args: Args<'_>) -> Result<(Options, usize), Failure> {
+        let mut options = Options::default();
+        let mut first = 2;
+        for word in args.from(2) {
+            match word.to_ascii_lowercase().as_slice() {
+                b"nx" => options.only_new = true,
+                b"xx" => options.only_present = true,
+                b"gt" => options.only_greater = true,
+                b"lt" => options.only_less = true,
+                b"ch" => options.count_changes = true,
+                b"incr" => options.increment = true,
+                _ => break,
+            }
+            first += 1;
+        }
+        // Each member has a score, so the rest consists of pairs.
+        let words = args.len() - first;
+        if words == 0 || !words.is_multiple_of(2) {
+            return Err(Failure::Syntax);
+        }
+        let Options { only_new, only_present, only_greater, only_less, increment, .. } = options;
+        let text = if only_new && only_present {
+            "ERR XX and NX options at the same time are not compatible"
+        } else if (only_greater && (only_less || only_new)) || (only_less && only_new) {
+            "ERR GT, LT, and/or NX options at the same time are not compatible"
+        } else if increment && words > 2 {
+            "ERR INCR option supports a single increment-element pair"
+        } else {
+            return Ok((options, first));
+        };
+        Err(Failure::other(text))
+    }
+
+    /// Returns the member's new score, or `None` if the options forbid the write.
+    fn decide(self, before: Option<f64>, score: f64) -> Result<Option<f64>, Failure> {
+        let Some(before) = before else { return Ok((!self.only_present).then_some(score)) };
+        // From here on the member exists.
+        if self.only_new {
+            return Ok(None);
+        }
+        let after = if self.increment { before + score } else { score };
+        if after.is_nan() {
+            return Err(Failure::other("ERR resulting score is not a number (NaN)"));
+        }
+        let is_held_up =
+            (self.only_greater && after <= before) || (self.only_less && after >= before);
+        Ok((!is_held_up).then_some(after))
+    }
+}
+
+fn parse_score(text: &[u8]) -> Result<f64, Failure> {
+    parse_float(text).ok_or(Failure::NotFloat)
+}
+
+pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (options, first) = Options::parse(args)?;
+    // As in Redis nothing is written if any score is wrong.
+    let scores = (first..args.len()).step_by(2).map(|pair| parse_score(args.at(pair)));
+    let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
+    let mut set = at.sorted_set_mut(args.at(1))?;
+    let mut new = 0;
+    let mut changed = 0;
+    let mut result = None;
+    for (score, name) in scores.into_iter().zip(args.from(first + 1).step_by(2)) {
+        let before = set.score(name)?;
+        result = options.decide(before, score)?;
+        let Some(after) = result else { continue };
+        new += usize::from(before.is_none());
+        changed += usize::from(before.is_some_and(|before| before != after));
+        if options.increment {
+            result = Some(set.add(name, score)?);
+        } else {
+            set.insert(name, after)?;
+        }
+    }
+    match result {
+        Some(score) if options.increment => reply.precise_double(score),
+        None if options.increment => reply.null(),
+        _ => reply.count(if options.count_changes { new + changed } else { new }),
+    }
+    Ok(())
+}
+
+pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let by = parse_score(args.at(2))?;
+    let mut set = at.sorted_set_mut(args.at(1))?;
+    // `decide` is called only to refuse a sum that would be NaN.
+    Options { increment: true, ..Options::default() }.decide(set.score(args.at(3))?, by)?;
+    reply.precise_double(set.add(args.at(3), by)?);
+    Ok(())
+}
+
+/// A ZADD that depends on the present scores needs the leader.
+pub(super) fn zadd_route(args: Args<'_>) -> Route {
+    let has_condition = Options::parse(args).is_ok_and(|(it, _)| {
+        it.only_new || it.only_present || it.only_greater || it.only_less || it.increment
+    });
+    if has_condition { Route::Leader } else { Route::Write }
+}
+
+/// Job queues claim a job by ZREM of one member, which needs the leader. With several members, the
+/// count cannot serve as a claim.
+pub(super) fn zrem_route(args: Args<'_>) -> Route {
+    if args.len() == 3 { Route::Leader } else { Route::Write }
+}
+
+pub(super) fn zrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut set = at.sorted_set_mut(args.at(1))?;
+    let mut gone = 0;
+    for name in args.from(2) {
+        gone += usize::from(set.remove(name)?);
+    }
+    reply.count(gone);
+    Ok(())
+}
+
+/// Stores a sorted set, replacing whatever the key holds.
+pub(crate) fn store<'a>(
+    at: &mut Transaction<'_>,
+    key: &[u8],
+    members: impl Iterator<Item = (&'a [u8], f64)>,
+) -> Done {
+    at.delete(key)?;
+    let mut set = at.sorted_set_mut(key)?;
+    for (name, score) in members {
+        set.insert(name, score)?;
+    }
+    Ok(())
+}
+
+pub(super) fn zcard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(at.members(args.at(1), SortedSet)?.len());
+    Ok(())
+}
+
+fn score_or_null(members: &Members, name: &[u8], reply: &mut Reply) {
+    match members.get(name) {
+        Some(member) => reply.precise_double(member.score()),
+        None => reply.null(),
+    }
+}
+
+pub(super) fn zscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    score_or_null(&at.members(args.at(1), SortedSet)?, args.at(2), reply);
+    Ok(())
+}
+
+pub(super) fn zmscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let members = at.members(args.at(1), SortedSet)?;
+    reply.array(args.len() - 2);
+    args.from(2).for_each(|name| score_or_null(&members, name, reply));
+    Ok(())
+}
+
+fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, from_end: bool) -> Done {
+    let with_score = match (args.get(3), args.len()) {
+        (None, _) => false,
+        (Some(word), 4) if word.eq_ignore_ascii_case(b"withscore") => true,
+        _ => return Err(Failure::Syntax),
+    };
+    let members = at.members(args.at(1), SortedSet)?;
+    let found = members.rank(args.at(2)).zip(members.get(args.at(2)));
+    let Some((rank, member)) = found else {
+        // As in Redis, the null is of the type that the reply would have.
+        if with_score {
+            reply.null_array()
+        } else {
+            reply.null()
+        }
+        return Ok(());
+    };
+    if with_score {
+        reply.array(2);
+    }
+    reply.count(if from_end { members.len() - 1 - rank } else { rank });
+    if with_score {
+        reply.precise_double(member.score());
+    }
+    Ok(())
+}
+
+pub(super) fn zrank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    rank(at, args, reply, false)
+}
+
+pub(super) fn zrevrank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    rank(at, args, reply, true)
+}
+
+pub(super) fn zrandmember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let request = random::Request::parse(args, Some("withscores"))?;
+    let members = at.members(args.at(1), SortedSet)?;
+    let with_scores = request.with_more;
+    random::reply(at, &members, &request, reply, |member, reply| {
+        reply_pair(member.name(), member.score(), with_scores, reply);
+    });
+    Ok(())
+}
+
+/// Writes a member, optionally with its score. In RESP3, member and score form a nested array.
+pub(super) fn reply_pair(name: &[u8], score: f64, with_score: bool, reply: &mut Reply) {
+    if with_score && reply.protocol == Protocol::Resp3 {
+        reply.array(2);
+    }
+    reply.bulk(name);
+    if with_score {
+        reply.precise_double(score);
+    }
+}
+
+/// Begins an array of `count` members for [`reply_pair`].
+pub(super) fn begin_pairs(count: usize, with_scores: bool, reply: &mut Reply) {
+    let flat = with_scores && reply.protocol == Protocol::Resp2;
+    reply.array(if flat { 2 * count } else { count });
+}
+
+/// Removes members from an end. Returns them in the order of their removal.
+fn pop(
+    at: &mut Transaction<'_>,
+    key: &[u8],
+    greatest: bool,
+    count: usize,
+) -> Result<Vec<(Vec<u8>, f64)>, Failure> {
+    let members = at.members(key, SortedSet)?;
+    let count = count.min(members.len());
+    // Read from the end, so that the greatest comes first.
+    let taken: Vec<Member<'_>> = match greatest {
+        false => members.range(0..count).collect(),
+        true => members.range_back(members.len() - count..members.len()).collect(),
+    };
+    let mut set = at.sorted_set_mut(key)?;
+    let mut popped = Vec::with_capacity(count);
+    for member in taken {
+        set.remove(member.name())?;
+        popped.push((member.name().to_vec(), member.score()));
+    }
+    Ok(popped)
+}
+
+fn pop_some(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, greatest: bool) -> Done {
+    if args.len() > 3 {
+        return Err(Failure::Syntax);
+    }
+    let count = args.get(2).map(parse_count).transpose()?;
+    let popped = pop(at, args.at(1), greatest, count.unwrap_or(1))?;
+    match (count, &popped[..]) {
+        // Without a count, even RESP3 replies with a flat pair instead of nested arrays.
+        (None, [(name, score)]) => {
+            reply.array(2);
+            reply.bulk(name);
+            reply.precise_double(*score);
+        }
+        _ => {
+            begin_pairs(popped.len(), true, reply);
+            popped.iter().for_each(|(name, score)| reply_pair(name, *score, true, reply));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn zpopmin(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    pop_some(at, args, reply, false)
+}
+
+pub(super) fn zpopmax(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    pop_some(at, args, reply, true)
+}
+
+/// Pops for BZPOPMIN and BZPOPMAX.
+fn pop_first(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    greatest: bool,
+) -> Popped {
+    // The last word is the timeout.
+    for key in args.from(1).take(args.len() - 2) {
+        if let [(name, score)] = &pop(at, key, greatest, 1)?[..] {
+            reply.array(3);
+            reply.bulk(key);
+            reply.bulk(name);
+            reply.precise_double(*score);
+            return Ok(Executed::Replied);
+        }
+    }
+    Ok(Executed::Nothing)
+}
+
+pub(super) fn bzpopmin(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
+    pop_first(at, args, reply, false)
+}
+
+pub(super) fn bzpopmax(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
+    pop_first(at, args, reply, true)
+}
+
+/// Pops for ZMPOP and BZMPOP, whose keys begin at the word `first`.
+fn pop_several(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    first: usize,
+    reply: &mut Reply,
+) -> Popped {
+    let (keys, rest) = parse_keys(args, first)?;
+    let greatest = match args.at(rest).to_ascii_lowercase().as_slice() {
+        b"min" => false,
+        b"max" => true,
+        _ => return Err(Failure::Syntax),
+    };
+    let count = parse_pop_count(args, rest + 1)?;
+    for key in keys {
+        let popped = pop(at, key, greatest, count)?;
+        // The first key that has members is the only one that is changed.
+        if popped.is_empty() {
+            continue;
+        }
+        reply.array(2);
+        reply.bulk(key);
+        reply.array(popped.len());
+        for (name, score) in popped {
+            reply.array(2);
+            reply.bulk(&name);
+            reply.precise_double(score);
+        }
+        return Ok(Executed::Replied);
+    }
+    Ok(Executed::Nothing)
+}
+
+pub(super) fn zmpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    if pop_several(at, args, 1, reply)? == Executed::Nothing {
+        reply.null_array();
+    }
+    Ok(())
+}
+
+pub(super) fn bzmpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
+    pop_several(at, args, 2, reply)
+}

@@ -1,0 +1,253 @@
+//! SET and the other commands that replace strings.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tombolo_data::{Text, Transaction};
+
+use crate::{
+    commands::deadline::Expiry,
+    protocol::{Args, Failure, Reply},
+    spec::{Access, Done, Route},
+};
+
+/// Condition of SET: the options NX, XX and IFEQ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Condition<'a> {
+    #[default]
+    Always,
+    IfAbsent,
+    IfPresent,
+    IfEqual(&'a [u8]),
+}
+
+/// Options of SET.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Options<'a> {
+    condition: Condition<'a>,
+    /// Reply with the previous value.
+    get: bool,
+    keep_ttl: bool,
+    expires: Option<SystemTime>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>, now: SystemTime) -> Result<Options<'a>, Failure> {
+        let mut options = Options::default();
+        let mut expiry = None;
+        let mut words = args.from(3);
+        while let Some(word) = words.next() {
+            let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+            if is(b"nx") {
+                options.require(Condition::IfAbsent)?;
+            } else if is(b"xx") {
+                options.require(Condition::IfPresent)?;
+            } else if is(b"ifeq") {
+                options.require(Condition::IfEqual(words.next().ok_or(Failure::Syntax)?))?;
+            } else if is(b"get") {
+                options.get = true;
+            } else if is(b"keepttl") && expiry.is_none() {
+                options.keep_ttl = true;
+            } else {
+                let kind = Expiry::from_word(word).ok_or(Failure::Syntax)?;
+                // As in Redis an option may be repeated, and the last one counts.
+                let conflicts = expiry.is_some_and(|(other, _)| other != kind);
+                if options.keep_ttl || conflicts {
+                    return Err(Failure::Syntax);
+                }
+                expiry = Some((kind, words.next().ok_or(Failure::Syntax)?));
+            }
+        }
+        // Evaluate the expiry last, because Redis reports any syntax error in the options first.
+        if let Some((kind, time)) = expiry {
+            options.expires = Some(kind.positive(time, now, "set")?);
+        }
+        Ok(options)
+    }
+
+    /// Sets the condition. As in Redis, a condition may be repeated, but not combined with another.
+    fn require(&mut self, condition: Condition<'a>) -> Result<(), Failure> {
+        let is_new = self.condition == Condition::Always || self.condition == condition;
+        self.condition = condition;
+        is_new.then_some(()).ok_or(Failure::Syntax)
+    }
+
+    /// True if the outcome depends on the present record.
+    fn look_first(self) -> bool {
+        self.condition != Condition::Always || self.get || self.keep_ttl
+    }
+}
+
+/// A SET that depends on the present value needs the leader: another node could write in between.
+pub(super) fn route(args: Args<'_>) -> Route {
+    // Any time will do, because only the conditions matter.
+    let is_conditional =
+        args.len() > 3 && Options::parse(args, UNIX_EPOCH).is_ok_and(Options::look_first);
+    if is_conditional { Route::Leader } else { Route::Write }
+}
+
+/// SET reveals the old value only with GET or IFEQ. Otherwise write access is enough.
+pub(super) fn needs(args: Args<'_>) -> Access {
+    if args.has_option(3, "get") || args.has_option(3, "ifeq") {
+        Access::BOTH
+    } else {
+        Access::WRITE
+    }
+}
+
+pub(super) fn set(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    // The plain form is by far the most frequent one, and needs no options.
+    let options =
+        if args.len() == 3 { Options::default() } else { Options::parse(args, at.now())? };
+    let is_set = set_if(at, args, options, reply)?;
+    match (options.get, is_set) {
+        (true, _) => {}
+        (false, true) => reply.ok(),
+        (false, false) => reply.null(),
+    }
+    Ok(())
+}
+
+/// Sets the key if the condition holds, and returns true then. Writes the reply of the option GET.
+#[inline]
+fn set_if(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    options: Options<'_>,
+    reply: &mut Reply,
+) -> Result<bool, Failure> {
+    let key = args.at(1);
+    if options.get {
+        at.string(key, |old| reply.bulk_or_null(old.map(Text::bytes)))?;
+    }
+    let holds = match options.condition {
+        Condition::Always => true,
+        Condition::IfAbsent => !at.exists(key),
+        Condition::IfPresent => at.exists(key),
+        Condition::IfEqual(expected) => {
+            at.string(key, |old| old.map(Text::bytes) == Some(expected))?
+        }
+    };
+    if holds {
+        let expires =
+            if options.keep_ttl { at.value(key, |old| old.expires()) } else { options.expires };
+        at.put(key, args.at(2), expires)?;
+    }
+    Ok(holds)
+}
+
+pub(super) fn setnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let options = Options { condition: Condition::IfAbsent, ..Options::default() };
+    let is_set = set_if(at, args, options, reply)?;
+    reply.integer(is_set.into());
+    Ok(())
+}
+
+pub(super) fn getset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    set_if(at, args, Options { get: true, ..Options::default() }, reply).map(drop)
+}
+
+pub(super) fn setex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    set_expiring(at, args, Expiry::Seconds, "setex", reply)
+}
+
+pub(super) fn psetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    set_expiring(at, args, Expiry::Millis, "psetex", reply)
+}
+
+fn set_expiring(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    kind: Expiry,
+    command: &'static str,
+    reply: &mut Reply,
+) -> Done {
+    let expires = kind.positive(args.at(2), at.now(), command)?;
+    at.put(args.at(1), args.at(3), Some(expires))?;
+    reply.ok();
+    Ok(())
+}
+
+pub(super) fn mset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len().is_multiple_of(2) {
+        return Err(Failure::Arity("mset"));
+    }
+    put_pairs(at, args)?;
+    reply.ok();
+    Ok(())
+}
+
+pub(super) fn msetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len().is_multiple_of(2) {
+        return Err(Failure::Arity("msetnx"));
+    }
+    let are_free = !args.from(1).step_by(2).any(|key| at.exists(key));
+    if are_free {
+        put_pairs(at, args)?;
+    }
+    reply.integer(are_free.into());
+    Ok(())
+}
+
+fn put_pairs(at: &mut Transaction<'_>, args: Args<'_>) -> Done {
+    let mut keys = (1..args.len()).step_by(2);
+    Ok(keys.try_for_each(|key| at.put(args.at(key), args.at(key + 1), None))?)
+}
+#[cfg(test)]
+mod tests {
+    use super::{Condition, Options};
+    use crate::commands::deadline::moment;
+    use crate::protocol::with_args;
+
+    /// Parses the options of a command, and passes them to `check`.
+    fn parsed<T>(line: &str, check: impl FnOnce(Options<'_>) -> T) -> T {
+        with_args(line, |args| check(Options::parse(args, moment(1_000)).unwrap()))
+    }
+
+    fn refusal(line: &str) -> String {
+        with_args(line, |args| Options::parse(args, moment(1_000)).unwrap_err().to_string())
+    }
+
+    #[test]
+    fn options_in_any_order_and_case() {
+        let condition = Condition::IfAbsent;
+        let expected =
+            Options { condition, get: true, keep_ttl: false, expires: Some(moment(11_000)) };
+        parsed("set k v get Ex 10 nx", |options| assert_eq!(options, expected));
+        let expires = |line| parsed(line, |options| options.expires);
+        assert_eq!(expires("set k v px 5"), Some(moment(1_005)));
+        assert_eq!(expires("set k v exat 5"), Some(moment(5_000)));
+        assert_eq!(expires("set k v pxat 5"), Some(moment(5)));
+        assert_eq!(expires("set k v px 5 px 6"), Some(moment(1_006)));
+        assert!(parsed("set k v keepttl xx", |options| options.keep_ttl));
+        parsed("set k v ifeq old", |options| {
+            assert_eq!(options.condition, Condition::IfEqual(b"old"));
+        });
+    }
+
+    #[test]
+    fn contradictory_options_are_syntax_errors() {
+        for line in [
+            "set k v nx xx",
+            "set k v xx nx",
+            "set k v ifeq old nx",
+            "set k v ifeq",
+            "set k v ex 10 px 10",
+            "set k v ex 10 keepttl",
+            "set k v keepttl ex 10",
+            "set k v ex",
+            "set k v nonsense",
+            "set k v ex abc nonsense",
+        ] {
+            assert_eq!(refusal(line), "ERR syntax error", "{line}");
+        }
+    }
+
+    #[test]
+    fn invalid_times_are_refused() {
+        assert_eq!(refusal("set k v ex 1.5"), "ERR value is not an integer or out of range");
+        for time in ["0", "-1", "9223372036854775807", "9223372036854775"] {
+            let line = format!("set k v ex {time}");
+            assert_eq!(refusal(&line), "ERR invalid expire time in 'set' command", "{line}");
+        }
+    }
+}

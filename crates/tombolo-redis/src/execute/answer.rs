@@ -1,0 +1,89 @@
+//! The answer to a call: the replies as the client gets them, followed by a trailer and its length.
+
+use serde::{Deserialize, Serialize};
+
+use super::notes::Notes;
+use crate::protocol::Failure;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Trailer {
+    /// The length of each reply. It is 0 for a blocking command that found nothing.
+    Done(Vec<usize>, Notes),
+    /// A script has to run in the database with this number.
+    Elsewhere(u8),
+    /// The call has failed with this error.
+    Failed(String),
+}
+
+impl Trailer {
+    /// Completes an answer that begins with `replies`.
+    pub(super) fn append_to(&self, replies: Vec<u8>) -> Vec<u8> {
+        let start = replies.len();
+        let mut answer = postcard::to_extend(self, replies).expect("a vector takes any bytes");
+        answer.extend(((answer.len() - start) as u64).to_le_bytes());
+        answer
+    }
+}
+
+/// The answer to a [`Call`](crate::Call).
+#[derive(Debug)]
+pub struct Answer<'a> {
+    /// The results of the commands that were executed, in their order.
+    pub replies: Replies<'a>,
+    /// The other effects of these commands.
+    pub notes: Notes,
+}
+
+impl<'a> Answer<'a> {
+    /// Reads what [`serve`](crate::serve) has returned.
+    ///
+    /// # Errors
+    ///
+    /// If the call has failed as a whole, and has written nothing. Also if the answer is damaged.
+    pub fn parse(bytes: &'a [u8]) -> Result<Answer<'a>, Failure> {
+        let damaged = || Failure::other("UNCERTAIN the answer of the leader is not readable");
+        let (rest, length) = bytes.split_last_chunk().ok_or_else(damaged)?;
+        let start = (rest.len() as u64).checked_sub(u64::from_le_bytes(*length));
+        let (rest, trailer) = rest.split_at(start.ok_or_else(damaged)? as usize);
+        match postcard::from_bytes(trailer).map_err(|_| damaged())? {
+            Trailer::Done(lengths, notes) => {
+                let total = lengths.iter().try_fold(0, |sum: usize, it| sum.checked_add(*it));
+                total.filter(|total| *total == rest.len()).ok_or_else(damaged)?;
+                Ok(Answer { replies: Replies { rest, lengths: lengths.into_iter() }, notes })
+            }
+            Trailer::Elsewhere(number) => Err(Failure::Elsewhere(number)),
+            Trailer::Failed(text) => Err(Failure::Other(text)),
+        }
+    }
+}
+
+/// The results of the commands of a call.
+#[derive(Debug)]
+pub struct Replies<'a> {
+    rest: &'a [u8],
+    lengths: std::vec::IntoIter<usize>,
+}
+
+/// The result of one command of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ended<'a> {
+    /// The encoded reply, which may be an error.
+    Replied(&'a [u8]),
+    /// A blocking command found no element.
+    Nothing,
+}
+
+impl<'a> Iterator for Replies<'a> {
+    type Item = Ended<'a>;
+
+    fn next(&mut self) -> Option<Ended<'a>> {
+        let reply = self.rest.split_off(..self.lengths.next()?)?;
+        Some(if reply.is_empty() { Ended::Nothing } else { Ended::Replied(reply) })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.lengths.size_hint()
+    }
+}
+
+impl ExactSizeIterator for Replies<'_> {}

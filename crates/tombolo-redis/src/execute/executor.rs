@@ -1,0 +1,304 @@
+//! Execution of one command, which may be a script that executes others.
+
+use tombolo_data::Transaction;
+
+use super::{
+    header::Header,
+    notes::{Called, Message, Notes, Refusal},
+};
+use crate::{
+    acl::{Denied, Request, User},
+    commands::{parse_database, pong},
+    lua::{self, Ask, Script},
+    protocol::{Args, Failure, Reply, parse_i64},
+    spec::{Done, Executed, READ, Run, ScriptKind, Spec, WRITE},
+    table::CommandTable,
+};
+
+/// Maximum number of refusals that one execution notes.
+const REFUSALS: usize = 16;
+/// Number of bytes of a command that count as one more command for MONITOR.
+const SHOWN_BYTES: usize = 4096;
+
+/// Executes one command, whose number of words and rights the caller has checked.
+///
+/// # Errors
+///
+/// If the command fails, or its reply exceeds the limit. It has then changed neither the transaction
+/// nor `reply`. After [`Failure::Elsewhere`], execute the script again in that database.
+#[inline]
+pub fn execute(
+    transaction: &mut Transaction<'_>,
+    table: &CommandTable,
+    header: &Header<'_>,
+    spec: &Spec,
+    args: Args<'_>,
+    reply: &mut Reply,
+    notes: &mut Notes,
+) -> Result<Executed, Failure> {
+    Executor::new(table, header, notes).run(transaction, spec, args, reply)
+}
+
+/// The state that the commands of one transaction share.
+pub(super) struct Executor<'e> {
+    table: &'e CommandTable,
+    pub(super) header: &'e Header<'e>,
+    notes: &'e mut Notes,
+    /// The client's user; `None` if nothing has to be checked.
+    user: Option<Box<User>>,
+    /// Number of the database that the running script has selected.
+    selected: Option<u8>,
+    /// True once a command has accessed the table.
+    has_begun: bool,
+    /// Number of further commands that may be noted for MONITOR.
+    shown: usize,
+    /// Total size of the messages that scripts have published, in bytes.
+    published: usize,
+}
+
+impl<'e> Executor<'e> {
+    #[inline]
+    pub(super) fn new(
+        table: &'e CommandTable,
+        header: &'e Header<'e>,
+        notes: &'e mut Notes,
+    ) -> Executor<'e> {
+        let Header { rights, selected, shown, .. } = *header;
+        let user = (!rights.is_empty()).then(|| Box::new(User::parse(rights, table)));
+        Executor { table, header, notes, user, selected, has_begun: false, shown, published: 0 }
+    }
+
+    /// Finds the row of a command of a call, and checks that the command may run.
+    pub(super) fn admit(&self, args: Args<'_>) -> Result<&'e Spec, Failure> {
+        // The client's node has checked the command, but may run a version with more commands.
+        let spec =
+            self.table.resolve(args)?.ok_or_else(|| Failure::other("ERR unknown command"))?;
+        if !spec.takes(args.len()) {
+            return Err(Failure::Arity(spec.name));
+        }
+        // The rights may have changed since the command was queued. A script's are checked inside.
+        if self.header.is_exec
+            && !matches!(spec.run, Run::Script(_))
+            && let Err(denied) = self.check(spec, args)
+        {
+            return Err(Failure::Other(format!(
+                "NOPERM ACLs rules changed between the moment the transaction was accumulated and \
+                 the EXEC call. This command is no longer allowed for the following reason: {}",
+                denied.text_in_exec()
+            )));
+        }
+        Ok(spec)
+    }
+
+    /// Executes a command. One that fails leaves no write, no reply and no message.
+    #[inline]
+    pub(super) fn run(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Executed, Failure> {
+        let start = reply.begin(self.header.max_reply);
+        let messages = self.notes.messages.len();
+        let done = transaction.attempt(|transaction| {
+            let executed = self.call(transaction, spec, args, reply)?;
+            // Undo the writes, or the client would lose the elements that the command has removed.
+            match reply.has_overflowed() {
+                true => Err(Failure::ReplyTooLarge(self.header.max_reply)),
+                false => Ok(executed),
+            }
+        });
+        if done.is_err() {
+            reply.truncate(start);
+            self.notes.messages.truncate(messages);
+        }
+        done
+    }
+
+    #[inline]
+    fn call(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Executed, Failure> {
+        match spec.run {
+            Run::Data(run) => {
+                self.has_begun |= spec.has(READ | WRITE);
+                let before = transaction.hits_and_misses();
+                run(transaction, args, reply)?;
+                if spec.has(READ) && spec.has_keys() {
+                    let after = transaction.hits_and_misses();
+                    self.notes.hits += after.0 - before.0;
+                    self.notes.misses += after.1 - before.1;
+                }
+            }
+            Run::Pop(pop) => {
+                // As in Redis, a bad timeout is an error even if there is an element.
+                pop.wait(args)?;
+                self.has_begun = true;
+                return (pop.run)(transaction, args, reply);
+            }
+            Run::Script(kind) => self.script(transaction, kind, spec, args, reply)?,
+            Run::Help => self.table.help(spec, reply),
+            Run::Ping => pong(args, reply)?,
+            Run::Select => {
+                self.selected = Some(parse_database(args.at(1))?);
+                reply.ok();
+            }
+            Run::Publish { is_shard } => self.publish(is_shard, args, reply)?,
+            Run::Server(_) => return Err(Failure::NotInside(spec.name)),
+        }
+        Ok(Executed::Replied)
+    }
+
+    /// Notes a message. It is sent after the commit, so the reply counts no receivers.
+    fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> Done {
+        // Messages travel to the client's node with the replies, and have the same limit.
+        if self.published > self.header.max_reply {
+            return Err(Failure::ReplyTooLarge(self.header.max_reply));
+        }
+        let message = Message { is_shard, channel: args.at(1).into(), payload: args.at(2).into() };
+        self.published += size_of::<Message>() + message.channel.len() + message.payload.len();
+        self.notes.messages.push(message);
+        reply.integer(0);
+        Ok(())
+    }
+
+    fn check(&self, spec: &Spec, args: Args<'_>) -> Result<(), Denied> {
+        let Some(user) = &self.user else { return Ok(()) };
+        // The rights were already narrowed to the transaction's table, so no table name is needed.
+        user.check(&Request { spec, args, table: "", database: &|_| String::new() })
+    }
+
+    fn script(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        kind: ScriptKind,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Done {
+        let (script, only_reads) = parse_script(self.header, kind, spec, args)?;
+        // The SELECT of an earlier script has no effect.
+        self.selected = self.header.selected;
+        let time_limit = self.header.time_limit;
+        // A script can catch the errors of its commands, but not this one.
+        let mut elsewhere = None;
+        let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
+            let done = match ask {
+                Ask::Permission => self.tell_permission(args, reply),
+                Ask::Run => self.run_for_script(transaction, args, only_reads, reply),
+            };
+            let Err(failure) = done else { return Ok(()) };
+            let text = failure.to_string();
+            if matches!(failure, Failure::Elsewhere(_)) {
+                elsewhere = Some(failure);
+                return Err(text);
+            }
+            reply.error(&text);
+            Ok(())
+        };
+        let ended = lua::run(&script, time_limit, &mut execute, reply);
+        elsewhere.map_or_else(|| ended.map_err(Failure::Other), Err)
+    }
+
+    /// Answers `redis.acl_check_cmd`.
+    fn tell_permission(&self, args: Args<'_>, reply: &mut Reply) -> Done {
+        let Ok(Some(spec)) = self.table.resolve(args) else {
+            return Err(Failure::other("ERR Invalid command passed to redis.acl_check_cmd()"));
+        };
+        if !spec.takes(args.len()) {
+            return Err(Failure::other("ERR Wrong number of args for redis.acl_check_cmd()"));
+        }
+        reply.integer(self.check(spec, args).is_ok().into());
+        Ok(())
+    }
+
+    /// Executes a command that a script calls.
+    fn run_for_script(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        args: Args<'_>,
+        only_reads: bool,
+        reply: &mut Reply,
+    ) -> Done {
+        let spec = self.admit_from_script(args, only_reads).map_err(Failure::other)?;
+        self.notes.count_call(spec.name);
+        if self.shown > 0 {
+            let words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
+            let size: usize = words.iter().map(Vec::len).sum();
+            self.shown = self.shown.saturating_sub(1 + size / SHOWN_BYTES);
+            self.notes.called.push(Called { database: self.selected, words });
+        }
+        if spec.has(READ | WRITE) && self.selected != self.header.here {
+            // A script can be restarted in another database only before the first access to this one.
+            let elsewhere = self.selected.filter(|_| !self.has_begun);
+            return Err(elsewhere.map_or(Failure::OneDatabase, Failure::Elsewhere));
+        }
+        self.run(transaction, spec, args, reply).map(drop)
+    }
+
+    /// Finds the row of a command that a script calls. The refusals are in the words of Redis.
+    fn admit_from_script(
+        &mut self,
+        args: Args<'_>,
+        only_reads: bool,
+    ) -> Result<&'e Spec, &'static str> {
+        let Ok(Some(spec)) = self.table.resolve(args) else {
+            return Err("ERR Unknown Redis command called from script");
+        };
+        if !spec.takes(args.len()) {
+            return Err("ERR Wrong number of args calling Redis command from script");
+        }
+        if !spec.is_for_scripts() {
+            return Err("ERR This Redis command is not allowed from script");
+        }
+        if let Err(denied) = self.check(spec, args) {
+            if self.notes.refused.len() < REFUSALS {
+                let object = denied.object(spec, args).to_vec();
+                self.notes.refused.push(Refusal { reason: denied.reason().to_owned(), object });
+            }
+            return Err(denied.text_in_script());
+        }
+        if only_reads && spec.counts_as_write() {
+            return Err("ERR Write commands are not allowed from read-only scripts.");
+        }
+        Ok(spec)
+    }
+}
+
+/// Returns the script that a command runs, and true if it may only read.
+fn parse_script<'a>(
+    header: &Header<'a>,
+    kind: ScriptKind,
+    spec: &Spec,
+    args: Args<'a>,
+) -> Result<(Script<'a>, bool), Failure> {
+    let name = args.at(1);
+    let function = (kind == ScriptKind::Function).then_some(name);
+    let (source, only_reads) = match (kind, header.sources.iter().find(|it| it.name == name)) {
+        (ScriptKind::Text, _) => (name, lua::only_reads(name)),
+        (_, Some(source)) => (source.text, source.only_reads),
+        (ScriptKind::Sha1, None) => return Err(Failure::NoScript),
+        (ScriptKind::Function, None) => return Err(Failure::other("ERR Function not found")),
+    };
+    let count = parse_i64(args.at(2)).ok_or_else(|| match function {
+        Some(_) => Failure::other("ERR Bad number of keys provided"),
+        None => Failure::NotInteger,
+    })?;
+    let count = usize::try_from(count)
+        .map_err(|_| Failure::other("ERR Number of keys can't be negative"))?;
+    let mut keys: Vec<&[u8]> = args.from(3).collect();
+    if count > keys.len() {
+        return Err(Failure::other("ERR Number of keys can't be greater than number of args"));
+    }
+    if function.is_some() && !only_reads && !spec.has(WRITE) {
+        let text = "ERR Can not execute a script with write flag using *_ro command.";
+        return Err(Failure::other(text));
+    }
+    let arguments = keys.split_off(count);
+    Ok((Script { source, function, keys, arguments }, only_reads || !spec.has(WRITE)))
+}

@@ -1,0 +1,60 @@
+//! The conditions under which commands are executed.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::Protocol;
+
+/// Everything that the executor knows of a client, which may be connected to another node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Header<'a> {
+    /// The version in which the client gets its replies.
+    pub protocol: Protocol,
+    /// Rights of the client, from [`User::rights_in`](crate::acl::User::rights_in). They are checked
+    /// for the commands of scripts and of EXEC. Empty if there is no restriction.
+    pub rights: &'a [u8],
+    /// Database number of the transaction's table. `None` if the table was selected by name.
+    pub here: Option<u8>,
+    /// Number of the database that the client has selected, and in which a script begins.
+    pub selected: Option<u8>,
+    /// Maximum number of commands of scripts that are noted for MONITOR.
+    pub shown: usize,
+    /// Maximum size of a reply in bytes, unless it is a single value.
+    pub max_reply: usize,
+    /// Time limit of one script. Without one, no clock is read.
+    pub time_limit: Option<Duration>,
+    /// True if the commands are those of an EXEC, and false for a pipeline.
+    pub is_exec: bool,
+    /// The scripts and libraries that the commands name, so that the leader needs no copy of them.
+    #[serde(borrow)]
+    pub sources: Vec<Source<'a>>,
+}
+
+impl Default for Header<'_> {
+    /// The header of an unrestricted client with RESP2, without any limit.
+    fn default() -> Self {
+        Header {
+            protocol: Protocol::Resp2,
+            rights: &[],
+            here: None,
+            selected: None,
+            shown: 0,
+            max_reply: usize::MAX,
+            time_limit: None,
+            is_exec: false,
+            sources: Vec::new(),
+        }
+    }
+}
+
+/// The source of a script or function that a command names.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Source<'a> {
+    /// The SHA1 or the name of the function, as the command has it.
+    pub name: &'a [u8],
+    /// The text of the script, or of the function's library.
+    pub text: &'a [u8],
+    /// True if the script or function has the flag `no-writes`.
+    pub only_reads: bool,
+}

@@ -1,0 +1,27 @@
+//! The commands of Redis on Tombolo's data, without sockets.
+//!
+//! A command is one function on a [`Transaction`](tombolo_data::Transaction), and one row with all
+//! its facts ([`spec`]). One executor runs it: alone ([`execute`]), or in a pipeline, in EXEC or in
+//! a script ([`serve`]). So its result is the same in all of them, and on every node.
+//!
+//! Each module uses only those before it: [`protocol`], [`spec`], [`lua`], [`rdb`], the commands,
+//! the [`CommandTable`], [`acl`], the executor. The crate has no lock and no task. Time and
+//! randomness come from the transaction, so the simulator runs it as it ships.
+
+pub mod acl;
+mod commands;
+mod execute;
+pub mod lua;
+pub mod protocol;
+pub mod rdb;
+pub mod spec;
+mod table;
+
+pub use commands::{dump_of, pong};
+pub use execute::{
+    Answer, Call, Called, Ended, Header, Message, Notes, PIPELINE_REPLIES, PROCEDURE, Refusal,
+    Replies, Source, execute, serve,
+};
+pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
+pub use spec::Executed;
+pub use table::CommandTable;

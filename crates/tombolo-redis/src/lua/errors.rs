@@ -1,0 +1,80 @@
+//! Errors of scripts: their texts, and the lines that raised them.
+
+use mlua::{Error, Lua, LuaString, Value};
+
+/// Name of the script in error messages, as in Redis.
+pub(super) const SCRIPT: &str = "@user_script";
+
+/// Name of a library of functions in error messages.
+pub(super) const LIBRARY: &str = "@user_function";
+
+/// Text and line of the error that ended a script.
+pub(super) fn failure_text(result: &Value) -> (String, i64) {
+    let described = result.as_table().and_then(|table| {
+        let text: LuaString = table.raw_get(1).ok()?;
+        Some((text.to_string_lossy(), table.raw_get(2).unwrap_or_default()))
+    });
+    // An undescribed error comes from Lua itself, which had no memory or stack left to call the
+    // handler.
+    described.unwrap_or_else(|| (format!("ERR {}", text(result)), 0))
+}
+
+/// Returns the name and current line of the running script or library.
+pub(super) fn place(lua: &Lua) -> (&'static str, usize) {
+    let place_at = |level| {
+        lua.inspect_stack(level, |debug| {
+            let source = debug.source().source;
+            let file = [SCRIPT, LIBRARY].into_iter().find(|file| source.as_deref() == Some(file));
+            file.zip(debug.current_line())
+        })
+    };
+    let mut levels = (1..).map_while(place_at);
+    levels.find_map(|place| place).unwrap_or((SCRIPT, 0))
+}
+
+/// Text of an error value.
+pub(super) fn text(failure: &Value) -> String {
+    match failure {
+        Value::Error(error) => text_of(error),
+        other => other.to_string().unwrap_or_default(),
+    }
+}
+
+/// True for the error reply of a command.
+pub(super) fn is_reply(error: &Error) -> bool {
+    match error {
+        Error::CallbackError { cause, .. } => is_reply(cause),
+        other => other.downcast_ref::<ErrorReply>().is_some(),
+    }
+}
+
+/// Returns the innermost message of an error, without mlua's wrappers.
+pub(super) fn text_of(error: &Error) -> String {
+    match error {
+        Error::CallbackError { cause, .. } => text_of(cause),
+        Error::SyntaxError { message, .. } | Error::RuntimeError(message) => message.clone(),
+        Error::MemoryError(_) => "the script needs too much memory and was ended".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// An error in a library function, with the line that called it.
+pub(super) fn misuse(lua: &Lua, text: impl std::fmt::Display) -> Error {
+    let (file, line) = place(lua);
+    Error::runtime(format!("{}:{line}: {text}", file.trim_start_matches('@')))
+}
+
+/// Error reply of a command that a script did not catch.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct ErrorReply(String);
+
+/// Raises the reply of a command if it is an error.
+pub(super) fn unless_error(reply: Value) -> mlua::Result<Value> {
+    if let Value::Table(table) = &reply
+        && let Value::String(text) = table.raw_get::<Value>("err")?
+    {
+        return Err(Error::external(ErrorReply(text.to_string_lossy())));
+    }
+    Ok(reply)
+}

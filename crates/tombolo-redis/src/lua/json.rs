@@ -1,0 +1,346 @@
+//! The library `cjson`.
+
+use std::{cell::Cell, rc::Rc};
+
+use mlua::{Lua, LuaString, Table, Value, Variadic};
+use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+
+use super::{errors::misuse, limit::check_output};
+
+/// Base of the private-use characters that stand in for bytes which are not valid UTF-8.
+const FIRST_RAW: u32 = 0x10_FF00;
+
+/// Settings that a script can change for itself.
+#[derive(Clone, Copy)]
+struct Settings {
+    /// Maximum nesting depth of tables when encoding.
+    encode_depth: usize,
+    decode_depth: usize,
+    /// Treatment of infinity and NaN, which JSON cannot represent.
+    invalid: Invalid,
+    /// True if a sparse table becomes an object, and is not refused.
+    sparse_as_object: bool,
+    /// Maximum ratio of highest index to number of values at which a table is still encoded as an
+    /// array.
+    sparse_ratio: usize,
+    /// Highest index up to which a table is always encoded as an array, however sparse.
+    sparse_safe: usize,
+}
+
+/// Treatment of infinite numbers and of values that are not a number.
+#[derive(Clone, Copy)]
+enum Invalid {
+    Refused,
+    Written,
+    Null,
+}
+
+const DEFAULTS: Settings = Settings {
+    encode_depth: 1000,
+    decode_depth: 1000,
+    invalid: Invalid::Refused,
+    sparse_as_object: false,
+    sparse_ratio: 2,
+    sparse_safe: 10,
+};
+
+/// Returns the library, and a function that restores its settings.
+pub(super) fn library(lua: &Lua) -> mlua::Result<(Table, impl Fn() + use<>)> {
+    let settings = Rc::new(Cell::new(DEFAULTS));
+    let library = lua.create_table()?;
+    library.raw_set("_NAME", "cjson")?;
+    library.raw_set("_VERSION", "2.1.0")?;
+    library.raw_set("null", Value::NULL)?;
+    let set = Rc::clone(&settings);
+    let encode = lua.create_function(move |lua, values: Variadic<Value>| {
+        let [value] = &values[..] else {
+            return Err(misuse(lua, "bad argument #1 to 'encode' (expected 1 argument)"));
+        };
+        let mut out = Vec::new();
+        encode(lua, value, &mut out, &set.get(), 1)?;
+        lua.create_string(&out)
+    })?;
+    library.raw_set("encode", encode)?;
+    let set = Rc::clone(&settings);
+    let decode = lua.create_function(move |lua, text: LuaString| {
+        decode(lua, &text.as_bytes(), set.get().decode_depth)
+    })?;
+    library.raw_set("decode", decode)?;
+    library.raw_set("new", lua.create_function(|lua, ()| Ok(self::library(lua)?.0))?)?;
+    add_settings(lua, &library, &settings)?;
+    Ok((library, move || settings.set(DEFAULTS)))
+}
+
+fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> mlua::Result<()> {
+    let add = |name: &str, change: fn(&mut Settings, &[Value])| {
+        let settings = Rc::clone(settings);
+        let function = lua.create_function(move |_, values: Variadic<Value>| {
+            let mut changed = settings.get();
+            change(&mut changed, &values);
+            // Cap the depths, because each nesting level uses the thread's stack.
+            changed.encode_depth = changed.encode_depth.min(DEFAULTS.encode_depth);
+            changed.decode_depth = changed.decode_depth.min(DEFAULTS.decode_depth);
+            settings.set(changed);
+            Ok(())
+        })?;
+        library.raw_set(name, function)
+    };
+    add("encode_max_depth", |settings, values| set_count(&mut settings.encode_depth, values, 0))?;
+    add("decode_max_depth", |settings, values| set_count(&mut settings.decode_depth, values, 0))?;
+    add("encode_invalid_numbers", |settings, values| {
+        settings.invalid = match values.first() {
+            Some(Value::Boolean(true)) => Invalid::Written,
+            Some(Value::String(_)) => Invalid::Null,
+            Some(Value::Boolean(false)) => Invalid::Refused,
+            _ => settings.invalid,
+        };
+    })?;
+    add("encode_sparse_array", |settings, values| {
+        if let Some(Value::Boolean(convert)) = values.first() {
+            settings.sparse_as_object = *convert;
+        }
+        set_count(&mut settings.sparse_ratio, values, 1);
+        set_count(&mut settings.sparse_safe, values, 2);
+    })?;
+    // The remaining settings of `cjson` are accepted and ignored.
+    add("decode_invalid_numbers", |_, _| {})?;
+    add("encode_keep_buffer", |_, _| {})?;
+    add("encode_number_precision", |_, _| {})
+}
+
+fn set_count(setting: &mut usize, values: &[Value], place: usize) {
+    *setting = values.get(place).and_then(Value::as_usize).unwrap_or(*setting);
+}
+
+fn encode(
+    lua: &Lua,
+    value: &Value,
+    out: &mut Vec<u8>,
+    settings: &Settings,
+    depth: usize,
+) -> mlua::Result<()> {
+    check_output(out.len())?;
+    match value {
+        Value::Nil => out.extend_from_slice(b"null"),
+        // A table cannot hold nil, so scripts use `cjson.null` there.
+        value if *value == Value::NULL => out.extend_from_slice(b"null"),
+        Value::Boolean(value) => out.extend_from_slice(value.to_string().as_bytes()),
+        Value::Number(number) if !number.is_finite() => match settings.invalid {
+            Invalid::Written => out.extend_from_slice(number.to_string().to_lowercase().as_bytes()),
+            Invalid::Null => out.extend_from_slice(b"null"),
+            Invalid::Refused => {
+                return Err(misuse(lua, "Cannot serialise number: must not be NaN or Inf"));
+            }
+        },
+        Value::Integer(_) | Value::Number(_) => out.extend_from_slice(&number(lua, value)?),
+        Value::String(text) => quote(&text.as_bytes(), out),
+        Value::Table(_) if depth > settings.encode_depth => {
+            return Err(misuse(lua, format!("Cannot serialise, excessive nesting ({depth})")));
+        }
+        Value::Table(table) => match length_of(lua, table, settings)? {
+            Some(length) => {
+                out.push(b'[');
+                for place in 1..=length {
+                    separate(place > 1, out);
+                    encode(lua, &table.raw_get(place)?, out, settings, depth + 1)?;
+                }
+                out.push(b']');
+            }
+            None => encode_object(lua, table, out, settings, depth)?,
+        },
+        other => {
+            let name = other.type_name();
+            return Err(misuse(lua, format!("Cannot serialise {name}: type not supported")));
+        }
+    }
+    Ok(())
+}
+
+fn encode_object(
+    lua: &Lua,
+    table: &Table,
+    out: &mut Vec<u8>,
+    settings: &Settings,
+    depth: usize,
+) -> mlua::Result<()> {
+    out.push(b'{');
+    let mut is_first = true;
+    table.for_each(|key: Value, value: Value| {
+        separate(!is_first, out);
+        is_first = false;
+        match &key {
+            Value::String(text) => quote(&text.as_bytes(), out),
+            // JSON keys must be strings, so numeric keys are quoted.
+            Value::Integer(_) | Value::Number(_) => quote(&number(lua, &key)?, out),
+            other => {
+                let name = other.type_name();
+                let text = "table key must be a number or string";
+                return Err(misuse(lua, format!("Cannot serialise {name}: {text}")));
+            }
+        }
+        out.push(b':');
+        encode(lua, &value, out, settings, depth + 1)
+    })?;
+    out.push(b'}');
+    Ok(())
+}
+
+fn separate(is_needed: bool, out: &mut Vec<u8>) {
+    if is_needed {
+        out.push(b',');
+    }
+}
+
+/// A number as Lua writes it, with 14 digits.
+fn number(lua: &Lua, value: &Value) -> mlua::Result<Vec<u8>> {
+    let text = lua.coerce_string(value.clone())?;
+    Ok(text.map(|text| text.as_bytes().to_vec()).unwrap_or_default())
+}
+
+/// Returns a table's length if it is encoded as an array. Returns `None` for an object, including
+/// an empty table.
+fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Option<usize>> {
+    let mut count = 0;
+    let mut last = 0;
+    for pair in table.pairs::<Value, Value>() {
+        let (key, _) = pair?;
+        let place = key.as_i64().and_then(|place| usize::try_from(place).ok());
+        let Some(place) = place.filter(|place| *place > 0) else { return Ok(None) };
+        count += 1;
+        last = last.max(place);
+    }
+    let Settings { sparse_safe, sparse_ratio, sparse_as_object, .. } = *settings;
+    // A ratio of 0 allows any gaps.
+    if sparse_ratio > 0 && last > sparse_safe && last > sparse_ratio.saturating_mul(count) {
+        if sparse_as_object {
+            return Ok(None);
+        }
+        return Err(misuse(lua, "Cannot serialise table: excessively sparse array"));
+    }
+    Ok((last > 0).then_some(last))
+}
+
+fn quote(text: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    for byte in text {
+        match byte {
+            b'"' => out.extend_from_slice(b"\\\""),
+            b'\\' => out.extend_from_slice(b"\\\\"),
+            // Redis's `cjson` also escapes slashes and byte 127.
+            b'/' => out.extend_from_slice(b"\\/"),
+            8 => out.extend_from_slice(b"\\b"),
+            b'\t' => out.extend_from_slice(b"\\t"),
+            b'\n' => out.extend_from_slice(b"\\n"),
+            12 => out.extend_from_slice(b"\\f"),
+            b'\r' => out.extend_from_slice(b"\\r"),
+            0..32 | 127 => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
+            _ => out.push(*byte),
+        }
+    }
+    out.push(b'"');
+}
+
+fn decode(lua: &Lua, text: &[u8], depth: usize) -> mlua::Result<Value> {
+    // The parser needs UTF-8, but Redis accepts any bytes. So map each invalid byte to a
+    // private-use character.
+    let mut readable = String::with_capacity(text.len());
+    for chunk in text.utf8_chunks() {
+        readable.push_str(chunk.valid());
+        let raw = chunk.invalid().iter().map(|byte| char::from_u32(FIRST_RAW + u32::from(*byte)));
+        readable.extend(raw.flatten());
+    }
+    let mut parser = serde_json::Deserializer::from_str(&readable);
+    let value = Maker { lua, depth }.deserialize(&mut parser);
+    let value = value.and_then(|value| parser.end().map(|()| value));
+    value.map_err(|error| misuse(lua, format!("cannot decode JSON: {error}")))
+}
+
+/// Restores the original bytes of a string in which [`decode`] replaced invalid UTF-8.
+fn bytes_of(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut buffer = [0; 4];
+    for character in text.chars() {
+        match u32::from(character).checked_sub(FIRST_RAW) {
+            Some(byte @ 128..256) => bytes.push(byte as u8),
+            _ => bytes.extend_from_slice(character.encode_utf8(&mut buffer).as_bytes()),
+        }
+    }
+    bytes
+}
+
+/// Makes Lua values while the JSON is parsed.
+#[derive(Clone, Copy)]
+struct Maker<'l> {
+    lua: &'l Lua,
+    /// Number of further nesting levels that are allowed.
+    depth: usize,
+}
+
+impl Maker<'_> {
+    /// Creates an empty table, and returns it with the builder for its content.
+    fn table<E: de::Error>(self) -> Result<(Table, Self), E> {
+        super::limit::check().map_err(E::custom)?;
+        let depth = self.depth.checked_sub(1);
+        let depth = depth.ok_or_else(|| E::custom("Found too many nested data structures"))?;
+        let table = self.lua.create_table().map_err(E::custom)?;
+        Ok((table, Maker { depth, ..self }))
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Maker<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Value, D::Error> {
+        parser.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Maker<'_> {
+    type Value = Value;
+
+    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("a value")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<Value, E> {
+        Ok(Value::NULL)
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<Value, E> {
+        Ok(Value::Boolean(value))
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Value, E> {
+        // Lua 5.1 has no integers.
+        Ok(Value::Number(number as f64))
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Value, E> {
+        Ok(Value::Number(number as f64))
+    }
+
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<Value, E> {
+        Ok(Value::Number(number))
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Value, E> {
+        self.lua.create_string(bytes_of(text)).map(Value::String).map_err(E::custom)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        let (table, inner) = self.table()?;
+        while let Some(item) = items.next_element_seed(inner)? {
+            table.raw_push(item).map_err(de::Error::custom)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
+        let (table, inner) = self.table()?;
+        while let Some(name) = fields.next_key_seed(inner)? {
+            let value = fields.next_value_seed(inner)?;
+            table.raw_set(name, value).map_err(de::Error::custom)?;
+        }
+        Ok(Value::Table(table))
+    }
+}

@@ -1,0 +1,168 @@
+//! Libraries of functions, as FUNCTION LOAD takes them.
+
+use std::time::{Duration, Instant};
+
+use mlua::{LuaString, Table, Value};
+
+use super::{
+    engine::{Engine, WRONG_NAME, compile, with_engine},
+    errors::{LIBRARY, failure_text},
+    limit::TIME_IS_OVER,
+};
+use crate::protocol;
+
+/// Time that a library has to register its functions, as in Redis.
+const LONGEST_LOAD: Duration = Duration::from_millis(500);
+
+/// A library whose source is valid.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Library {
+    /// The name in the first line of the source.
+    pub name: String,
+    /// The functions, in the order of their registration.
+    pub functions: Vec<Function>,
+}
+
+/// A function that a library has registered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Function {
+    /// The name by which FCALL calls the function.
+    pub name: String,
+    /// A text for FUNCTION LIST.
+    pub description: Option<String>,
+    /// Flags such as `no-writes`.
+    pub flags: Vec<String>,
+}
+
+impl Library {
+    /// Runs a library, so that it registers its functions. That can take half a second.
+    ///
+    /// # Errors
+    ///
+    /// The text of the error reply, if the library is not valid.
+    pub fn load(source: &[u8]) -> Result<Library, String> {
+        let header = Header::parse(source)?;
+        let until = Some(Instant::now() + LONGEST_LOAD);
+        let functions = with_engine(until, |engine| functions_of(engine, header.body))??;
+        if functions.is_empty() {
+            return Err("ERR No functions registered".to_owned());
+        }
+        Ok(Library { name: header.name, functions })
+    }
+}
+
+fn functions_of(engine: &Engine, body: &[u8]) -> mlua::Result<Result<Vec<Function>, String>> {
+    let body = match compile(&engine.lua, body, LIBRARY) {
+        Ok(body) => body,
+        Err(text) => return Ok(Err(text.replacen("script (new function)", "function", 1))),
+    };
+    // The library runs once, to register its functions. It cannot call commands.
+    let (succeeded, result): (bool, Value) = engine.load_library.call(body)?;
+    let Some(table) = result.as_table().filter(|_| succeeded) else {
+        let (text, _) = failure_text(&result);
+        return Ok(Err(match text.contains(TIME_IS_OVER) {
+            true => "ERR FUNCTION LOAD timeout".to_owned(),
+            false => format!("ERR Error registering functions: {text}"),
+        }));
+    };
+    let functions = table.sequence_values::<Table>().map(|function| {
+        let function = function?;
+        let text = |name: &str| function.get::<Option<LuaString>>(name);
+        let own = |text: LuaString| text.to_string_lossy();
+        let flags: Option<Vec<String>> = function.get("flags")?;
+        Ok(Function {
+            name: text("function_name")?.map(own).unwrap_or_default(),
+            description: text("description")?.map(own),
+            flags: flags.unwrap_or_default(),
+        })
+    });
+    functions.collect::<mlua::Result<_>>().map(Ok)
+}
+
+/// The first line of a library: `#!lua name=mylib`.
+#[derive(Debug)]
+pub(super) struct Header<'a> {
+    name: String,
+    /// The library without its first line. The line break is kept, so that line numbers stay
+    /// correct.
+    pub(super) body: &'a [u8],
+}
+
+impl<'a> Header<'a> {
+    pub(super) fn parse(source: &'a [u8]) -> Result<Header<'a>, String> {
+        let line = source.strip_prefix(b"#!").ok_or("ERR Missing library metadata")?;
+        let invalid = "ERR Invalid library metadata";
+        let end = line.iter().position(|byte| *byte == b'\n').ok_or(invalid)?;
+        let split = protocol::words(&line[..end]).ok_or(invalid)?;
+        let mut words = split.iter().map(|word| String::from_utf8_lossy(word));
+        // If a space follows `#!`, the engine's name is missing and the first word is an option.
+        let has_engine = line.first().is_some_and(u8::is_ascii_graphic);
+        let engine = if has_engine { words.next().unwrap_or_default() } else { "".into() };
+        let mut name = None;
+        for word in words {
+            let value = word.strip_prefix("name=");
+            let value = value.ok_or_else(|| format!("ERR Invalid metadata value given: {word}"))?;
+            if name.replace(value.to_owned()).is_some() {
+                let text = "ERR Invalid metadata value, name argument was given multiple times";
+                return Err(text.to_owned());
+            }
+        }
+        let name = name.ok_or("ERR Library name was not given")?;
+        let is_letter = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+        if name.is_empty() || !name.chars().all(is_letter) {
+            return Err(format!("ERR {WRONG_NAME}"));
+        }
+        if !engine.eq_ignore_ascii_case("lua") {
+            return Err(format!("ERR Engine '{engine}' not found"));
+        }
+        Ok(Header { name, body: &line[end..] })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Function, Library};
+
+    fn refusal(source: &str) -> String {
+        Library::load(source.as_bytes()).unwrap_err()
+    }
+
+    #[test]
+    fn a_library_names_its_functions() {
+        let source = "#!lua name=\"mine\"\nlocal one = 1\n\
+                      redis.register_function('f', function() return one end)\n\
+                      redis.register_function{function_name='g', callback=function() end,\
+                      description='reads', flags={'no-writes'}}";
+        let function = |name: &str, description: Option<&str>, flags: &[&str]| Function {
+            name: name.to_owned(),
+            description: description.map(str::to_owned),
+            flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
+        };
+        let functions =
+            vec![function("f", None, &[]), function("g", Some("reads"), &["no-writes"])];
+        let library = Library { name: "mine".to_owned(), functions };
+        assert_eq!(Library::load(source.as_bytes()), Ok(library));
+    }
+
+    #[test]
+    fn wrong_libraries_are_refused_in_the_words_of_redis() {
+        let cases = [
+            ("return 1", "Missing library metadata"),
+            ("#!lua name=a", "Invalid library metadata"),
+            ("#!lua\n", "Library name was not given"),
+            ("#! name=a\n", "Engine '' not found"),
+            ("#!js name=a\n", "Engine 'js' not found"),
+            ("#!lua name=a b=c\n", "Invalid metadata value given: b=c"),
+            ("#!lua name=a-b\n", "Library names can only contain"),
+            ("#!lua name=a\nreturn 1", "No functions registered"),
+            ("#!lua name=a\nbad code", "Error compiling function"),
+            ("#!lua name=a\nx = 1", "Attempt to modify a readonly table"),
+            ("#!lua name=a\nredis.call('ping')", "nonexistent global variable 'call'"),
+            ("#!lua name=a\nwhile true do end", "FUNCTION LOAD timeout"),
+        ];
+        for (source, text) in cases {
+            let refusal = refusal(source);
+            assert!(refusal.starts_with("ERR ") && refusal.contains(text), "{source}: {refusal}");
+        }
+    }
+}

@@ -1,0 +1,367 @@
+-- Environment of scripts: the functions and tables that Redis gives them, besides the libraries. The
+-- server passes its own functions in `host`, and gets back the function that runs a script. Many
+-- scripts run in one environment after each other, so that none may change it.
+local host = ...
+
+-- Scripts see replacements of these functions.
+local byte, concat, select, type, tostring = string.byte, table.concat, select, type, tostring
+local error, pcall_raw, xpcall_raw, resume_raw = error, pcall, xpcall, coroutine.resume
+local compile, setfenv, set_raw, set_meta = loadstring, setfenv, rawset, setmetatable
+
+-- Returns an error as a script sees it. Functions of the server raise objects.
+local function plain(failure)
+  if type(failure) ~= 'userdata' then
+    return failure
+  end
+  local text, is_reply = host.text(failure)
+  return is_reply and { err = text } or text
+end
+
+-- Returns the text of an error reply. None if the error is something else.
+local function reply_text(failure)
+  return type(failure) == 'table' and type(failure.err) == 'string' and failure.err
+end
+
+-- Passes on the results of a protected call. A script whose time is over must not catch the error
+-- that ends it.
+local function pass(succeeded, ...)
+  if succeeded then
+    return true, ...
+  end
+  host.check()
+  local failure = plain((...))
+  return false, reply_text(failure) or failure
+end
+
+function pcall(...)
+  return pass(pcall_raw(...))
+end
+
+function xpcall(run, handle)
+  return pass(xpcall_raw(run, function(failure)
+    return handle(plain(failure))
+  end))
+end
+
+function coroutine.resume(...)
+  return pass(resume_raw(...))
+end
+
+-- The server's `gmatch` does one step.
+local next_match = string.gmatch
+
+function string.gmatch(text, pattern)
+  local offset = 0
+  local function advance(next_offset, ...)
+    offset = next_offset
+    return ...
+  end
+  return function()
+    return advance(next_match(text, pattern, offset))
+  end
+end
+
+string.gfind = string.gmatch
+
+-- The time is only watched while Lua code runs. These two could stay in the library for minutes.
+local sort, rep = table.sort, string.rep
+
+local function is_less(one, other)
+  return one < other
+end
+
+function table.sort(list, order)
+  return sort(list, order or is_less)
+end
+
+function string.rep(text, count)
+  return text == '' and '' or rep(text, count)
+end
+
+-- Lua's library trusts ranges of indices. It computes their length in a C `int`, whose overflow ends
+-- the process in `unpack`, and it walks them without a look at the time. The length of a table is no
+-- bound: some thirty well-placed keys make it a billion.
+local unpack_raw, insert, remove, tonumber = unpack, table.insert, table.remove, tonumber
+
+local function check_range(first, last, problem)
+  first, last = tonumber(first), tonumber(last)
+  -- The library refuses what is no number. NaN fails the comparisons.
+  if first and last and not (last - first < 2^24 and first^2 < 2^62 and last^2 < 2^62) then
+    error(problem, 3)
+  end
+end
+
+local function length(list)
+  return type(list) == 'table' and #list or nil
+end
+
+function unpack(list, first, last)
+  check_range(first or 1, last or length(list), 'too many results to unpack')
+  return unpack_raw(list, first, last)
+end
+
+function table.insert(list, ...)
+  if select('#', ...) == 2 then
+    check_range((...), length(list), 'too many elements to move')
+  end
+  return insert(list, ...)
+end
+
+function table.remove(list, position)
+  check_range(position, length(list), 'too many elements to move')
+  return remove(list, position)
+end
+
+local foreachi = table.foreachi
+
+function table.foreachi(list, visit)
+  check_range(1, length(list), 'too many elements to visit')
+  return foreachi(list, visit)
+end
+
+local function has_one_text(...)
+  return select('#', ...) == 1 and type((...)) == 'string'
+end
+
+local wrong_arguments = 'ERR wrong number or type of arguments'
+
+-- The server adds `call`, `pcall` and `acl_check_cmd` for each script.
+redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = host.version, REDIS_VERSION_NUM = host.version_number,
+}
+
+function redis.error_reply(...)
+  if not has_one_text(...) then
+    return { err = wrong_arguments }
+  end
+  local text = (...):gsub('^%-', '')
+  return { err = text:find(' ', 1, true) and text or 'ERR ' .. text }
+end
+
+function redis.status_reply(...)
+  return has_one_text(...) and { ok = (...) } or { err = wrong_arguments }
+end
+
+function redis.sha1hex(...)
+  if select('#', ...) ~= 1 then
+    error({ err = 'ERR wrong number of arguments' })
+  end
+  return host.sha1hex((...))
+end
+
+function redis.log(level, ...)
+  if select('#', ...) == 0 then
+    error({ err = 'ERR redis.log() requires two arguments or more.' })
+  elseif type(level) ~= 'number' or level < 0 or level > 3 then
+    error({ err = 'ERR Invalid debug level.' })
+  end
+  host.log(level, concat({ ... }, ' '))
+end
+
+function redis.setresp(version)
+  if version ~= 2 and version ~= 3 then
+    error({ err = 'ERR RESP version must be 2 or 3.' })
+  end
+  host.set_protocol(version)
+end
+
+-- All effects of a script are replicated together, so that there is nothing to choose.
+function redis.replicate_commands()
+  return true
+end
+
+function redis.set_repl(flags)
+  if type(flags) ~= 'number' or flags < 0 or flags > 3 then
+    error({ err = 'ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.' })
+  end
+end
+
+-- There is no debugger.
+function redis.breakpoint()
+  return false
+end
+
+function redis.debug() end
+
+-- Tables that scripts can only read.
+local protected = set_meta({}, { __mode = 'k' })
+
+local modified = 'Attempt to modify a readonly table'
+
+local function refuse()
+  error(modified, 2)
+end
+
+-- Returns a view of a table that cannot be changed, and the metatable that makes it one.
+local function readonly(content)
+  local view = {}
+  protected[view] = true
+  local meta = { __index = content, __newindex = refuse, __metatable = protected.meta or false }
+  return set_meta(view, meta), meta
+end
+
+-- Scripts that ask for the metatable of a view get an empty one.
+protected.meta = readonly({})
+
+function setmetatable(of, meta)
+  if protected[of] then
+    error({ err = 'ERR ' .. modified })
+  end
+  return set_meta(of, meta)
+end
+
+function rawset(of, name, value)
+  if protected[of] then
+    error({ err = 'ERR ' .. modified })
+  end
+  return set_raw(of, name, value)
+end
+
+host.redis = redis
+local globals = _G
+local environment = readonly(globals)
+
+-- Compiled Lua could read and write any memory of the server.
+function loadstring(text, name)
+  if byte(text, 1) == 27 then
+    return nil, 'compiled code is refused'
+  end
+  local compiled, failure = compile(text, name)
+  return compiled and setfenv(compiled, environment), failure
+end
+
+function load(read, name)
+  local parts = {}
+  for part in read do
+    if part == '' then
+      break
+    end
+    parts[#parts + 1] = part
+  end
+  return globals.loadstring(concat(parts), name or '=(load)')
+end
+
+for _, name in ipairs({ 'dofile', 'getfenv', 'loadfile', 'module', 'newproxy', 'package', 'print', 'require', 'setfenv' }) do
+  globals[name] = nil
+end
+for name, value in pairs(globals) do
+  if type(value) == 'table' then
+    globals[name] = readonly(value)
+  end
+end
+globals._G = environment
+getmetatable('').__metatable = protected.meta
+
+-- A forgotten `local` is an error, as in Redis.
+local strict = {
+  __index = function(_, name)
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+  end,
+}
+set_meta(globals, strict)
+
+local function describe(failure)
+  failure = plain(failure)
+  return { reply_text(failure) or 'ERR ' .. tostring(failure), host.line() }
+end
+
+local function run(script, keys, arguments)
+  set_raw(globals, 'KEYS', keys)
+  set_raw(globals, 'ARGV', arguments)
+  return xpcall_raw(setfenv(script, environment), describe)
+end
+
+-- Libraries of functions. A library registers its functions while it is loaded, and can do nothing
+-- else then. It is loaded anew for each call, so that no call leaves anything behind.
+
+-- The functions of the library that is being loaded: in their order, and by their names.
+local registered
+
+local function check(is_right, text)
+  if not is_right then
+    error({ err = 'ERR ' .. text })
+  end
+end
+
+local known_flags = {
+  ['no-writes'] = true, ['allow-oom'] = true, ['allow-stale'] = true, ['no-cluster'] = true,
+  ['allow-cross-slot-keys'] = true,
+}
+
+local types_of_arguments = {
+  function_name = 'string', description = 'string', callback = 'function', flags = 'table',
+}
+
+-- Checks the arguments of `redis.register_function` that come as a table.
+local function named(arguments)
+  local single = 'calling redis.register_function with a single argument is only applicable to Lua '
+    .. 'table (representing named arguments).'
+  check(type(arguments) == 'table', single)
+  local found = {}
+  for name, value in pairs(arguments) do
+    name = type(name) == 'string' and name:lower()
+    local wanted = types_of_arguments[name]
+    check(wanted, 'unknown argument given to redis.register_function')
+    local text = name .. ' argument given to redis.register_function must be a ' .. wanted
+    if wanted == 'table' then
+      text = 'flags argument to redis.register_function must be a table representing function flags'
+    end
+    check(type(value) == wanted, text)
+    found[name] = value
+  end
+  for _, flag in ipairs(found.flags or {}) do
+    check(known_flags[flag], 'unknown flag given')
+  end
+  check(found.function_name, 'redis.register_function must get a function name argument')
+  check(found.callback, 'redis.register_function must get a callback argument')
+  return found
+end
+
+local function register_function(...)
+  check(registered, 'redis.register_function can only be called on FUNCTION LOAD command')
+  local count = select('#', ...)
+  check(count == 1 or count == 2, 'wrong number of arguments to redis.register_function')
+  local name, callback = ...
+  local new = count == 1 and named(name) or { function_name = name, callback = callback }
+  check(type(new.function_name) == 'string', 'first argument to redis.register_function must be a string')
+  check(type(new.callback) == 'function', 'second argument to redis.register_function must be a function')
+  check(new.function_name:find('^[%w_]+$'), host.wrong_name)
+  local key = new.function_name:lower()
+  check(not registered[key], 'Function already exists in the library')
+  registered[#registered + 1] = new
+  registered[key] = new
+end
+
+local for_libraries = { register_function = register_function }
+for _, name in ipairs({ 'log', 'LOG_DEBUG', 'LOG_VERBOSE', 'LOG_NOTICE', 'LOG_WARNING', 'REDIS_VERSION', 'REDIS_VERSION_NUM' }) do
+  for_libraries[name] = host.redis[name]
+end
+local while_loading = set_meta({ redis = (readonly(set_meta(for_libraries, strict))) }, strict)
+
+-- Returns true and the functions of a library, or false and its failure.
+local function load_library(library)
+  local view, meta = readonly(while_loading)
+  registered = {}
+  local succeeded, failure = xpcall_raw(setfenv(library, view), describe)
+  local functions = registered
+  registered = nil
+  -- The functions run with all that scripts have.
+  meta.__index = environment
+  return succeeded, succeeded and functions or failure
+end
+
+local function run_function(library, name, keys, arguments)
+  local succeeded, functions = load_library(library)
+  if not succeeded then
+    return false, functions
+  end
+  set_raw(globals, 'KEYS', nil)
+  set_raw(globals, 'ARGV', nil)
+  return xpcall_raw(function()
+    return functions[name:lower()].callback(keys, arguments)
+  end, describe)
+end
+
+return run, run_function, load_library

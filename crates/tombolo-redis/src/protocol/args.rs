@@ -1,0 +1,94 @@
+//! The words of a command.
+
+/// Position and length of an argument in a buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    // Two `u32` take half the space of a range of `usize`. A command is always shorter than 4 GiB.
+    start: u32,
+    length: u32,
+}
+
+impl Span {
+    /// Creates the span of `length` bytes from `start` on.
+    pub fn new(start: usize, length: usize) -> Span {
+        Span { start: start as u32, length: length as u32 }
+    }
+
+    /// Returns the argument in its buffer.
+    pub fn of(self, bytes: &[u8]) -> &[u8] {
+        &bytes[self.start as usize..][..self.length as usize]
+    }
+}
+
+/// The words of a command, beginning with its name. They borrow the read buffer.
+#[derive(Clone, Copy)]
+pub struct Args<'a> {
+    bytes: &'a [u8],
+    spans: &'a [Span],
+}
+
+impl<'a> Args<'a> {
+    /// The words of `bytes` at the positions `spans`.
+    pub fn new(bytes: &'a [u8], spans: &'a [Span]) -> Args<'a> {
+        Args { bytes, spans }
+    }
+
+    /// Number of words, including the name.
+    #[expect(clippy::len_without_is_empty, reason = "a command has at least its name")]
+    pub fn len(self) -> usize {
+        self.spans.len()
+    }
+
+    /// The word at `index`. Panics if there is none, which the arity check excludes.
+    pub fn at(self, index: usize) -> &'a [u8] {
+        self.spans[index].of(self.bytes)
+    }
+
+    /// The word at `index`, if there is one.
+    pub fn get(self, index: usize) -> Option<&'a [u8]> {
+        self.spans.get(index).map(|span| span.of(self.bytes))
+    }
+
+    /// True if a word from `index` on is `option`, in any case.
+    pub fn has_option(self, index: usize, option: &str) -> bool {
+        self.from(index).any(|word| word.eq_ignore_ascii_case(option.as_bytes()))
+    }
+
+    /// The words from `index` on. Empty if there are fewer.
+    pub fn from(self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> {
+        self.spans.get(index..).unwrap_or_default().iter().map(move |span| span.of(self.bytes))
+    }
+}
+
+/// A command that outlives the input from which it came, or that the server makes itself.
+#[derive(Default)]
+pub struct Command {
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
+}
+
+impl Command {
+    /// Appends a word.
+    pub fn push(&mut self, word: &[u8]) {
+        self.spans.push(Span::new(self.bytes.len(), word.len()));
+        self.bytes.extend_from_slice(word);
+    }
+
+    /// Sum of the lengths of the words.
+    pub fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Borrows the words.
+    pub fn args(&self) -> Args<'_> {
+        Args::new(&self.bytes, &self.spans)
+    }
+}
+
+impl<'a> FromIterator<&'a [u8]> for Command {
+    fn from_iter<I: IntoIterator<Item = &'a [u8]>>(words: I) -> Command {
+        let mut command = Command::default();
+        words.into_iter().for_each(|word| command.push(word));
+        command
+    }
+}

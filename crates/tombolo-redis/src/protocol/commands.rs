@@ -1,0 +1,71 @@
+//! Sequences of commands, encoded as a client sends them.
+
+use super::{
+    args::Args,
+    parser::{Advance, Limits, Outcome, Parser},
+    reply::Reply,
+};
+
+/// Commands, each encoded as a RESP array of strings.
+#[derive(Default)]
+pub struct Commands {
+    encoded: Reply,
+    count: usize,
+}
+
+impl Commands {
+    /// Adds a command.
+    pub fn push<'a>(&mut self, words: impl IntoIterator<Item = &'a [u8]>) {
+        let start = self.encoded.len();
+        let mut length = 0;
+        for word in words {
+            self.encoded.bulk(word);
+            length += 1;
+        }
+        self.encoded.put_before(start, |out| out.array(length));
+        self.count += 1;
+    }
+
+    /// Number of commands.
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// True if there is no command.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// The encoded commands.
+    pub fn bytes(&self) -> &[u8] {
+        self.encoded.bytes()
+    }
+
+    /// Returns the encoded commands.
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.encoded.into_bytes()
+    }
+
+    /// Calls `see` with each command, until it returns an error.
+    pub fn for_each<E>(&self, see: impl FnMut(Args<'_>) -> Result<(), E>) -> Result<(), E> {
+        each_command(self.bytes(), see)
+    }
+}
+
+/// Calls `see` with each command in `bytes`, until it returns an error.
+pub fn each_command<E>(
+    mut bytes: &[u8],
+    mut see: impl FnMut(Args<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let limits = Limits { bulk: usize::MAX, argument: usize::MAX, command: usize::MAX };
+    let mut parser = Parser::new(limits);
+    while let Ok(Advance { used, outcome }) = parser.advance(bytes, true) {
+        match outcome {
+            Outcome::Command => see(parser.args(bytes))?,
+            Outcome::Empty => {}
+            Outcome::Incomplete | Outcome::Oversize { .. } => break,
+        }
+        bytes = &bytes[used..];
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Error replies of commands. Where Redis has the same error, its text is used.
+
+use thiserror::Error;
+use tombolo_data::TransactionError;
+
+/// Error reply of a command, beginning with the error code. A command that fails has changed
+/// nothing, unless the variant says otherwise.
+#[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the text of a variant says what it means")]
+pub enum Failure {
+    #[error("ERR syntax error")]
+    Syntax,
+    #[error("ERR wrong number of arguments for '{0}' command")]
+    Arity(&'static str),
+    #[error("ERR value is not an integer or out of range")]
+    NotInteger,
+    #[error("ERR value is not a valid float")]
+    NotFloat,
+    #[error("ERR invalid expire time in '{0}' command")]
+    ExpireTime(&'static str),
+    #[error("ERR unknown subcommand '{got}'. Try {command} HELP.")]
+    UnknownSubcommand { command: String, got: String },
+    #[error("NOAUTH Authentication required.")]
+    NotAuthenticated,
+    /// The user lacks a right. Contains the action that was refused.
+    #[error("NOPERM this user has no permissions to {0}")]
+    NoPermission(String),
+    #[error("WRONGPASS invalid username-password pair or user is disabled.")]
+    WrongPassword,
+    #[error(
+        "ERR Can't execute '{0}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
+         allowed in this context"
+    )]
+    Listening(&'static str),
+    #[error("LOADING Tombolo is joining its cluster or loading the table; try again shortly")]
+    Loading,
+    #[error("ERR a value of {size} bytes is over the limit of {limit} bytes; nothing was written")]
+    TooLarge { size: usize, limit: usize },
+    #[error("ERR {size} bytes in one request are over the limit of {limit}; nothing was done")]
+    RequestTooLarge { size: usize, limit: usize },
+    #[error("ERR the pattern takes too long to match; use a shorter one, or fewer stars")]
+    Pattern,
+    #[error("ERR the reply is over the limit of {0} bytes; ask for less at a time")]
+    ReplyTooLarge(usize),
+    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
+    WrongType,
+    #[error("OOM command not allowed when used memory > 'maxmemory'.")]
+    MemoryFull,
+    #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
+    Paused,
+    #[error("ERR this node has stopped and accepts no more writes")]
+    Stopped,
+    #[error("ERR '{0}' cannot be part of a transaction or script")]
+    NotInside(&'static str),
+    /// A script selected another database before using any key, and must be run again there.
+    #[error(
+        "ERR a transaction works in one database; SELECT {0} before it, or call the script alone"
+    )]
+    Elsewhere(u8),
+    #[error("ERR a transaction or script works in one database; make one for each")]
+    OneDatabase,
+    #[error("NOSCRIPT No matching script. Please use EVAL.")]
+    NoScript,
+    /// Errors that occur in a single place.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Failure {
+    /// A syntax error at `word`: an unknown option, or one without its value. `known` lists the
+    /// options.
+    pub fn option(word: &[u8], known: &str) -> Failure {
+        let word = quoted(word, 128);
+        Failure::Other(format!("ERR syntax error at '{word}': expected {known}"))
+    }
+
+    /// An error with this text, which begins with its code.
+    pub fn other(text: impl Into<String>) -> Failure {
+        Failure::Other(text.into())
+    }
+}
+
+impl From<TransactionError> for Failure {
+    fn from(error: TransactionError) -> Failure {
+        match error {
+            TransactionError::WrongType => Failure::WrongType,
+            TransactionError::NotAnInteger => Failure::NotInteger,
+            TransactionError::NotAFloat => Failure::NotFloat,
+            TransactionError::OutOfRange => {
+                Failure::other("ERR increment or decrement would overflow")
+            }
+            TransactionError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
+            TransactionError::MemoryFull => Failure::MemoryFull,
+            TransactionError::OnlyStrings => Failure::Other(format!("WRONGTYPE {error}")),
+            _ => Failure::Other(format!("ERR {error}")),
+        }
+    }
+}
+
+/// Bytes from a client for use in an error message: at most `limit` of them, and as in Redis only
+/// up to the first zero byte.
+pub fn quoted(bytes: &[u8], limit: usize) -> String {
+    let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()).min(limit);
+    String::from_utf8_lossy(&bytes[..end]).into_owned()
+}
+
+/// Returns a client's word as the name of a table or a node. Unlike [`quoted`], it cuts nothing
+/// off: the rights were checked for the whole word.
+pub fn whole_name(word: &[u8]) -> String {
+    String::from_utf8_lossy(word).into_owned()
+}

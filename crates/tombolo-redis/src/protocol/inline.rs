@@ -1,0 +1,170 @@
+//! Inline commands: a line of words, as typed into telnet, with Redis's quoting rules.
+
+use super::args::Span;
+
+/// Splits a line into words. Appends the words, with quotes and escapes resolved, to `words`, and
+/// the position of each to `spans`. Returns false if a quote is not closed, or if a closing quote
+/// is not followed by a space.
+pub fn split(line: &[u8], words: &mut Vec<u8>, spans: &mut Vec<Span>) -> bool {
+    let mut rest = line;
+    loop {
+        while let [first, tail @ ..] = rest
+            && is_space(*first)
+        {
+            rest = tail;
+        }
+        if rest.is_empty() {
+            return true;
+        }
+        // The word is copied, because its quotes and escapes are resolved.
+        let start = words.len();
+        match word(rest, words) {
+            Some(tail) => rest = tail,
+            None => return false,
+        }
+        spans.push(Span::new(start, words.len() - start));
+    }
+}
+
+/// Splits a line into words. Returns `None` if the quotes are wrong.
+pub fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut bytes = Vec::new();
+    let mut spans = Vec::new();
+    split(line, &mut bytes, &mut spans)
+        .then(|| spans.iter().map(|span| span.of(&bytes).to_vec()).collect())
+}
+
+/// Parses one word and returns the rest of the line. A quote may begin inside a word, but its end
+/// is the end of the word.
+fn word<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+    loop {
+        match *rest {
+            [] => return Some(rest),
+            [byte, ..] if is_space(byte) || byte == 0 => return Some(&rest[1..]),
+            [b'"', ref tail @ ..] => return after_quote(double_quoted(tail, words)?),
+            [b'\'', ref tail @ ..] => return after_quote(single_quoted(tail, words)?),
+            [byte, ref tail @ ..] => {
+                words.push(byte);
+                rest = tail;
+            }
+        }
+    }
+}
+
+fn after_quote(rest: &[u8]) -> Option<&[u8]> {
+    rest.first().is_none_or(|byte| is_space(*byte)).then_some(rest)
+}
+
+fn double_quoted<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+    loop {
+        let (byte, tail): (u8, &[u8]) = match *rest {
+            [] => return None,
+            [b'"', ref tail @ ..] => return Some(tail),
+            [b'\\', b'x', high, low, ref tail @ ..]
+                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
+                (hex(high) << 4 | hex(low), tail)
+            }
+            // An unknown escape stands for the character itself.
+            [b'\\', escaped, ref tail @ ..] => (unescape(escaped), tail),
+            [byte, ref tail @ ..] => (byte, tail),
+        };
+        words.push(byte);
+        rest = tail;
+    }
+}
+
+fn single_quoted<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+    loop {
+        let (byte, tail): (u8, &[u8]) = match *rest {
+            [] => return None,
+            [b'\\', b'\'', ref tail @ ..] => (b'\'', tail),
+            [b'\'', ref tail @ ..] => return Some(tail),
+            [byte, ref tail @ ..] => (byte, tail),
+        };
+        words.push(byte);
+        rest = tail;
+    }
+}
+
+fn unescape(byte: u8) -> u8 {
+    match byte {
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        b'b' => 0x08,
+        b'a' => 0x07,
+        other => other,
+    }
+}
+
+fn hex(digit: u8) -> u8 {
+    match digit {
+        b'0'..=b'9' => digit - b'0',
+        b'a'..=b'f' => digit - b'a' + 10,
+        // The caller has checked that this is a hexadecimal digit, so only A to F are left.
+        _ => digit.wrapping_sub(b'A').wrapping_add(10),
+    }
+}
+
+/// True for the characters that C's `isspace` accepts, as in Redis. Unlike Rust's
+/// `is_ascii_whitespace`, these include the vertical tab.
+fn is_space(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t'..=b'\r')
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::words;
+
+    fn expect(line: &str, expected: &[&[u8]]) {
+        assert_eq!(words(line.as_bytes()).as_deref(), Some(&*own(expected)), "{line}");
+    }
+
+    fn own(list: &[&[u8]]) -> Vec<Vec<u8>> {
+        list.iter().map(|word| word.to_vec()).collect()
+    }
+
+    #[test]
+    fn spaces_separate_words() {
+        expect("", &[]);
+        expect("  \t ", &[]);
+        expect(" set  a\tb ", &[b"set", b"a", b"b"]);
+    }
+
+    #[test]
+    fn quotes_and_escapes_are_resolved() {
+        expect(r#"set "a b" c"#, &[b"set", b"a b", b"c"]);
+        expect(r#""\x41\xff\n\r\t\b\a\q\"""#, &[b"A\xff\n\r\t\x08\x07q\""]);
+        expect(r#""\xzz""#, &[b"xzz"]);
+        expect(r"'it\'s \n'", &[br"it's \n"]);
+        expect(r#"a"b c""#, &[b"ab c"]);
+        expect(r#""""#, &[b""]);
+    }
+
+    #[test]
+    fn unbalanced_quotes_are_refused() {
+        for line in [r#"get "a"#, "get 'a", r#"get "a"b"#, "get 'a'b", r#"get "a\"#] {
+            assert_eq!(words(line.as_bytes()), None, "{line}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_survive_quoting(word: Vec<u8>) {
+            let mut line = b"\"".to_vec();
+            for byte in &word {
+                line.extend_from_slice(format!("\\x{byte:02x}").as_bytes());
+            }
+            line.push(b'"');
+            prop_assert_eq!(words(&line), Some(vec![word]));
+        }
+
+        #[test]
+        fn never_panics(line: Vec<u8>) {
+            words(&line);
+        }
+    }
+}

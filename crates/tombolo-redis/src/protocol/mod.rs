@@ -1,0 +1,31 @@
+//! The Redis protocol: requests, replies, errors and numbers, as bytes in and bytes out.
+
+mod args;
+mod commands;
+mod failure;
+mod inline;
+mod number;
+mod parser;
+mod reply;
+
+pub use args::{Args, Command, Span};
+pub use commands::{Commands, each_command};
+pub use failure::{Failure, quoted, whole_name};
+pub use inline::words;
+pub use number::{parse_float, parse_i64, precise, without_zeros};
+pub use parser::{Advance, Limits, Outcome, Parser, ProtocolError, short_length};
+pub use reply::{Protocol, Reply};
+
+/// Version of Redis that Tombolo is compatible with, and reports to clients.
+pub const REDIS_VERSION: &str = "7.0.15";
+/// The same version as a number, as scripts see it.
+pub const REDIS_VERSION_NUMBER: u32 = 0x0007_000f;
+/// Number of databases that SELECT accepts.
+pub const DATABASES: u8 = 16;
+
+/// Calls `look` with the words of a command line.
+#[cfg(test)]
+pub(crate) fn with_args<R>(line: &str, look: impl FnOnce(Args<'_>) -> R) -> R {
+    let words = words(line.as_bytes()).expect(line);
+    look(words.iter().map(Vec::as_slice).collect::<Command>().args())
+}

@@ -1,0 +1,129 @@
+//! Numbers in requests and replies, by Redis's rules.
+
+/// Parses a signed decimal number by the rules of Redis's `string2ll`: no plus sign, no leading
+/// zeros, no spaces, nothing after the digits.
+#[inline]
+pub fn parse_i64(text: &[u8]) -> Option<i64> {
+    let (negative, digits) = match text {
+        [b'-', rest @ ..] => (true, rest),
+        _ => (false, text),
+    };
+    match digits {
+        [b'0'] if !negative => return Some(0),
+        [b'1'..=b'9', ..] => {}
+        _ => return None,
+    }
+    // No `i64` has more than 19 digits, and 19 digits always fit into a `u64`.
+    if digits.len() > 19 {
+        return None;
+    }
+    let mut value: u64 = 0;
+    for byte in digits {
+        let digit = byte.wrapping_sub(b'0');
+        if digit > 9 {
+            return None;
+        }
+        value = value * 10 + u64::from(digit);
+    }
+    // The two signs differ in range: `i64::MIN` has no positive counterpart.
+    if negative { 0i64.checked_sub_unsigned(value) } else { i64::try_from(value).ok() }
+}
+
+/// Parses a floating-point number. Accepts a spelled-out infinity, but refuses NaN and numbers that
+/// overflow.
+pub fn parse_float(text: &[u8]) -> Option<f64> {
+    let text = std::str::from_utf8(text).ok()?;
+    let number: f64 = text.parse().ok()?;
+    // Rust also parses an overflowing number as infinity, so check that the text spells it out.
+    let is_word = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
+    (!number.is_nan() && (number.is_finite() || is_word)).then_some(number)
+}
+
+/// Formats a number with 17 significant digits and no trailing zeros, like C's `%.17g`. Redis
+/// formats scores this way.
+pub fn precise(number: f64) -> String {
+    if !number.is_finite() {
+        return number.to_string().to_lowercase();
+    }
+    // Most scores are whole numbers, which need no search for the right digits.
+    let is_short = number.fract() == 0.0 && number.abs() < 1e15;
+    if is_short && (number != 0.0 || number.is_sign_positive()) {
+        return (number as i64).to_string();
+    }
+    // One digit before the point and 16 after it make 17 significant digits.
+    let text = format!("{number:.16e}");
+    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or_default();
+    if !(-4..17).contains(&exponent) {
+        let sign = if exponent < 0 { '-' } else { '+' };
+        return format!("{}e{sign}{:02}", without_zeros(digits), exponent.abs());
+    }
+    without_zeros(&format!("{number:.*}", (16 - exponent) as usize)).to_owned()
+}
+
+/// Removes the zeros at the end of a decimal fraction. Those of a whole number stay.
+pub fn without_zeros(text: &str) -> &str {
+    if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{parse_float, parse_i64, precise};
+
+    #[test]
+    fn valid_integers_are_accepted() {
+        assert_eq!(parse_i64(b"0"), Some(0));
+        assert_eq!(parse_i64(b"-1"), Some(-1));
+        assert_eq!(parse_i64(b"9223372036854775807"), Some(i64::MAX));
+        assert_eq!(parse_i64(b"-9223372036854775808"), Some(i64::MIN));
+    }
+
+    #[test]
+    fn invalid_integers_are_refused() {
+        let bad: [&[u8]; 11] = [
+            b"",
+            b"-",
+            b"+1",
+            b"01",
+            b"-0",
+            b" 1",
+            b"1 ",
+            b"1a",
+            b"9223372036854775808",
+            b"-9223372036854775809",
+            b"99999999999999999999999",
+        ];
+        for text in bad {
+            assert_eq!(parse_i64(text), None, "{:?}", String::from_utf8_lossy(text));
+        }
+    }
+
+    #[test]
+    fn numbers_are_written_as_c_does() {
+        let cases = [
+            (0.0, "0"),
+            (-0.0, "-0"),
+            (3.0, "3"),
+            (0.1, "0.10000000000000001"),
+            (-1.5, "-1.5"),
+            (1e16, "10000000000000000"),
+            (1e17, "1e+17"),
+            (1e-5, "1.0000000000000001e-05"),
+            (0.0001, "0.0001"),
+            (f64::INFINITY, "inf"),
+            (f64::NAN, "nan"),
+            (f64::MAX, "1.7976931348623157e+308"),
+        ];
+        for (number, text) in cases {
+            assert_eq!(precise(number), text);
+        }
+    }
+
+    #[test]
+    fn infinity_is_a_word() {
+        assert_eq!(parse_float(b"-inf"), Some(f64::NEG_INFINITY));
+        assert_eq!(parse_float(b"1e400"), None);
+        assert_eq!(parse_float(b"nan"), None);
+        assert_eq!(parse_float(b" 1"), None);
+    }
+}

@@ -1,0 +1,385 @@
+//! The request parser. It finds commands in the read buffer without copying them.
+//!
+//! A request is an array of bulk strings (`*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`) or an inline command:
+//! one line of words. The parser remembers its position in an incomplete command, so that every
+//! byte is parsed once, however the network splits the stream. A length that a client announces
+//! reserves no memory.
+
+use std::{fmt, mem};
+
+use super::{
+    args::{Args, Span},
+    inline,
+    number::parse_i64,
+};
+
+/// Length limit of an inline command, and of a line that announces a length.
+const LINE_LIMIT: usize = 64 * 1024;
+const ARGUMENT_LIMIT: i64 = 1024 * 1024;
+/// Maximum number of arguments before authentication. AUTH and HELLO need no more.
+const UNAUTHENTICATED_ARGUMENT_LIMIT: i64 = 10;
+/// Maximum size of a command before authentication, in bytes.
+const UNAUTHENTICATED_LIMIT: usize = 16 * 1024;
+
+/// Size limits of requests.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Longest bulk string that may be announced. A longer one is a protocol error, which closes
+    /// the connection.
+    pub bulk: usize,
+    /// Longest argument. A longer one is skipped while it arrives, and its command refused.
+    pub argument: usize,
+    /// Maximum total size of a command's arguments. A larger command is skipped and refused.
+    pub command: usize,
+}
+
+/// Result of one call of [`Parser::advance`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The input ends inside a command.
+    Incomplete,
+    /// An empty line or an empty array, which Redis ignores.
+    Empty,
+    /// A complete command. [`Parser::args`] returns its words.
+    Command,
+    /// A complete command that was skipped, because its size exceeds a limit.
+    Oversize {
+        /// Size of the argument, or of all arguments together.
+        size: usize,
+        /// The limit that it exceeds.
+        limit: usize,
+    },
+}
+
+/// An outcome, with the number of bytes at the front of the input that were consumed.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Advance {
+    /// Number of bytes.
+    pub used: usize,
+    /// The command that they hold, if any.
+    pub outcome: Outcome,
+}
+
+/// A malformed request. The connection is closed after the error has been sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant is named after its error text")]
+pub enum ProtocolError {
+    InvalidMultibulkLength,
+    UnauthenticatedMultibulkLength,
+    InvalidBulkLength,
+    UnauthenticatedBulkLength,
+    ExpectedBulk(u8),
+    TooBigMultibulkCount,
+    TooBigBulkCount,
+    TooBigInline,
+    UnbalancedQuotes,
+}
+
+impl fmt::Display for ProtocolError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Protocol error: ")?;
+        f.write_str(match self {
+            ProtocolError::InvalidMultibulkLength => "invalid multibulk length",
+            ProtocolError::UnauthenticatedMultibulkLength => "unauthenticated multibulk length",
+            ProtocolError::InvalidBulkLength => "invalid bulk length",
+            ProtocolError::UnauthenticatedBulkLength => "unauthenticated bulk length",
+            ProtocolError::ExpectedBulk(got) => {
+                return write!(f, "expected '$', got '{}'", char::from(*got));
+            }
+            ProtocolError::TooBigMultibulkCount => "too big mbulk count string",
+            ProtocolError::TooBigBulkCount => "too big bulk count string",
+            ProtocolError::TooBigInline => "too big inline request",
+            ProtocolError::UnbalancedQuotes => "unbalanced quotes in request",
+        })
+    }
+}
+
+/// Parses a line at `at` that announces a length below 10,000 after the byte `kind`. Returns the
+/// length and the position after the line.
+#[inline]
+pub fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
+    let digit = |byte: u8| usize::from(byte - b'0');
+    let (length, end) = match *input.get(at..)?.strip_prefix(&[kind])? {
+        [a @ b'0'..=b'9', b'\r', _, ..] => (digit(a), 4),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => (digit(a) * 10 + digit(b), 5),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', _, ..] => {
+            (digit(a) * 100 + digit(b) * 10 + digit(c), 6)
+        }
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', d @ b'0'..=b'9', b'\r', _, ..] => {
+            (digit(a) * 1_000 + digit(b) * 100 + digit(c) * 10 + digit(d), 7)
+        }
+        _ => return None,
+    };
+    Some((length, at + end))
+}
+
+/// The parser of one connection.
+pub struct Parser {
+    limits: Limits,
+    /// Position of the next byte to parse, from the beginning of the command.
+    cursor: usize,
+    /// Bytes after the cursor that are known to contain no line end.
+    searched: usize,
+    /// Bulk strings of the current array that are still missing.
+    remaining: usize,
+    /// Length of the bulk string whose header has been parsed.
+    bulk: Option<usize>,
+    /// Sum of the lengths of the arguments parsed so far.
+    kept: usize,
+    /// The size that exceeded a limit, and the limit. Once this is set, the rest of the command is
+    /// discarded as it arrives.
+    oversize: Option<(usize, usize)>,
+    /// Bytes of the current bulk string that are still to be discarded.
+    dropping: usize,
+    spans: Vec<Span>,
+    /// The words of an inline command. They are copies, because quotes and escapes have been
+    /// resolved.
+    words: Vec<u8>,
+    inline: bool,
+}
+
+impl Parser {
+    /// Creates a parser that expects the beginning of a command.
+    pub fn new(limits: Limits) -> Parser {
+        Parser {
+            limits,
+            cursor: 0,
+            searched: 0,
+            remaining: 0,
+            bulk: None,
+            kept: 0,
+            oversize: None,
+            dropping: 0,
+            spans: Vec::new(),
+            words: Vec::new(),
+            inline: false,
+        }
+    }
+
+    /// Continues to parse. `input` must begin with the first byte not yet reported as consumed.
+    pub fn advance(&mut self, input: &[u8], authenticated: bool) -> Result<Advance, ProtocolError> {
+        // Inside an array `remaining` is above 0, and the input goes on with a bulk string.
+        if self.remaining == 0 {
+            match input.first() {
+                None => return Ok(self.pause()),
+                Some(b'*') if authenticated && self.whole_command(input).is_some() => {
+                    return Ok(self.finish(Outcome::Command));
+                }
+                Some(b'*') => {}
+                Some(_) => return self.inline_command(input, authenticated),
+            }
+            let Some(line) = self.line(input, ProtocolError::TooBigMultibulkCount)? else {
+                return Ok(self.pause());
+            };
+            let count = parse_i64(&line[1..])
+                .filter(|count| *count <= ARGUMENT_LIMIT)
+                .ok_or(ProtocolError::InvalidMultibulkLength)?;
+            if count > UNAUTHENTICATED_ARGUMENT_LIMIT && !authenticated {
+                return Err(ProtocolError::UnauthenticatedMultibulkLength);
+            }
+            if count <= 0 {
+                return Ok(self.finish(Outcome::Empty));
+            }
+            self.remaining = count as usize;
+            self.inline = false;
+            self.spans.clear();
+        }
+        self.bulk_strings(input, authenticated)
+    }
+
+    /// True if the input begins in the middle of a command, of which a part was parsed before.
+    pub fn is_inside(&self) -> bool {
+        self.remaining > 0
+    }
+
+    /// The words of the command that the last call of [`Parser::advance`] found in `input`.
+    pub fn args<'a>(&'a self, input: &'a [u8]) -> Args<'a> {
+        Args::new(if self.inline { &self.words } else { input }, &self.spans)
+    }
+
+    /// Frees the memory that earlier commands needed.
+    pub fn release(&mut self) {
+        // An incomplete command still needs the spans of its first arguments.
+        if self.remaining == 0 {
+            self.spans = Vec::new();
+            self.words = Vec::new();
+        }
+    }
+
+    /// Parses the usual command: one that has arrived as a whole, with short arguments. This takes
+    /// a third of the time of the general path, which gets everything that is declined here.
+    #[inline]
+    fn whole_command(&mut self, input: &[u8]) -> Option<()> {
+        let (count, mut at) = short_length(input, 0, b'*').filter(|(count, _)| *count > 0)?;
+        self.spans.clear();
+        for _ in 0..count {
+            let (length, start) = short_length(input, at, b'$')?;
+            self.spans.push(Span::new(start, length));
+            at = start + length + 2;
+        }
+        // A command that is within every limit has no argument beyond one.
+        let Limits { bulk, argument, command } = self.limits;
+        (at <= input.len().min(bulk).min(argument).min(command)).then(|| {
+            self.inline = false;
+            self.cursor = at;
+        })
+    }
+
+    fn bulk_strings(
+        &mut self,
+        input: &[u8],
+        authenticated: bool,
+    ) -> Result<Advance, ProtocolError> {
+        while self.remaining > 0 {
+            if self.dropping == 0 {
+                let Some(length) = self.bulk_header(input, authenticated)? else {
+                    return Ok(self.pause());
+                };
+                // The payload ends with CR LF. Like Redis, the parser skips these bytes without a
+                // check.
+                let end = self.cursor + length + 2;
+                if self.oversize.is_some() {
+                    self.dropping = length + 2;
+                } else if input.len() < end {
+                    return Ok(self.pause());
+                } else {
+                    self.spans.push(Span::new(self.cursor, length));
+                    self.kept += length;
+                    self.cursor = end;
+                }
+            }
+            // For an argument that is kept, `dropping` is 0 and this step does nothing.
+            let dropped = self.dropping.min(input.len() - self.cursor);
+            self.cursor += dropped;
+            self.dropping -= dropped;
+            if self.dropping > 0 {
+                return Ok(self.pause());
+            }
+            self.bulk = None;
+            self.remaining -= 1;
+        }
+        let outcome = match self.oversize {
+            Some((size, limit)) => Outcome::Oversize { size, limit },
+            None => Outcome::Command,
+        };
+        Ok(self.finish(outcome))
+    }
+
+    /// The length of the bulk string at the cursor, or `None` if its header is incomplete.
+    fn bulk_header(
+        &mut self,
+        input: &[u8],
+        authenticated: bool,
+    ) -> Result<Option<usize>, ProtocolError> {
+        if self.bulk.is_some() {
+            return Ok(self.bulk);
+        }
+        let Some(line) = self.line(input, ProtocolError::TooBigBulkCount)? else {
+            return Ok(None);
+        };
+        match line.first() {
+            Some(b'$') => {}
+            // For an empty line, Redis reports the CR as the unexpected byte.
+            other => return Err(ProtocolError::ExpectedBulk(*other.unwrap_or(&b'\r'))),
+        }
+        let length = parse_i64(&line[1..])
+            .and_then(|length| usize::try_from(length).ok())
+            .filter(|length| *length <= self.limits.bulk)
+            .ok_or(ProtocolError::InvalidBulkLength)?;
+        if !authenticated && self.kept + length > UNAUTHENTICATED_LIMIT {
+            return Err(ProtocolError::UnauthenticatedBulkLength);
+        }
+        // The first limit that a command exceeds is the one that its error names.
+        if self.oversize.is_none() {
+            let Limits { argument, command, .. } = self.limits;
+            if length > argument {
+                self.oversize = Some((length, argument));
+            } else if self.kept + length > command {
+                self.oversize = Some((self.kept + length, command));
+            }
+        }
+        self.bulk = Some(length);
+        Ok(self.bulk)
+    }
+
+    /// The line at the cursor without its end, or `None` if it is incomplete. Moves the cursor past
+    /// the line.
+    fn line<'a>(
+        &mut self,
+        input: &'a [u8],
+        too_long: ProtocolError,
+    ) -> Result<Option<&'a [u8]>, ProtocolError> {
+        let rest = &input[self.cursor..];
+        // Bytes searched before are skipped. Otherwise a line that arrives byte by byte would take
+        // time quadratic in its length.
+        match rest[self.searched..].iter().position(|byte| *byte == b'\r') {
+            // The LF must have arrived too, before the cursor can move past it.
+            Some(offset) if self.searched + offset + 1 < rest.len() => {
+                let length = self.searched + offset;
+                self.searched = 0;
+                self.cursor += length + 2;
+                Ok(Some(&rest[..length]))
+            }
+            Some(offset) => {
+                self.searched += offset;
+                Ok(None)
+            }
+            None if rest.len() > LINE_LIMIT => Err(too_long),
+            None => {
+                self.searched = rest.len();
+                Ok(None)
+            }
+        }
+    }
+
+    fn inline_command(
+        &mut self,
+        input: &[u8],
+        authenticated: bool,
+    ) -> Result<Advance, ProtocolError> {
+        let Some(offset) = input[self.searched..].iter().position(|byte| *byte == b'\n') else {
+            let limit = if authenticated { LINE_LIMIT } else { UNAUTHENTICATED_LIMIT };
+            if input.len() > limit {
+                return Err(ProtocolError::TooBigInline);
+            }
+            self.searched = input.len();
+            return Ok(self.pause());
+        };
+        let end = self.searched + offset;
+        // telnet ends a line with CR LF, other programs with LF alone.
+        let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
+        self.inline = true;
+        self.spans.clear();
+        self.words.clear();
+        if !inline::split(line, &mut self.words, &mut self.spans) {
+            return Err(ProtocolError::UnbalancedQuotes);
+        }
+        self.cursor = end + 1;
+        let empty = self.spans.is_empty();
+        Ok(self.finish(if empty { Outcome::Empty } else { Outcome::Command }))
+    }
+
+    /// Reports that more input is needed. The parts of a discarded command count as consumed.
+    fn pause(&mut self) -> Advance {
+        // A kept command must stay in the buffer, because its arguments borrow from it. A discarded
+        // command is consumed, which bounds its memory.
+        let used = if self.oversize.is_some() { mem::take(&mut self.cursor) } else { 0 };
+        Advance { used, outcome: Outcome::Incomplete }
+    }
+
+    /// Forgets the command that was begun. Its input is parsed again from the beginning.
+    pub fn restart(&mut self) {
+        *self = Parser::new(self.limits);
+    }
+
+    #[inline]
+    fn finish(&mut self, outcome: Outcome) -> Advance {
+        self.searched = 0;
+        self.kept = 0;
+        self.oversize = None;
+        Advance { used: mem::take(&mut self.cursor), outcome }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,356 @@
+//! The reply writer: encodes replies as RESP2 or RESP3.
+
+use itoa::Buffer;
+use serde::{Deserialize, Serialize};
+
+use super::number::precise;
+
+/// Protocol version, which the client chooses by HELLO.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Protocol {
+    /// Version 2, with which every connection begins.
+    #[default]
+    Resp2,
+    /// Version 3, which has maps, sets, doubles and pushes.
+    Resp3,
+}
+
+impl Protocol {
+    /// The version as HELLO names it.
+    pub fn number(self) -> u8 {
+        match self {
+            Protocol::Resp2 => 2,
+            Protocol::Resp3 => 3,
+        }
+    }
+}
+
+/// Initial capacity of a buffer in bytes: enough for the replies to a short pipeline of writes.
+const FIRST_ROOM: usize = 256;
+
+/// The reply buffer of a connection.
+pub struct Reply {
+    bytes: Vec<u8>,
+    /// The version in which replies are encoded.
+    pub protocol: Protocol,
+    /// Length of the buffer beyond which the current command may add nothing more.
+    most: usize,
+    /// True if the current command tried to exceed the length limit.
+    overflowed: bool,
+    /// True if the current command has written a push, which looks like any array in RESP2.
+    pushed: bool,
+}
+
+impl Reply {
+    /// Creates an empty buffer, without allocating.
+    pub fn new(protocol: Protocol) -> Reply {
+        Reply { bytes: Vec::new(), protocol, most: usize::MAX, overflowed: false, pushed: false }
+    }
+
+    /// Creates a buffer that appends RESP2 to `bytes`.
+    pub(crate) fn after(bytes: Vec<u8>) -> Reply {
+        Reply { bytes, ..Reply::default() }
+    }
+
+    /// Begins the reply to a command, limited to `limit` bytes, and returns its offset. The string
+    /// that crosses the limit is still written, so that any single value can be sent.
+    pub fn begin(&mut self, limit: usize) -> usize {
+        if self.bytes.capacity() == 0 {
+            self.bytes.reserve(FIRST_ROOM);
+        }
+        let start = self.bytes.len();
+        self.most = start.saturating_add(limit);
+        self.overflowed = false;
+        self.pushed = false;
+        start
+    }
+
+    /// True if the current command's reply exceeded its limit, and is therefore incomplete.
+    pub fn has_overflowed(&self) -> bool {
+        self.overflowed
+    }
+
+    /// True if the current command has answered with pushes, as SUBSCRIBE does.
+    pub fn has_pushed(&self) -> bool {
+        self.pushed
+    }
+
+    /// The encoded replies.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the encoded replies.
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+
+    /// Size of the buffer in bytes, which is the offset of the next reply.
+    #[expect(clippy::len_without_is_empty, reason = "the length serves as an offset")]
+    pub fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Removes everything from `length` on, so that an error can replace a reply written in part.
+    pub fn truncate(&mut self, length: usize) {
+        self.bytes.truncate(length);
+        self.overflowed = false;
+        self.pushed = false;
+    }
+
+    /// Empties the buffer after it was sent. Frees its memory if it has grown beyond `keep` bytes.
+    pub fn sent(&mut self, keep: usize) {
+        self.bytes.clear();
+        if self.bytes.capacity() > keep {
+            self.release();
+        }
+    }
+
+    /// Frees the memory of the buffer if it is empty.
+    pub fn release(&mut self) {
+        if self.bytes.is_empty() {
+            self.bytes = Vec::new();
+        }
+    }
+
+    /// The status `OK`.
+    pub fn ok(&mut self) {
+        self.bytes.extend_from_slice(b"+OK\r\n");
+    }
+
+    /// A status reply. `text` must not contain a line end.
+    pub fn simple(&mut self, text: &str) {
+        self.line(b'+', text.as_bytes());
+    }
+
+    /// An error reply. Line ends, which may come from quoted arguments, become spaces, as in Redis.
+    pub fn error(&mut self, text: &str) {
+        self.bytes.push(b'-');
+        self.bytes.extend(text.bytes().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { b }));
+        self.bytes.extend_from_slice(b"\r\n");
+    }
+
+    /// An integer reply.
+    pub fn integer(&mut self, value: i64) {
+        self.line(b':', Buffer::new().format(value).as_bytes());
+    }
+
+    /// A count as an integer reply.
+    pub fn count(&mut self, value: usize) {
+        self.integer(i64::try_from(value).unwrap_or(i64::MAX));
+    }
+
+    /// A string of any bytes.
+    pub fn bulk(&mut self, value: &[u8]) {
+        if self.has_room() {
+            self.header(b'$', value.len());
+            self.bytes.extend_from_slice(value);
+            self.bytes.extend_from_slice(b"\r\n");
+        }
+    }
+
+    /// A string.
+    pub fn text(&mut self, value: &str) {
+        self.bulk(value.as_bytes());
+    }
+
+    /// A string, or null if there is none.
+    pub fn bulk_or_null(&mut self, value: Option<&[u8]>) {
+        match value {
+            Some(value) => self.bulk(value),
+            None => self.null(),
+        }
+    }
+
+    /// The null reply, for a missing value.
+    pub fn null(&mut self) {
+        self.bytes.extend_from_slice(match self.protocol {
+            Protocol::Resp2 => b"$-1\r\n",
+            Protocol::Resp3 => b"_\r\n",
+        });
+    }
+
+    /// The null reply where an array is missing.
+    pub fn null_array(&mut self) {
+        self.bytes.extend_from_slice(match self.protocol {
+            Protocol::Resp2 => b"*-1\r\n",
+            Protocol::Resp3 => b"_\r\n",
+        });
+    }
+
+    /// Begins an array. Its elements have to follow.
+    pub fn array(&mut self, length: usize) {
+        self.header(b'*', length);
+    }
+
+    /// Begins a push message, whose elements must follow. In RESP2 it is encoded as an array.
+    pub fn push(&mut self, length: usize) {
+        self.pushed = true;
+        match self.protocol {
+            Protocol::Resp2 => self.header(b'*', length),
+            Protocol::Resp3 => self.header(b'>', length),
+        }
+    }
+
+    /// Begins a set. Its elements have to follow. RESP2 has no sets and gets an array.
+    pub fn set(&mut self, length: usize) {
+        match self.protocol {
+            Protocol::Resp2 => self.header(b'*', length),
+            Protocol::Resp3 => self.header(b'~', length),
+        }
+    }
+
+    /// Begins a map. Alternating keys and values must follow. RESP2 has no maps and gets an array.
+    pub fn map(&mut self, pairs: usize) {
+        match self.protocol {
+            Protocol::Resp2 => self.header(b'*', 2 * pairs),
+            Protocol::Resp3 => self.header(b'%', pairs),
+        }
+    }
+
+    /// A truth value. RESP2 gets 1 or 0.
+    pub fn boolean(&mut self, value: bool) {
+        match self.protocol {
+            Protocol::Resp2 => self.integer(value.into()),
+            Protocol::Resp3 => {
+                self.bytes.extend_from_slice(if value { b"#t\r\n" } else { b"#f\r\n" })
+            }
+        }
+    }
+
+    /// A floating-point number with the fewest digits that identify it.
+    pub fn double(&mut self, value: f64) {
+        // Rust writes infinity as `inf`, which RESP3 also asks for.
+        self.number(&value.to_string());
+    }
+
+    /// A floating-point number with all its digits, as Redis writes scores.
+    pub fn precise_double(&mut self, value: f64) {
+        self.number(&precise(value));
+    }
+
+    /// A floating-point number as text.
+    pub fn number(&mut self, text: &str) {
+        match self.protocol {
+            Protocol::Resp2 => self.text(text),
+            Protocol::Resp3 => self.line(b',', text.as_bytes()),
+        }
+    }
+
+    /// Text for display. RESP3 marks it as such, so that clients print it without quotes.
+    pub fn verbatim(&mut self, text: &str) {
+        match self.protocol {
+            Protocol::Resp2 => self.text(text),
+            Protocol::Resp3 => {
+                // The length includes the four bytes of the format.
+                self.header(b'=', text.len() + 4);
+                [b"txt:", text.as_bytes(), b"\r\n"].into_iter().for_each(|part| self.raw(part));
+            }
+        }
+    }
+
+    /// Inserts the output of `write` at offset `start`. Used for arrays whose length is known only
+    /// at the end.
+    pub fn put_before(&mut self, start: usize, write: impl FnOnce(&mut Reply)) {
+        let mut head = Reply::new(self.protocol);
+        write(&mut head);
+        self.bytes.splice(start..start, head.bytes);
+    }
+
+    /// Appends a reply that was rendered earlier for the same protocol version.
+    pub fn raw(&mut self, rendered: &[u8]) {
+        self.bytes.extend_from_slice(rendered);
+    }
+
+    fn header(&mut self, kind: u8, length: usize) {
+        self.line(kind, Buffer::new().format(length).as_bytes());
+    }
+
+    fn line(&mut self, kind: u8, text: &[u8]) {
+        if self.has_room() {
+            self.bytes.push(kind);
+            self.bytes.extend_from_slice(text);
+            self.bytes.extend_from_slice(b"\r\n");
+        }
+    }
+
+    /// Returns false, and records the overflow, if the reply is over its limit.
+    fn has_room(&mut self) -> bool {
+        // The flag is sticky, so that nothing more is written after the first omission.
+        self.overflowed |= self.bytes.len() > self.most;
+        !self.overflowed
+    }
+}
+
+impl Default for Reply {
+    fn default() -> Reply {
+        Reply::new(Protocol::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Protocol, Reply};
+
+    fn written(protocol: Protocol, write: impl FnOnce(&mut Reply)) -> String {
+        let mut reply = Reply::new(protocol);
+        write(&mut reply);
+        String::from_utf8(reply.bytes).unwrap()
+    }
+
+    #[test]
+    fn each_protocol_has_its_own_types() {
+        type Case = (fn(&mut Reply), &'static str, &'static str);
+        let cases: [Case; 13] = [
+            (|r| r.ok(), "+OK\r\n", "+OK\r\n"),
+            (|r| r.simple("PONG"), "+PONG\r\n", "+PONG\r\n"),
+            (|r| r.integer(-42), ":-42\r\n", ":-42\r\n"),
+            (|r| r.bulk(b"a\r\nb"), "$4\r\na\r\nb\r\n", "$4\r\na\r\nb\r\n"),
+            (|r| r.bulk(b""), "$0\r\n\r\n", "$0\r\n\r\n"),
+            (|r| r.null(), "$-1\r\n", "_\r\n"),
+            (|r| r.array(3), "*3\r\n", "*3\r\n"),
+            (|r| r.push(3), "*3\r\n", ">3\r\n"),
+            (|r| r.set(3), "*3\r\n", "~3\r\n"),
+            (|r| r.map(3), "*6\r\n", "%3\r\n"),
+            (|r| r.boolean(true), ":1\r\n", "#t\r\n"),
+            (|r| r.double(0.25), "$4\r\n0.25\r\n", ",0.25\r\n"),
+            (|r| r.verbatim("hi"), "$2\r\nhi\r\n", "=6\r\ntxt:hi\r\n"),
+        ];
+        for (write, resp2, resp3) in cases {
+            assert_eq!(written(Protocol::Resp2, write), resp2);
+            assert_eq!(written(Protocol::Resp3, write), resp3);
+        }
+    }
+
+    #[test]
+    fn a_reply_over_its_limit_stops_growing() {
+        let mut reply = Reply::default();
+        reply.text("of an earlier command");
+        let start = reply.begin(20);
+        (0..2).for_each(|_| reply.bulk(&[b'v'; 100]));
+        assert!(reply.has_overflowed() && reply.len() == start + "$100\r\n\r\n".len() + 100);
+        reply.truncate(start);
+        assert!(!reply.has_overflowed());
+        reply.begin(20);
+        reply.bulk(&[b'v'; 100]);
+        assert!(!reply.has_overflowed());
+    }
+
+    #[test]
+    fn numbers_and_headers_count_for_the_limit() {
+        let writers: [fn(&mut Reply); 3] =
+            [|it| it.integer(1), |it| it.simple("a"), |it| it.set(0)];
+        for write in writers {
+            let mut reply = Reply::default();
+            reply.begin(20);
+            (0..100).for_each(|_| write(&mut reply));
+            assert!(reply.has_overflowed() && reply.len() < 30);
+        }
+    }
+
+    #[test]
+    fn an_error_stays_on_one_line() {
+        let text = written(Protocol::Resp2, |reply| reply.error("ERR bad 'a\r\nb'"));
+        assert_eq!(text, "-ERR bad 'a  b'\r\n");
+    }
+}

@@ -1,0 +1,142 @@
+//! Small collections, which Redis keeps and dumps as one string.
+
+use super::strings::{Bytes, take};
+
+/// Byte after the last element of a ziplist or listpack.
+const END: u8 = 0xff;
+
+/// The form of a small collection.
+#[derive(Clone, Copy)]
+pub(super) enum Packing {
+    /// The form that Redis uses since version 7.0.
+    Listpack,
+    /// The form of earlier versions.
+    Ziplist,
+    /// Integers of one width.
+    Intset,
+}
+
+/// The elements of a small collection that are still to be read.
+pub(super) struct Packed<'a> {
+    packing: Packing,
+    rest: &'a [u8],
+    /// Bytes of each integer of an intset.
+    width: usize,
+}
+
+impl<'a> Packed<'a> {
+    pub(super) fn new(packing: Packing, mut rest: &'a [u8]) -> Option<Packed<'a>> {
+        let mut width = 0;
+        match packing {
+            // Skip the header: the size in bytes, and the number of elements.
+            Packing::Listpack => rest = rest.get(6..)?.strip_suffix(&[END])?,
+            // This header also has the offset of the last element.
+            Packing::Ziplist => rest = rest.get(10..)?.strip_suffix(&[END])?,
+            Packing::Intset => {
+                width = u32::from_le_bytes(*take(&mut rest)?) as usize;
+                let count = u32::from_le_bytes(*take(&mut rest)?) as usize;
+                if !matches!(width, 2 | 4 | 8) || rest.len() != width.checked_mul(count)? {
+                    return None;
+                }
+            }
+        }
+        Some(Packed { packing, rest, width })
+    }
+
+    pub(super) fn is_at_end(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// Reads the next element. `None` if it is damaged or missing.
+    pub(super) fn element(&mut self) -> Option<Bytes> {
+        match self.packing {
+            Packing::Listpack => listpack_element(&mut self.rest),
+            Packing::Ziplist => ziplist_element(&mut self.rest),
+            Packing::Intset => integer(&mut self.rest, self.width).map(text),
+        }
+    }
+}
+
+fn listpack_element(rest: &mut &[u8]) -> Option<Bytes> {
+    let before = rest.len();
+    let first = *rest.split_off_first()?;
+    let element = match first {
+        0..0x80 => text(first.into()),
+        0x80..0xc0 => bytes(rest, (first & 0x3f).into())?,
+        0xc0..0xe0 => {
+            // The number has 13 bits, and the highest is its sign.
+            let number = with_next(first & 0x1f, rest)? as i64;
+            text(if number < 0x1000 { number } else { number - 0x2000 })
+        }
+        0xe0..0xf0 => {
+            let length = with_next(first & 0x0f, rest)?;
+            bytes(rest, length)?
+        }
+        0xf0 => {
+            let length = u32::from_le_bytes(*take(rest)?);
+            bytes(rest, length as usize)?
+        }
+        0xf1 => text(integer(rest, 2)?),
+        0xf2 => text(integer(rest, 3)?),
+        0xf3 => text(integer(rest, 4)?),
+        0xf4 => text(integer(rest, 8)?),
+        _ => return None,
+    };
+    // Skip the element's trailing size, which serves readers that iterate backwards.
+    let size = before - rest.len();
+    let digits = [127, 16_382, 2_097_150, 268_435_454];
+    let width = 1 + digits.iter().filter(|most| size > **most).count();
+    rest.split_off(..width)?;
+    Some(element)
+}
+
+fn ziplist_element(rest: &mut &[u8]) -> Option<Bytes> {
+    // Skip the previous element's size, which serves readers that iterate backwards.
+    match *rest.split_off_first()? {
+        END => return None,
+        0xfe => drop(take::<4>(rest)?),
+        _ => {}
+    }
+    let first = *rest.split_off_first()?;
+    Some(match first {
+        0..0x40 => bytes(rest, first.into())?,
+        0x40..0x80 => {
+            let length = with_next(first & 0x3f, rest)?;
+            bytes(rest, length)?
+        }
+        0x80 => {
+            let length = u32::from_be_bytes(*take(rest)?);
+            bytes(rest, length as usize)?
+        }
+        0xc0 => text(integer(rest, 2)?),
+        0xd0 => text(integer(rest, 4)?),
+        0xe0 => text(integer(rest, 8)?),
+        0xf0 => text(integer(rest, 3)?),
+        0xfe => text(integer(rest, 1)?),
+        // The low bits of the first byte hold a number from 0 to 12, plus one.
+        0xf1..=0xfd => text(i64::from(first & 0x0f) - 1),
+        _ => return None,
+    })
+}
+
+fn text(number: i64) -> Bytes {
+    number.to_string().into_bytes()
+}
+
+fn bytes(rest: &mut &[u8], length: usize) -> Option<Bytes> {
+    rest.split_off(..length).map(<[u8]>::to_vec)
+}
+
+/// A number whose high bits are `high`, and whose low ones are the next byte.
+fn with_next(high: u8, rest: &mut &[u8]) -> Option<usize> {
+    Some(usize::from(high) << 8 | usize::from(*rest.split_off_first()?))
+}
+
+/// Reads a signed number of 1 to 8 bytes, the lowest first.
+fn integer(rest: &mut &[u8], width: usize) -> Option<i64> {
+    let bytes = rest.split_off(..width)?;
+    let is_negative = bytes.last()? & 0x80 != 0;
+    let mut all = [if is_negative { 0xff } else { 0 }; 8];
+    all[..width].copy_from_slice(bytes);
+    Some(i64::from_le_bytes(all))
+}

@@ -1,0 +1,20 @@
+//! The row of a command: every fact about it, and the function that executes it.
+//!
+//! Dispatch, rights, routing, COMMAND and HELP are derived from the rows. No other code knows a
+//! command by its name.
+
+mod category;
+mod keys;
+mod row;
+mod run;
+
+pub use category::{Category, Group};
+pub use keys::{ALL, Access, BOTH, Channels, Keys, NONE, ONE, PAIRS, Scope};
+pub(crate) use keys::{BUT_LAST, Store};
+pub use row::{
+    ADMIN, AT_ONCE, FAST, FLUSHES, LISTENING, LONG, MAY_REPLICATE, NO_AUTH, READ, Spec,
+    WHILE_JOINING, WRITE,
+};
+pub(crate) use row::{LEADER, row};
+pub use run::{Done, Executed, Pop, Route, Run, ScriptKind, Transfer, Wait};
+pub(crate) use run::{Nothing, Waits};

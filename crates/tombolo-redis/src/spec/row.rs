@@ -1,0 +1,351 @@
+//! The row of a command, its builders, and the answers that follow from it.
+
+use std::ops::Range;
+
+use super::{
+    category::{Category, Group},
+    keys::{Access, Channels, Keys, NONE, ONE, Scope, Store},
+    run::{Route, Run, Wait},
+};
+use crate::protocol::{Args, Failure, parse_i64};
+
+/// Flag: the command reads the selected table.
+pub const READ: u16 = 1;
+/// Flag: the command may write to the selected table.
+pub const WRITE: u16 = 1 << 1;
+/// Flag: the command takes constant, short time, however large the table is.
+pub const FAST: u16 = 1 << 2;
+/// Flag: the command is available before authentication.
+pub const NO_AUTH: u16 = 1 << 3;
+/// Flag: the command administers the server rather than accessing data.
+pub const ADMIN: u16 = 1 << 4;
+/// Flag: the command may take so long that it must run without the table's lock.
+pub const LONG: u16 = 1 << 5;
+/// Flag: the command must take effect only once in an island, so its route is [`Route::Leader`].
+pub(crate) const LEADER: u16 = 1 << 6;
+/// Flag: the command is available to a RESP2 client that has subscribed to channels.
+pub const LISTENING: u16 = 1 << 7;
+/// Flag: the command is executed immediately even after MULTI, and is not queued.
+pub const AT_ONCE: u16 = 1 << 8;
+/// Flag: Redis treats the command as a write in pauses and read-only scripts, although it is none.
+pub const MAY_REPLICATE: u16 = 1 << 9;
+/// Flag: the command is served before the node knows the users of its cluster. Clients connect with
+/// these commands, and operators see why the node waits.
+pub const WHILE_JOINING: u16 = 1 << 10;
+/// Flag: the command deletes every key of the selected table.
+pub const FLUSHES: u16 = 1 << 11;
+
+/// Description and implementation of a command or subcommand.
+#[derive(Clone, Copy)]
+pub struct Spec {
+    /// Name in lower case. For subcommands with the command in front, as in `client|list`.
+    pub name: &'static str,
+    /// Number of words, including the name. A negative number gives the minimum, as in Redis.
+    pub arity: i64,
+    /// The keys at fixed positions.
+    pub keys: Keys,
+    /// Group in Redis's manual.
+    pub group: Group,
+    /// Arguments in the notation of Redis's manual.
+    pub usage: &'static str,
+    /// One sentence for COMMAND DOCS and HELP.
+    pub summary: &'static str,
+    /// The function that executes the command.
+    pub run: Run,
+    /// Position in the command table.
+    pub number: u16,
+    /// Number of subcommands, which follow this row in the table.
+    pub(crate) subcommands: u16,
+    /// Categories besides those that follow from the flags. By default, that of the group.
+    pub(crate) categories: Option<&'static [Category]>,
+    flags: u16,
+    /// Position of the word that says how many keys follow it.
+    count_at: Option<usize>,
+    store: Option<Store>,
+    channels: Option<Channels>,
+    needs: Needs,
+    needs_on_all: fn(Args<'_>) -> Option<Access>,
+    scope: Option<fn(Args<'_>) -> Scope>,
+    route: Option<fn(Args<'_>) -> Route>,
+}
+
+/// The rights that a command needs on its first key, and on its other keys.
+#[derive(Clone, Copy)]
+enum Needs {
+    Always([Access; 2]),
+    ByArguments(fn(Args<'_>) -> Access),
+}
+
+/// Makes a row. Its group is that of the list in which it stands.
+pub(crate) const fn row(
+    name: &'static str,
+    arity: i64,
+    flags: u16,
+    keys: Keys,
+    usage: &'static str,
+    summary: &'static str,
+    run: Run,
+) -> Spec {
+    let access = Access { reads: flags & READ != 0, writes: flags & WRITE != 0 };
+    Spec {
+        name,
+        arity,
+        keys,
+        group: Group::Server,
+        usage,
+        summary,
+        run,
+        number: 0,
+        subcommands: 0,
+        categories: None,
+        flags,
+        count_at: None,
+        store: None,
+        channels: None,
+        needs: Needs::Always([access; 2]),
+        needs_on_all: |_| None,
+        scope: None,
+        route: None,
+    }
+}
+
+/// Builders of rows.
+impl Spec {
+    /// Makes the row of a command that the server executes itself.
+    pub const fn server(
+        name: &'static str,
+        arity: i64,
+        flags: u16,
+        group: Group,
+        usage: &'static str,
+        summary: &'static str,
+    ) -> Spec {
+        Spec { group, ..row(name, arity, flags, NONE, usage, summary, Run::Server(0)) }
+    }
+
+    /// Makes the row of a command that only has subcommands. Their rows must follow it.
+    pub const fn container(name: &'static str, group: Group, summary: &'static str) -> Spec {
+        Spec { group, ..row(name, -2, 0, NONE, "", summary, Run::Help) }
+    }
+
+    /// Makes the row of a subcommand HELP.
+    pub const fn help(name: &'static str, group: Group) -> Spec {
+        Spec { group, ..row(name, 2, 0, NONE, "", "This text.", Run::Help) }
+    }
+
+    /// Adds flags.
+    pub const fn flagged(self, flags: u16) -> Spec {
+        Spec { flags: self.flags | flags, ..self }
+    }
+
+    /// Sets the positions of the keys.
+    pub const fn keys(self, keys: Keys) -> Spec {
+        Spec { keys, ..self }
+    }
+
+    /// Says that the word at `position` is a number of keys, which follow it.
+    pub(crate) const fn counted_at(self, position: usize) -> Spec {
+        Spec { count_at: Some(position), ..self }
+    }
+
+    /// Says that the command writes only with an option that names a destination.
+    pub(crate) const fn stores(self, store: Store) -> Spec {
+        Spec { store: Some(store), ..self.needs(Access::READ, Access::WRITE) }
+    }
+
+    /// Says which arguments are channels.
+    pub const fn channels(self, channels: Channels) -> Spec {
+        Spec { channels: Some(channels), ..self }
+    }
+
+    /// Sets the rights on the first key and on the others. By default they follow from the flags.
+    pub const fn needs(self, first: Access, others: Access) -> Spec {
+        Spec { needs: Needs::Always([first, others]), ..self }
+    }
+
+    /// Says that the command only shows the existence, type or size of its keys.
+    pub(crate) const fn shows_no_content(self) -> Spec {
+        self.needs(Access::NEITHER, Access::NEITHER)
+    }
+
+    /// Says that the command shows the content of the keys that it writes.
+    pub(crate) const fn shows_content(self) -> Spec {
+        self.needs(Access::BOTH, Access::BOTH)
+    }
+
+    /// Sets rights on the keys that depend on the arguments.
+    pub(crate) const fn needs_by(self, needs: fn(Args<'_>) -> Access) -> Spec {
+        Spec { needs: Needs::ByArguments(needs), ..self }
+    }
+
+    /// Sets the rights on all keys, for a command that may access keys that it does not name.
+    pub const fn needs_on_all(self, needs_on_all: fn(Args<'_>) -> Option<Access>) -> Spec {
+        Spec { needs_on_all, ..self }
+    }
+
+    /// Sets the tables that the command accesses. By default they follow from the flags.
+    pub const fn scope(self, scope: fn(Args<'_>) -> Scope) -> Spec {
+        Spec { scope: Some(scope), ..self }
+    }
+
+    /// Sets a route that depends on the arguments. By default it follows from the flags.
+    pub(crate) const fn routed_by(self, route: fn(Args<'_>) -> Route) -> Spec {
+        Spec { route: Some(route), ..self }
+    }
+
+    /// Lists the command in these categories instead of its group's category.
+    pub const fn listed_in(self, categories: &'static [Category]) -> Spec {
+        Spec { categories: Some(categories), ..self }
+    }
+}
+
+impl Spec {
+    /// Returns the name without the parent command: `list` for `client|list`.
+    pub fn own_name(&self) -> &'static str {
+        self.name.rsplit_once('|').map_or(self.name, |(_, own)| own)
+    }
+
+    /// True if the command takes this number of words, including its name.
+    #[inline]
+    pub fn takes(&self, words: usize) -> bool {
+        let words = words as i64;
+        if self.arity < 0 { words >= -self.arity } else { words == self.arity }
+    }
+
+    /// True if any of `flags` is set.
+    #[inline]
+    pub fn has(&self, flags: u16) -> bool {
+        self.flags & flags != 0
+    }
+
+    /// True if the command mostly takes less time than reading the clock twice.
+    #[inline]
+    pub fn is_short(&self) -> bool {
+        self.has(FAST) || self.group == Group::String && self.keys == ONE
+    }
+
+    /// True if a pause of writes holds the command, and read-only scripts must not call it.
+    #[inline]
+    pub fn counts_as_write(&self) -> bool {
+        self.has(WRITE | MAY_REPLICATE)
+    }
+
+    /// True if scripts may call the command.
+    pub fn is_for_scripts(&self) -> bool {
+        matches!(self.run, Run::Data(_) | Run::Ping | Run::Select | Run::Publish { .. })
+    }
+
+    /// Returns the place where the command has to run. The number of words must be right.
+    #[inline]
+    pub fn route(&self, args: Args<'_>) -> Route {
+        match (self.route, self.store) {
+            (Some(route), _) => route(args),
+            (_, Some(store)) if store.positions(args).next().is_none() => Route::Read,
+            _ if self.has(LEADER) => Route::Leader,
+            _ if self.has(WRITE) => Route::Write,
+            _ => Route::Read,
+        }
+    }
+
+    /// Returns the wait of a blocking command, and `None` for any other command.
+    ///
+    /// # Errors
+    ///
+    /// If the timeout or the number of keys is not valid.
+    pub fn wait(&self, args: Args<'_>) -> Result<Option<Wait>, Failure> {
+        let Run::Pop(pop) = &self.run else { return Ok(None) };
+        pop.wait(args).map(Some)
+    }
+
+    /// True if the command has keys among its words.
+    pub fn has_keys(&self) -> bool {
+        self.fixed_keys() != NONE || self.count_at.is_some()
+    }
+
+    /// True if the positions of some keys depend on the arguments.
+    pub fn has_movable_keys(&self) -> bool {
+        self.count_at.is_some() || self.store.is_some()
+    }
+
+    fn fixed_keys(&self) -> Keys {
+        // COMMAND lists shard channels as keys, but they are none.
+        if self.group == Group::Pubsub { NONE } else { self.keys }
+    }
+
+    /// Returns the positions of all keys among the words of a command.
+    pub fn key_positions<'a>(&self, args: Args<'a>) -> impl Iterator<Item = usize> + use<'a> {
+        // The count may exceed the number of arguments.
+        let counted = self.count_at.and_then(|at| {
+            let count = usize::try_from(parse_i64(args.get(at)?)?).ok()?;
+            Some(at + 1..args.len().min((at + 1).saturating_add(count)))
+        });
+        let stored = self.store.into_iter().flat_map(move |store| store.positions(args));
+        self.fixed_keys().positions(args.len()).chain(counted.unwrap_or_default()).chain(stored)
+    }
+
+    /// Returns all keys among the words of a command.
+    pub fn keys_of<'a>(&self, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.key_positions(args).map(move |at| args.at(at))
+    }
+
+    /// Returns the positions of the channels in a command of `words` words, and true if they are
+    /// patterns.
+    pub(crate) fn channel_positions(&self, words: usize) -> (Range<usize>, bool) {
+        match self.channels {
+            None => (0..0, false),
+            Some(Channels::First) => (1..words.min(2), false),
+            Some(Channels::All) => (1..words, false),
+            Some(Channels::Patterns) => (1..words, true),
+        }
+    }
+
+    /// Returns the rights that the command needs on its first key, and on its other keys.
+    pub fn access(&self, args: Args<'_>) -> [Access; 2] {
+        match self.needs {
+            Needs::Always(access) => access,
+            Needs::ByArguments(needs) => [needs(args); 2],
+        }
+    }
+
+    /// Returns the rights that the command needs on keys that it does not name, if it accesses any.
+    pub(crate) fn access_to_all(&self, args: Args<'_>) -> Option<Access> {
+        (self.needs_on_all)(args)
+    }
+
+    /// Returns the tables that the command accesses.
+    pub(crate) fn tables(&self, args: Args<'_>) -> Scope {
+        match self.scope {
+            Some(scope) => scope(args),
+            None if self.has(READ | WRITE) => Scope::Selected,
+            None => Scope::None,
+        }
+    }
+
+    /// True if the command belongs to a category.
+    pub fn is_in(&self, category: Category) -> bool {
+        // For scripts and transactions, READ and WRITE only say what they might do. The commands
+        // inside them are checked one by one.
+        let is_frame = matches!(self.group, Group::Scripting | Group::Transactions);
+        let is_listed = match self.categories {
+            Some(given) => given.contains(&category),
+            None => self.group.category() == Some(category),
+        };
+        match category {
+            Category::Fast => self.has(FAST),
+            Category::Slow => !self.has(FAST),
+            // A command that only has subcommands does nothing by itself.
+            _ if self.subcommands > 0 && !self.takes(1) => false,
+            Category::Read if self.has(READ) && !is_frame => true,
+            Category::Write if self.has(WRITE) && !is_frame => true,
+            Category::Admin | Category::Dangerous if self.has(ADMIN) => true,
+            Category::Operate => self.has(ADMIN) && is_listed,
+            Category::Blocking => matches!(self.run, Run::Pop(_)),
+            _ => is_listed,
+        }
+    }
+
+    /// The categories that the command belongs to.
+    pub fn categories(&self) -> impl Iterator<Item = Category> {
+        Category::ALL.iter().map(|(category, _)| *category).filter(|it| self.is_in(*it))
+    }
+}

@@ -1,0 +1,172 @@
+use std::sync::LazyLock;
+
+use super::CommandTable;
+use crate::{
+    protocol::with_args,
+    spec::{
+        ADMIN, Access, Category, Channels, Group, NO_AUTH, READ, Route, Run, Scope, Spec, Transfer,
+    },
+};
+
+/// A table with one row of each kind that a server has.
+pub(crate) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
+    let row = |name, arity, flags, group| Spec::server(name, arity, flags, group, "", "A test.");
+    CommandTable::new([
+        row("auth", -2, NO_AUTH, Group::Connection),
+        row("subscribe", -2, 0, Group::Pubsub).channels(Channels::All),
+        row("psubscribe", -2, 0, Group::Pubsub).channels(Channels::Patterns),
+        Spec::container("config", Group::Server, "Settings."),
+        row("config|get", -3, ADMIN, Group::Server),
+        row("config|set", -4, ADMIN, Group::Server),
+        Spec::container("tombolo", Group::Server, "More.").listed_in(&[Category::Operate]),
+        row("tombolo|first", 2, READ, Group::Server).needs_on_all(|_| Some(Access::READ)),
+        row("tombolo|drop", 3, ADMIN, Group::Server).scope(|_| Scope::Named(2)),
+    ])
+});
+
+pub(crate) fn named(name: &[u8]) -> Option<&'static Spec> {
+    TABLE.named(name)
+}
+
+fn ask<R>(line: &str, ask: impl FnOnce(&Spec, crate::protocol::Args<'_>) -> R) -> R {
+    with_args(line, |args| ask(TABLE.resolve(args).unwrap().unwrap(), args))
+}
+
+#[test]
+fn every_command_is_found_in_any_case() {
+    for spec in TABLE.all() {
+        assert_eq!(spec.name, spec.name.to_ascii_lowercase());
+        assert!(spec.arity != 0 && !spec.summary.is_empty());
+        assert_eq!(TABLE.by_number(spec.number).unwrap().name, spec.name);
+        assert_eq!(named(spec.name.as_bytes()).unwrap().name, spec.name);
+        let line = spec.name.replace('|', " ").to_ascii_uppercase();
+        assert_eq!(ask(&line, |found, _| found.name), spec.name);
+    }
+    assert!(matches!(named(b"config|set").unwrap().run, Run::Server(5)));
+}
+
+#[test]
+fn unknown_names_are_not_found() {
+    for name in ["", "ge", "gett", "xadd", "a name that is far too long to be a command"] {
+        assert!(TABLE.find(name.as_bytes()).is_none(), "{name}");
+    }
+    assert!(TABLE.by_number(u16::MAX).is_none());
+}
+
+#[test]
+fn the_number_of_words_is_checked() {
+    let get = named(b"GET").unwrap();
+    assert!(!get.takes(1) && get.takes(2) && !get.takes(3));
+    let del = named(b"DEL").unwrap();
+    assert!(!del.takes(1) && del.takes(2) && del.takes(3));
+}
+
+#[test]
+fn a_row_says_where_its_number_of_keys_stands() {
+    for spec in TABLE.all() {
+        let Some(place) = spec.usage.split(' ').position(|word| word == "numkeys") else {
+            continue;
+        };
+        let line = format!("{} {}1 key", spec.name, "x ".repeat(place));
+        let last = ask(&line, |spec, args| spec.key_positions(args).last());
+        assert_eq!(last, Some(place + 2), "{line}");
+    }
+}
+
+#[test]
+fn every_key_is_found() {
+    let cases: &[(&str, &[usize])] = &[
+        ("get k", &[1]),
+        ("mset a 1 b 2", &[1, 3]),
+        ("del a b c", &[1, 2, 3]),
+        ("ping x", &[]),
+        ("eval s 2 a b c", &[3, 4]),
+        ("eval s 9 a b", &[3, 4]),
+        ("eval s x a b", &[]),
+        ("eval s -1 a b", &[]),
+        ("publish a b", &[]),
+        ("spublish a b", &[]),
+        ("zunionstore d 2 a b weights 1 2", &[1, 3, 4]),
+        ("blpop a b 0", &[1, 2]),
+        ("bitop and d a b", &[2, 3, 4]),
+        ("georadius k 1 2 3 km store d", &[1, 7]),
+        ("sort k alpha store d", &[1, 4]),
+        ("object encoding k", &[2]),
+    ];
+    for (line, expected) in cases {
+        let found: Vec<usize> = ask(line, |spec, args| spec.key_positions(args).collect());
+        assert_eq!(found, *expected, "{line}");
+    }
+}
+
+#[test]
+fn each_key_needs_the_rights_of_its_command() {
+    let of = |line| ask(line, Spec::access);
+    assert_eq!(of("get"), [Access::READ; 2]);
+    assert_eq!(of("del"), [Access::WRITE; 2]);
+    assert_eq!(of("getdel"), [Access::BOTH; 2]);
+    assert_eq!(of("set k v ex 5"), [Access::WRITE; 2]);
+    assert_eq!(of("set k v ex 5 GET"), [Access::BOTH; 2]);
+    assert_eq!(of("copy"), [Access::READ, Access::WRITE]);
+    assert!(Access::BOTH.includes(Access::WRITE) && Access::READ.includes(Access::NEITHER));
+    assert!(!Access::READ.includes(Access::BOTH));
+}
+
+#[test]
+fn the_route_follows_from_the_arguments() {
+    let transfer =
+        |to, replaces, moves| Route::Transfer(Transfer { to, database: 3, replaces, moves });
+    let cases = [
+        ("get k", Route::Read),
+        ("set k v", Route::Write),
+        ("set k v ex 5", Route::Write),
+        ("set k v nx", Route::Leader),
+        ("incr k", Route::Leader),
+        ("sort k", Route::Read),
+        ("sort k store d", Route::Write),
+        ("zadd k 1 a", Route::Write),
+        ("zadd k gt 1 a", Route::Leader),
+        ("restore k 0 x", Route::Leader),
+        ("restore k 0 x replace", Route::Write),
+        ("blpop k 0", Route::Leader),
+        ("eval 'return 1' 0", Route::Leader),
+        ("eval \"#!lua flags=no-writes\\nreturn 1\" 0", Route::Read),
+        ("copy a b", Route::Leader),
+        ("copy a b replace db 3", transfer(2, true, false)),
+        ("move a 3", transfer(1, false, true)),
+    ];
+    for (line, expected) in cases {
+        assert_eq!(ask(line, Spec::route), expected, "{line}");
+    }
+}
+
+#[test]
+fn a_blocking_command_names_the_keys_that_it_waits_for() {
+    let wait = |line| ask(line, Spec::wait).unwrap().map(|it| (it.keys, it.timeout));
+    let second = Some(std::time::Duration::from_secs(1));
+    assert_eq!(wait("lpop a"), None);
+    assert_eq!(wait("blpop a b 0"), Some((1..3, None)));
+    assert_eq!(wait("blmove a b left left 1"), Some((1..2, second)));
+    assert_eq!(wait("bzmpop 1 2 a b min"), Some((3..5, second)));
+    assert!(ask("blpop a -1", Spec::wait).is_err());
+}
+
+#[test]
+fn categories_follow_from_the_row_of_a_command() {
+    let cases = [
+        ("get", "read string fast"),
+        ("set", "write string slow"),
+        ("flushdb", "keyspace write slow dangerous"),
+        ("blpop", "write list slow blocking"),
+        ("config", "slow"),
+        ("config|get", "admin slow dangerous"),
+        ("eval", "slow scripting"),
+        ("tombolo|first", "read slow"),
+        ("tombolo|drop", "admin slow dangerous operate"),
+    ];
+    for (name, expected) in cases {
+        let found: Vec<_> =
+            named(name.as_bytes()).unwrap().categories().map(Category::name).collect();
+        assert_eq!(found.join(" "), expected, "{name}");
+    }
+}

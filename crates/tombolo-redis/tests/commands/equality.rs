@@ -1,0 +1,106 @@
+//! A command gives the same result alone, in a pipeline, in EXEC and in a script.
+
+use std::collections::BTreeSet;
+
+use tombolo_redis::{Header, protocol::Protocol, spec::Run};
+
+use crate::support::{Database, TABLE, command, quote, spec_of};
+
+/// Calls the commands in its arguments, each of which begins with its number of words.
+const SCRIPT: &str = "local replies, at = {}, 1
+    while at <= #ARGV do
+        replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at]))
+        at = at + ARGV[at] + 1
+    end
+    return replies";
+
+fn paragraphs() -> impl Iterator<Item = Vec<&'static str>> {
+    include_str!("corpus.txt").split("\n\n").skip(1).map(|text| text.lines().collect())
+}
+
+fn plain(line: &str) -> &str {
+    line.trim_start_matches('!')
+}
+
+fn alone(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
+    let header = Header { protocol, ..Header::default() };
+    lines.iter().map(|line| database.execute(&header, line)).collect()
+}
+
+fn pipelined(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
+    database.call(&Header { protocol, ..Header::default() }, lines).unwrap().0
+}
+
+fn in_exec(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
+    database.call(&Header { protocol, is_exec: true, ..Header::default() }, lines).unwrap().0
+}
+
+/// Runs as many commands as possible in one script. Blocking commands cannot be part of one.
+fn in_scripts(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
+    let is_allowed = |line: &&str| spec_of(line).is_for_scripts();
+    let run = |lines: &[&str]| {
+        if !is_allowed(&lines[0]) {
+            return alone(database, protocol, lines).concat();
+        }
+        let counted = |line: &&str| format!("{} {line}", command(line).args().len());
+        let arguments: Vec<String> = lines.iter().map(counted).collect();
+        let reply =
+            database.run(&format!("eval {} 0 {}", quote(SCRIPT.as_bytes()), arguments.join(" ")));
+        reply.strip_prefix(&format!("*{} ", lines.len())).expect(&reply).to_owned()
+    };
+    lines.chunk_by(|one, other| is_allowed(one) == is_allowed(other)).map(run).collect()
+}
+
+type Way = fn(&mut Database, Protocol, &[&str]) -> Vec<String>;
+
+/// Runs each paragraph with every choice of its first commands alone, and the others in `way`.
+fn gives_the_same(way: Way, protocol: Protocol, show: fn(Vec<String>) -> String) {
+    for lines in paragraphs() {
+        let lines: Vec<&str> = lines.into_iter().map(plain).collect();
+        let mut expected = Database::new();
+        let replies = alone(&mut expected, protocol, &lines);
+        for cut in 0..lines.len() {
+            let mut database = Database::new();
+            alone(&mut database, protocol, &lines[..cut]);
+            let found = way(&mut database, protocol, &lines[cut..]);
+            assert_eq!(show(found), show(replies[cut..].to_vec()), "from {:?} on", lines[cut]);
+            assert_eq!(database.content(), expected.content(), "from {:?} on", lines[cut]);
+        }
+    }
+}
+
+#[test]
+fn the_corpus_has_every_command_on_data() {
+    let used: BTreeSet<_> = paragraphs().flatten().map(|line| spec_of(plain(line)).name).collect();
+    let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Pop(_)));
+    assert_eq!(used, on_data.map(|spec| spec.name).collect());
+}
+
+#[test]
+fn only_the_marked_commands_fail_and_they_change_nothing() {
+    for lines in paragraphs() {
+        let mut database = Database::new();
+        for line in lines {
+            let before = database.content();
+            let reply = database.run(plain(line));
+            assert_eq!(reply.starts_with('-'), line.starts_with('!'), "{line}: {reply}");
+            assert!(!reply.starts_with('-') || database.content() == before, "{line}");
+        }
+    }
+}
+
+#[test]
+fn a_pipeline_gives_the_results_of_its_commands() {
+    gives_the_same(pipelined, Protocol::Resp2, |replies| replies.join("| "));
+}
+
+#[test]
+fn exec_gives_the_results_of_its_commands() {
+    gives_the_same(in_exec, Protocol::Resp3, |replies| replies.join("| "));
+}
+
+#[test]
+fn a_script_gives_the_results_of_its_commands() {
+    // Lua has only one kind of null.
+    gives_the_same(in_scripts, Protocol::Resp2, |replies| replies.concat().replace("*-1 ", "$-1 "));
+}

@@ -1,0 +1,7 @@
+//! The commands on a real table, without sockets.
+
+mod calls;
+mod equality;
+mod restoring;
+mod scripts;
+mod support;

@@ -1,0 +1,75 @@
+//! Scripts in the executor: their sources, databases, rights and notes.
+
+use std::time::Duration;
+
+use tombolo_redis::{Header, Source, protocol::Failure};
+
+use crate::support::{Database, quote};
+
+fn eval(script: &str) -> String {
+    format!("eval {} 0", quote(script.as_bytes()))
+}
+
+#[test]
+fn a_script_that_fails_leaves_no_write_and_no_message() {
+    let mut database = Database::new();
+    let script = "redis.call('incr', 'n') redis.call('publish', 'c', 'm')";
+    let lines = [&eval(script)[..], &eval(&format!("{script} error('no')")), "get n"];
+    let (replies, notes) = database.call(&Header::default(), &lines).unwrap();
+    assert!(replies[1].starts_with("-ERR"));
+    assert_eq!(replies[2], "$1 1 ");
+    assert_eq!(notes.messages.len(), 1);
+    assert_eq!(notes.ran, [("incr".to_owned(), 2), ("publish".to_owned(), 2)]);
+}
+
+#[test]
+fn named_scripts_come_with_their_sources() {
+    let mut database = Database::new();
+    assert_eq!(database.run("evalsha abc 0"), format!("-{} ", Failure::NoScript));
+    assert_eq!(database.run("fcall f 0"), "-ERR Function not found ");
+    let library = b"#!lua name=l\nredis.register_function('f', function(keys) \
+                    return redis.call('incr', keys[1]) end)";
+    let sources = vec![
+        Source { name: b"abc", text: b"return redis.call('incr', 'n')", only_reads: false },
+        Source { name: b"f", text: library, only_reads: false },
+    ];
+    let header = Header { sources, ..Header::default() };
+    let lines = ["evalsha abc 0", "fcall f 1 n", "evalsha_ro abc 0", "fcall_ro f 1 n"];
+    let (replies, _) = database.call(&header, &lines).unwrap();
+    assert_eq!(replies[..2], [":1 ", ":2 "]);
+    assert!(replies[2].contains("Write commands are not allowed from read-only scripts"));
+    assert!(replies[3].contains("with write flag using *_ro command"));
+}
+
+#[test]
+fn a_script_may_select_another_database_before_its_first_access() {
+    let mut database = Database::new();
+    let header = |here| Header { here: Some(here), selected: Some(0), ..Header::default() };
+    let early = eval("redis.call('select', 3) pcall(redis.call, 'incr', 'n') return 7");
+    assert!(matches!(database.call(&header(0), &[&early]), Err(Failure::Elsewhere(3))));
+    assert_eq!(database.call(&header(3), &[&early]).unwrap().0, [":7 "]);
+    let late = eval("redis.call('incr', 'n') redis.call('select', 3) redis.call('incr', 'n')");
+    assert!(database.execute(&header(0), &late).contains("works in one database"));
+    assert_eq!(database.run("get n"), "$1 1 ");
+}
+
+#[test]
+fn the_commands_of_a_script_are_checked_and_noted() {
+    let header = Header { rights: b"off (~a +get)", shown: 1, ..Header::default() };
+    let script = eval("redis.call('get', 'a') redis.call('get', 'a') redis.call('get', 'b')");
+    let (replies, notes) = Database::new().call(&header, &[&script]).unwrap();
+    assert!(replies[0].contains("can't access at least one of the keys"));
+    assert_eq!((&notes.refused[0].reason[..], &notes.refused[0].object[..]), ("key", &b"b"[..]));
+    assert_eq!(notes.called.len(), 1);
+    assert_eq!(notes.called[0].words, [&b"get"[..], b"a"]);
+}
+
+#[test]
+fn a_script_is_ended_by_its_limits() {
+    let mut database = Database::new();
+    let header = Header { time_limit: Some(Duration::from_millis(1)), ..Header::default() };
+    assert!(database.execute(&header, &eval("while true do end")).contains("took too long"));
+    let header = Header { max_reply: 1_000, ..Header::default() };
+    let huge = eval("local t = {1} for i = 1, 60 do t = {t, t} end return t");
+    assert_eq!(database.execute(&header, &huge), format!("-{} ", Failure::ReplyTooLarge(1_000)));
+}

@@ -1,0 +1,139 @@
+//! A table on the shipped store, with a clock that stands still.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
+use tombolo_data::{Keyspace, Order, Outbox, Pressure, Rules, Transaction, Writer};
+use tombolo_redis::{
+    Answer, Call, CommandTable, Ended, Executed, Header, Notes, execute,
+    protocol::{Command, Failure, Reply, words},
+    serve,
+    spec::{Route, Spec},
+};
+use tombolo_store::{ConcurrentStore, Reader, Records};
+
+pub static TABLE: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
+
+/// The result of a blocking command that finds no element.
+pub const NOTHING: &str = "nothing";
+
+const NOW: Millis = Millis(1_800_000_000_000);
+
+pub fn command(line: &str) -> Command {
+    words(line.as_bytes()).expect(line).iter().map(Vec::as_slice).collect()
+}
+
+pub fn spec_of(line: &str) -> &'static Spec {
+    TABLE.resolve(command(line).args()).unwrap().expect(line)
+}
+
+/// Writes any bytes as one word of a command line.
+pub fn quote(word: &[u8]) -> String {
+    format!("\"{}\"", word.escape_ascii())
+}
+
+/// Shows a reply with a space for each line end.
+fn show(reply: &[u8]) -> String {
+    reply.iter().map(|byte| char::from(*byte)).collect::<String>().replace("\r\n", " ")
+}
+
+struct NoPeers;
+
+impl Outbox for NoPeers {
+    fn add(&mut self, _: &OpRef<'_>) {}
+
+    fn send(&mut self, _: u64, _: bool) {}
+}
+
+pub struct Database {
+    table: Table<ConcurrentStore>,
+    reader: Reader,
+    keyspace: Keyspace,
+    /// Memory limit of a transaction, in bytes.
+    pub room: usize,
+}
+
+impl Database {
+    pub fn new() -> Database {
+        let declaration = Declaration::database(Consistency::Eventual);
+        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        let table =
+            Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
+        Database {
+            table,
+            reader,
+            keyspace: Keyspace::new(Rules::of(&declaration)),
+            room: usize::MAX,
+        }
+    }
+
+    fn commit<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> (R, bool) {
+        let mut writer = Writer {
+            table: &mut self.table,
+            keyspace: &mut self.keyspace,
+            records: &self.reader,
+            outbox: &mut NoPeers,
+            now: NOW,
+            pressure: Pressure::None,
+            room: self.room,
+        };
+        let mut transaction = writer.begin();
+        let result = run(&mut transaction);
+        (result, writer.commit(transaction.finish(), Order::Table).unwrap().is_some())
+    }
+
+    pub fn transact<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> R {
+        self.commit(run).0
+    }
+
+    /// Executes a command alone, and returns its reply. Checks that it keeps to its route.
+    pub fn execute(&mut self, header: &Header<'_>, line: &str) -> String {
+        let command = command(line);
+        let args = command.args();
+        let spec = spec_of(line);
+        assert!(spec.takes(args.len()), "{line}");
+        let mut reply = Reply::new(header.protocol);
+        let (done, has_written) = self.commit(|at| {
+            execute(at, &TABLE, header, spec, args, &mut reply, &mut Notes::default())
+        });
+        assert!(!has_written || spec.route(args) != Route::Read, "{line}");
+        match done {
+            Ok(Executed::Replied) => {}
+            Ok(Executed::Nothing) => reply.raw(NOTHING.as_bytes()),
+            Err(failure) => reply.error(&failure.to_string()),
+        }
+        show(reply.bytes())
+    }
+
+    pub fn run(&mut self, line: &str) -> String {
+        self.execute(&Header::default(), line)
+    }
+
+    /// Executes commands as the leader does, and returns their replies.
+    pub fn call(
+        &mut self,
+        header: &Header<'_>,
+        lines: &[&str],
+    ) -> Result<(Vec<String>, Notes), Failure> {
+        let mut call = Call::new(header);
+        lines.iter().for_each(|line| call.push(command(line).args()));
+        let answer = self.transact(|at| serve(at, &TABLE, call.bytes()));
+        let Answer { replies, notes } = Answer::parse(&answer)?;
+        let replies = replies.map(|ended| match ended {
+            Ended::Replied(reply) => show(reply),
+            Ended::Nothing => NOTHING.to_owned(),
+        });
+        Ok((replies.collect(), notes))
+    }
+
+    /// Returns the value and the expiry of every key.
+    pub fn content(&mut self) -> BTreeMap<String, [String; 2]> {
+        let mut keys = Vec::new();
+        self.transact(|at| at.for_each_key(|key| keys.push(quote(key))));
+        let describe = |key: String| {
+            let value = ["dump", "pexpiretime"].map(|name| self.run(&format!("{name} {key}")));
+            (key, value)
+        };
+        keys.into_iter().map(describe).collect()
+    }
+}
