@@ -109,7 +109,7 @@ impl<'a> Transaction<'a> {
     /// Ends the transaction.
     #[inline]
     pub fn finish(mut self) -> Draft {
-        self.writes.release_copies();
+        self.writes.finish();
         Draft { start: self.start, reads: self.reads, writes: self.writes }
     }
 
@@ -290,9 +290,7 @@ impl<'a> Transaction<'a> {
         let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
             return Ok(());
         };
-        // A value that this transaction has put has no original yet, and stays a new value.
-        let kind = self.writes.get(record).map_or(renewal, |written| written.kind);
-        self.write(record, kind, &value, expires)
+        self.write(record, renewal, &value, expires)
     }
 
     /// Sets or clears the deadline of the collection under `key`.

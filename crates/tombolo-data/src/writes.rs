@@ -17,6 +17,8 @@ pub(crate) struct Write {
     pub(crate) expires: Option<Millis>,
     /// True if the write is not applied to the transaction's copy of its collection yet.
     is_pending: bool,
+    /// Number of the writes of the transaction before this one, replaced ones included.
+    serial: u64,
     /// Number of the attempt that made this write.
     attempt: usize,
 }
@@ -48,14 +50,17 @@ impl Write {
         }
     }
 
-    /// The entry that the record will show. Its dot is not known yet.
-    fn entry(&self, stamp: Stamp) -> Option<EntryRef<'_>> {
+    /// The entry that the record will show, if the transaction's first write has the stamp `first`.
+    /// Its dot is not known yet.
+    fn entry(&self, first: Stamp) -> Option<EntryRef<'_>> {
         let original = match self.kind {
             Kind::Delete => return None,
             Kind::Put => None,
             Kind::Renew(_, original) => Some(original),
         };
         let dot = Dot { origin: Incarnation(0), seq: 0 };
+        // Stamps order the fields of a hash, and must stay within the transaction's millisecond.
+        let stamp = Stamp(first.0.saturating_add(self.serial).min(first.0 | 0xffff));
         let mark = Mark { original, ..Mark::default() };
         Some(EntryRef { dot, stamp, mark, expires: self.expires, value: Some(&self.value) })
     }
@@ -94,7 +99,7 @@ pub(crate) struct Savepoint {
     bytes: usize,
 }
 
-/// The writes of a transaction, one for each record, in the order of the records' first writes.
+/// The writes of a transaction, one for each record.
 #[derive(Default)]
 pub(crate) struct Writes {
     records: Slots<Write>,
@@ -106,6 +111,11 @@ pub(crate) struct Writes {
     /// Number of attempts so far.
     attempts: usize,
     bytes: usize,
+    /// Number of writes so far, replaced ones included.
+    serials: u64,
+    /// The numbers of the records in the order of their last writes. Empty until the transaction has
+    /// ended, and if no record was written twice.
+    order: Vec<usize>,
     /// The stamp of the first write.
     first: Stamp,
     /// Buffer for the key of a collection's record.
@@ -132,8 +142,11 @@ impl Writes {
         self.bytes
     }
 
+    /// The writes. Once the transaction has ended, they are in the order in which they were made, so
+    /// that they get their stamps as if each had been committed alone.
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&[u8], &Write)> + Clone {
-        self.records.iter()
+        (0..self.records.len())
+            .map(|place| self.records.get(*self.order.get(place).unwrap_or(&place)))
     }
 
     /// The keys of the collections that were written to.
@@ -159,14 +172,14 @@ impl Writes {
     #[inline]
     pub(crate) fn entry(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
         let at = self.records.find(record)?;
-        Some(self.records.get(at).1.entry(stamp(self.first, at)))
+        Some(self.records.get(at).1.entry(self.first))
     }
 
     /// As [`Writes::entry`], but only for a write since the last read of its collection.
     pub(crate) fn pending(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
         let at = self.records.find(record)?;
         let (_, write) = self.records.get(at);
-        write.is_pending.then(|| write.entry(stamp(self.first, at)))
+        write.is_pending.then(|| write.entry(self.first))
     }
 
     /// Writes a record. `is_part` is true if it belongs to a collection.
@@ -186,7 +199,12 @@ impl Writes {
             self.replaced.push((at, write.clone()));
         }
         self.bytes -= write.size(record);
-        write.kind = kind;
+        // A value that this transaction has put has no original yet. It stays new, and keeps its place.
+        if known.is_none() || !matches!(kind, Kind::Renew(..)) {
+            write.kind = kind;
+            write.serial = self.serials;
+        }
+        self.serials += 1;
         write.value.clear();
         write.value.extend_from_slice(value);
         write.expires = expires;
@@ -212,15 +230,20 @@ impl Writes {
             let (record, write) = self.records.get_mut(at);
             let part = PartKey::parse(record).expect("only records of collections are pending");
             write.is_pending = false;
-            copy = copy.with(part, write.entry(stamp(self.first, at)), now);
+            copy = copy.with(part, write.entry(self.first), now);
         }
         Some(Arc::clone(touched.copy.insert(copy)))
     }
 
-    /// Releases the copies of collections. A write to the table would have to copy what they share.
-    pub(crate) fn release_copies(&mut self) {
+    /// Orders the writes for the commit, and releases the copies of collections. A write to the table
+    /// would have to copy what they share.
+    pub(crate) fn finish(&mut self) {
         for at in 0..self.touched.len() {
             self.touched.get_mut(at).1.copy = None;
+        }
+        if self.serials > self.records.len() as u64 {
+            self.order.extend(0..self.records.len());
+            self.order.sort_unstable_by_key(|at| self.records.get(*at).1.serial);
         }
     }
 
@@ -278,6 +301,8 @@ impl Writes {
         self.touched.truncate(0);
         self.replaced.reset();
         self.scratch.reset();
+        self.order.reset();
+        self.serials = 0;
         self.attempts = 0;
         self.bytes = 0;
     }
@@ -292,12 +317,6 @@ fn touch(touched: &mut Slots<Touched>, record: &[u8], write: &mut Write, at: usi
     if !std::mem::replace(&mut write.is_pending, true) {
         touched.pending.push(at);
     }
-}
-
-/// The stamp under which a transaction sees its write number `at`. Stamps order the fields of a
-/// hash, and must stay within the transaction's millisecond.
-fn stamp(first: Stamp, at: usize) -> Stamp {
-    Stamp(first.0.saturating_add(at as u64).min(first.0 | 0xffff))
 }
 
 #[cfg(test)]
