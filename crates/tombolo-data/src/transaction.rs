@@ -151,7 +151,7 @@ impl<'a> Transaction<'a> {
         result
     }
 
-    /// Drops the writes of the transaction so far, or inside an [attempt](Self::attempt) its writes.
+    /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
     pub fn roll_back(&mut self) {
         self.writes.roll_back();
     }

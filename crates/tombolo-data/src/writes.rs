@@ -113,8 +113,8 @@ pub(crate) struct Writes {
     bytes: usize,
     /// Number of writes so far, replaced ones included.
     serials: u64,
-    /// The numbers of the records in the order of their last writes. Empty until the transaction has
-    /// ended, and if no record was written twice.
+    /// The numbers of the records in the order of their last writes. Empty until the transaction
+    /// has ended, and if no record was written twice.
     order: Vec<usize>,
     /// The stamp of the first write.
     first: Stamp,
@@ -142,8 +142,8 @@ impl Writes {
         self.bytes
     }
 
-    /// The writes. Once the transaction has ended, they are in the order in which they were made, so
-    /// that they get their stamps as if each had been committed alone.
+    /// The writes. Once the transaction has ended, they are in the order in which they were made,
+    /// so that they get their stamps as if each had been committed alone.
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&[u8], &Write)> + Clone {
         (0..self.records.len())
             .map(|place| self.records.get(*self.order.get(place).unwrap_or(&place)))
@@ -199,7 +199,8 @@ impl Writes {
             self.replaced.push((at, write.clone()));
         }
         self.bytes -= write.size(record);
-        // A value that this transaction has put has no original yet. It stays new, and keeps its place.
+        // A value that this transaction has put has no original yet. It stays new, and keeps its
+        // place.
         if known.is_none() || !matches!(kind, Kind::Renew(..)) {
             write.kind = kind;
             write.serial = self.serials;
@@ -235,8 +236,8 @@ impl Writes {
         Some(Arc::clone(touched.copy.insert(copy)))
     }
 
-    /// Orders the writes for the commit, and releases the copies of collections. A write to the table
-    /// would have to copy what they share.
+    /// Orders the writes for the commit, and releases the copies of collections. A write to the
+    /// table would have to copy what they share.
     pub(crate) fn finish(&mut self) {
         for at in 0..self.touched.len() {
             self.touched.get_mut(at).1.copy = None;
@@ -275,7 +276,8 @@ impl Writes {
     /// Drops the writes since the savepoint.
     pub(crate) fn roll_back(&mut self) {
         let savepoint = self.savepoint;
-        // Most attempts fail before their first write, and the copies of collections stay valid then.
+        // Most attempts fail before their first write, and the copies of collections stay valid
+        // then.
         if self.records.len() == savepoint.writes && self.replaced.len() == savepoint.replaced {
             return;
         }

@@ -49,8 +49,8 @@ const ARROWS: [(&str, &[&str]); 15] = [
     ("tombolo-bench", &["tombolo-core", "tombolo-wire", "tombolo-store", "tombolo", "tombolo-sim"]),
 ];
 
-/// The package that the tests of every other one may use in addition.
-const FOR_TESTS: &str = "tombolo-sim";
+/// The packages that the tests of every other one may use in addition.
+const FOR_TESTS: [&str; 2] = ["tombolo-sim", "tombolo-store"];
 
 /// Checks the manifests among `files`.
 pub fn check(files: &[File]) -> Result<Vec<Violation>> {
@@ -82,7 +82,8 @@ fn check_manifest(
     };
     let mut violations = Vec::new();
     for (section, dependency) in dependencies(table) {
-        let for_tests = section == "dev-dependencies" && [name, FOR_TESTS].contains(&&*dependency);
+        let for_tests = section == "dev-dependencies"
+            && (name == dependency || FOR_TESTS.contains(&&*dependency));
         if !packages.contains(&*dependency) || allowed.contains(&&*dependency) || for_tests {
             continue;
         }

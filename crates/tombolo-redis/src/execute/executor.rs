@@ -24,8 +24,9 @@ const SHOWN_BYTES: usize = 4096;
 ///
 /// # Errors
 ///
-/// If the command fails, or its reply exceeds the limit. It has then changed neither the transaction
-/// nor `reply`. After [`Failure::Elsewhere`], execute the script again in that database.
+/// If the command fails, or its reply exceeds the limit. It has then changed neither the
+/// transaction nor `reply`. After [`Failure::Elsewhere`], execute the script again in that
+/// database.
 #[inline]
 pub fn execute(
     transaction: &mut Transaction<'_>,
@@ -234,7 +235,8 @@ impl<'e> Executor<'e> {
             self.notes.called.push(Called { database: self.selected, words });
         }
         if spec.has(READ | WRITE) && self.selected != self.header.here {
-            // A script can be restarted in another database only before the first access to this one.
+            // A script can be restarted in another database only before the first access to this
+            // one.
             let elsewhere = self.selected.filter(|_| !self.has_begun);
             return Err(elsewhere.map_or(Failure::OneDatabase, Failure::Elsewhere));
         }

@@ -11,8 +11,8 @@ use crate::protocol::Protocol;
 pub struct Header<'a> {
     /// The version in which the client gets its replies.
     pub protocol: Protocol,
-    /// Rights of the client, from [`User::rights_in`](crate::acl::User::rights_in). They are checked
-    /// for the commands of scripts and of EXEC. Empty if there is no restriction.
+    /// Rights of the client, from [`User::rights_in`](crate::acl::User::rights_in). They are
+    /// checked for the commands of scripts and of EXEC. Empty if there is no restriction.
     pub rights: &'a [u8],
     /// Database number of the transaction's table. `None` if the table was selected by name.
     pub here: Option<u8>,

@@ -1,4 +1,4 @@
-//! Reading dumps, one item at a time. A short dump can stand for millions of items, so none is kept.
+//! Reading dumps. A short one can stand for millions of items, so no item is kept.
 
 use super::{
     format::{Item, body, damaged, form},

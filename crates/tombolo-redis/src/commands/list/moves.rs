@@ -53,7 +53,8 @@ fn move_element(
     let destination = args.at(2);
     let list = at.members(source, List)?;
     if source == destination && list.len() == 1 {
-        // Rotating a single element changes nothing. Popping it would delete the list and its expiry.
+        // Rotating a single element changes nothing. Popping it would delete the list and its
+        // expiry.
         list.iter().for_each(|element| reply.bulk(element.value()));
         return Ok(Executed::Replied);
     }
