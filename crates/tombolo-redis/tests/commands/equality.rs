@@ -2,6 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use proptest::{
+    collection::vec,
+    prelude::*,
+    sample::{Index, select},
+};
 use tombolo_redis::{Header, protocol::Protocol, spec::Run};
 
 use crate::support::{Database, TABLE, command, quote, spec_of};
@@ -103,4 +108,55 @@ fn exec_gives_the_results_of_its_commands() {
 fn a_script_gives_the_results_of_its_commands() {
     // Lua has only one kind of null.
     gives_the_same(in_scripts, Protocol::Resp2, |replies| replies.concat().replace("*-1 ", "$-1 "));
+}
+
+/// Commands whose replies have a free choice or order once there are several keys.
+const UNPREDICTABLE: [&str; 8] = [
+    "keys",
+    "scan",
+    "randomkey",
+    "spop",
+    "srandmember",
+    "hrandfield",
+    "zrandmember",
+    "memory|usage",
+];
+
+/// A sequence of commands from two paragraphs and the last but one, which has those on any key.
+fn mixed() -> impl Strategy<Value = Vec<String>> {
+    let all: Vec<Vec<&str>> = paragraphs().collect();
+    let generic = all[all.len() - 2].clone();
+    (select(all.clone()), select(all)).prop_flat_map(move |(one, other)| {
+        let lines = [&one[..], &one, &one, &other, &generic].concat().into_iter().map(plain);
+        let lines = lines.filter(|line| {
+            let spec = spec_of(line);
+            spec.is_for_scripts() && !UNPREDICTABLE.contains(&spec.name)
+        });
+        let keys = [select(&["a", "a", "b"][..]), select(&["a", "b", "c"][..])];
+        vec((select(lines.collect::<Vec<_>>()), keys).prop_map(with_keys), 1..40)
+    })
+}
+
+/// Gives a command other keys: the first, and one for all others.
+fn with_keys((line, keys): (&str, [&str; 2])) -> String {
+    let command = command(line);
+    let mut words: Vec<String> = command.args().from(0).map(quote).collect();
+    for (place, at) in spec_of(line).key_positions(command.args()).enumerate() {
+        words[at] = keys[place.min(1)].to_owned();
+    }
+    words.join(" ")
+}
+
+proptest! {
+    #[test]
+    fn any_commands_on_few_keys_give_the_same_in_exec(lines in mixed(), cut in any::<Index>()) {
+        let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+        let (before, together) = lines.split_at(cut.index(lines.len()));
+        let [expected, found] = [alone as Way, in_exec].map(|way| {
+            let mut database = Database::new();
+            alone(&mut database, Protocol::Resp2, before);
+            (way(&mut database, Protocol::Resp2, together), database.content())
+        });
+        prop_assert_eq!(found, expected);
+    }
 }
