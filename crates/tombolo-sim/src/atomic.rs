@@ -1,22 +1,18 @@
 //! Atomic operations: requests of clients, their execution by leaders, and replies that wait for
 //! the peers.
 
-use crate::calls::Called;
-use crate::oracle::Cause;
-use crate::process::DoneWrite;
-use crate::requests::{RequestState, UnansweredRequest};
+use crate::requests::{ReceivedRequest, RequestState, UnansweredRequest};
 use crate::sight::Sight;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
+use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    AtomicMessage, Dot, Edit, Event, Expect, Expiry, Incarnation, KeyOperation, Kind, Message,
-    Operation, Remembered, Reply, Request, RequestId, Room, Served, Store, TableId,
+    AtomicMessage, Dot, Event, Incarnation, Kind, Message, Operation, Reply, Request, RequestId,
+    Served, TableId,
 };
+use tombolo_data::{AtomicOp, Call, Edit, Expect, Expiry};
 
-/// Size limits for the values that atomic operations write.
-const ROOM: Room = Room { most: 1_000, may_grow: true };
-
-impl<S: Store + Default> World<S> {
+impl World {
     /// Sends a random atomic operation as a client of `process`.
     pub(crate) fn some_request(&mut self, process: usize) {
         // A bag has no single value that could be compared.
@@ -50,137 +46,88 @@ impl<S: Store + Default> World<S> {
         edit: Edit,
     ) -> bool {
         let tell_previous = self.rng.chance(50);
-        let key = key.into();
-        self.ask(process, table, Operation::Key(KeyOperation { key, expect, edit, tell_previous }))
+        let operation = AtomicOp { key: key.into(), expect, edit, tell_previous };
+        let mut argument = Vec::new();
+        let call = Call::of_operations(std::slice::from_ref(&operation), &mut argument);
+        self.ask(process, table, &call, |asked| asked.operation = Some(operation))
     }
 
-    /// Sends an operation as a client of `process`. Returns true if the process has the table.
-    pub(crate) fn ask(&mut self, process: usize, table: TableId, operation: Operation) -> bool {
+    /// Sends a call as a client of `process`. `describe` adds what the checks need to the request's
+    /// record. Returns true if the process has the table.
+    pub(crate) fn ask(
+        &mut self,
+        process: usize,
+        table: TableId,
+        call: &Call<'_>,
+        describe: impl FnOnce(&mut RequestState),
+    ) -> bool {
         // A driver also refuses requests until the table is open.
         if !self.procs[process].writable.contains(&table) {
             return false;
         }
         let now = self.steady();
+        let operation = Operation::Call(call.encode());
         let (id, floor) = self.procs[process].node.next_request();
         let request = Request { id, floor, attempt: 0, operation, copies: None, patience: 0 };
+        let effects = self.procs[process].node.request(now, table, request);
         self.sight(Sight::Request);
-        let asked = RequestState {
+        let mut asked = RequestState {
             process,
             table,
-            request: request.clone(),
+            operation: None,
+            answers: BTreeMap::new(),
             carried: Vec::new(),
             reply: None,
         };
+        describe(&mut asked);
         self.requests.insert(id, asked);
-        let effects = self.procs[process].node.request(now, table, request);
         self.carry_out(process, effects);
         true
     }
 
     /// Executes the requests that a process has received, and answers those that all peers have
-    /// applied.
+    /// applied. The requests of a table wait behind a long one that is running.
     pub(crate) fn serve_all(&mut self, process: usize) {
-        for (table, asker, request) in std::mem::take(&mut self.procs[process].to_serve) {
-            match &request.operation {
-                Operation::Key(operation) => {
-                    self.serve(process, table, asker, &request, operation);
-                }
-                Operation::Call(argument) => {
-                    let called = self.call(process, table, &request, argument);
-                    self.called(process, table, asker, &request, called);
+        let mut busy = BTreeSet::new();
+        let mut waiting = Vec::new();
+        for mut received in std::mem::take(&mut self.procs[process].to_serve) {
+            let is_next = !busy.contains(&received.table);
+            match is_next.then(|| self.execute(process, &mut received)).flatten() {
+                Some(served) => self.conclude(process, &received, served),
+                None => {
+                    busy.insert(received.table);
+                    waiting.push(received);
                 }
             }
         }
+        self.procs[process].to_serve.splice(..0, waiting);
         if !self.procs[process].serving.is_empty() {
             self.answer_served(process);
         }
     }
 
-    /// Records the result of a call, and either replies or queues the reply until the peers have
-    /// the write.
-    fn called(
-        &mut self,
-        process: usize,
-        table: TableId,
-        asker: Incarnation,
-        request: &Request,
-        called: Called,
-    ) {
-        let Request { id, attempt, .. } = *request;
-        self.trace.say(self.now, &[self.procs[process].slot], || format!("serves call {id:?}"));
-        let (dot, told, lost) = match called {
-            Called::Wrote(first, last) => {
-                if let Err(violation) = self.check_served(process, table, id, first) {
-                    self.found.get_or_insert(violation);
-                }
-                if let Some(asked) = self.requests.get_mut(&id) {
-                    asked.carried.extend([(first, process), (last, process)]);
-                }
-                (last, None, false)
-            }
-            Called::Served(Served::Known { dot, told, lost }) => (dot, told, lost),
-            Called::Served(Served::Reply(reply)) => {
-                return self.reply(process, table, asker, (id, attempt), reply);
-            }
-            Called::Served(Served::Stale | Served::Wrote { .. }) => return,
-        };
-        let serving = UnansweredRequest { table, asker, id, dot, told, lost, attempt };
-        self.procs[process].serving.push(serving);
+    /// Records and checks that the writes `dots` have executed a request.
+    pub(crate) fn note_executed(&mut self, process: usize, id: RequestId, dots: &[Dot]) {
+        let table = self.requests[&id].table;
+        if let Err(violation) = self.check_served(process, table, id, dots[0]) {
+            self.found.get_or_insert(violation);
+        }
+        let asked = self.requests.get_mut(&id).expect("a client has asked");
+        asked.carried.extend(dots.iter().map(|dot| (*dot, process)));
+        self.sight(Sight::Served);
     }
 
-    /// Executes a request for the change of one key on a process that may be the leader.
-    fn serve(
-        &mut self,
-        process: usize,
-        table: TableId,
-        asker: Incarnation,
-        request: &Request,
-        operation: &KeyOperation,
-    ) {
-        let now = self.local(process);
-        let id = request.id;
-        let attempt = request.attempt;
-        let mut done = None;
-        let served = self.procs[process].look(table, |t| {
-            let shown = t.visible(&operation.key, now).pop();
-            let shown = shown.as_ref().map(tombolo_core::Entry::as_ref);
-            match t.serve(now, request, operation, shown, ROOM, None) {
-                Served::Wrote { written, value, told } => {
-                    let key = &operation.key;
-                    let value = value.as_deref();
-                    let mut write = DoneWrite::of(table, key, value, &written, Cause::Client);
-                    let floor = request.floor;
-                    let dot = write.dot;
-                    let kept = told.clone();
-                    write.asker = Some(id.origin);
-                    write.request =
-                        Some(Remembered { id, floor, dot, told: kept, lost: false, old: false });
-                    done = Some(write);
-                    Ok(UnansweredRequest { table, asker, id, dot, told, lost: false, attempt })
-                }
-                Served::Known { dot, told, lost } => {
-                    Ok(UnansweredRequest { table, asker, id, dot, told, lost, attempt })
-                }
-                Served::Reply(reply) => Err(Some(reply)),
-                Served::Stale => Err(None),
-            }
-        });
-        let served = served.unwrap_or(Err(Some(Reply::Again)));
+    /// Replies to a request, or queues the reply until the peers have the write.
+    fn conclude(&mut self, process: usize, received: &ReceivedRequest, served: Served<'_>) {
+        let ReceivedRequest { table, asker, request: Request { id, attempt, .. }, .. } = *received;
         self.trace.say(self.now, &[self.procs[process].slot], || format!("serves {served:?}"));
-        if let Some(done) = done {
-            if let Err(violation) = self.check_served(process, table, id, done.dot) {
-                self.found.get_or_insert(violation);
-            }
-            if let Some(asked) = self.requests.get_mut(&id) {
-                asked.carried.push((done.dot, process));
-            }
-            self.sight(Sight::Served);
-            self.written(process, done);
-        }
         match served {
-            Ok(serving) => self.procs[process].serving.push(serving),
-            Err(Some(reply)) => self.reply(process, table, asker, (id, attempt), reply),
-            Err(None) => {}
+            Served::Known { dot, told, lost } => {
+                let serving = UnansweredRequest { table, asker, id, dot, told, lost, attempt };
+                self.procs[process].serving.push(serving);
+            }
+            Served::Reply(reply) => self.reply(process, table, asker, (id, attempt), reply),
+            _ => {}
         }
     }
 
@@ -232,10 +179,11 @@ impl<S: Store + Default> World<S> {
     pub(crate) fn answered(&mut self, process: usize, id: RequestId, reply: Reply) {
         let Some(asked) = self.requests.get_mut(&id) else { return };
         let table = asked.table;
-        if let Reply::Done(tombolo_core::Done { dot: Some(dot), .. }) = &reply {
+        if let Reply::Done(tombolo_core::Done { dot: Some(dot), told, lost, .. }) = &reply {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
-            // The reply must name a write that really executed this request.
-            if !carried {
+            let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);
+            // The reply must name a write that really executed this request, and have its answer.
+            if !carried || !lost && told.as_ref() != answers.next() {
                 let slots = vec![self.procs[process].slot];
                 let text = format!("{id:?} is said to be done by {dot:?}, which did not");
                 let invariant = "an atomic operation is done once or reported";
@@ -285,9 +233,7 @@ impl<S: Store + Default> World<S> {
                 return Err(Violation { invariant, slots: slots(), text });
             }
         }
-        let Operation::Key(KeyOperation { key, expect: Expect::Absent, .. }) =
-            &asked.request.operation
-        else {
+        let Some(AtomicOp { key, expect: Expect::Absent, .. }) = &asked.operation else {
             return Ok(());
         };
         if !whole {
@@ -295,8 +241,8 @@ impl<S: Store + Default> World<S> {
         }
         for other in self.requests.values().filter(|other| other.table == table) {
             let puts = matches!(
-                &other.request.operation,
-                Operation::Key(KeyOperation { key: of, edit: Edit::Put { .. }, .. }) if of == key
+                &other.operation,
+                Some(AtomicOp { key: of, edit: Edit::Put { .. }, .. }) if of == key
             );
             if !puts {
                 continue;

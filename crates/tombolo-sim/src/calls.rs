@@ -1,130 +1,152 @@
-//! Calls of a procedure: transactions that read several keys and write them all. This module
-//! simulates the leader's shell, and injects other writes between a call's reads and its commit.
+//! The execution of calls. A short one runs under the table's lock. A long one runs without it, and
+//! other steps of the schedule come between its reads and its commit.
 
 use crate::oracle::Cause;
-use crate::process::DoneWrite;
+use crate::requests::ReceivedRequest;
 use crate::sight::Sight;
 use crate::violation::Violation;
 use crate::world::World;
-use std::sync::Arc;
-use tombolo_core::{
-    Change, Committed, Dot, Entry, Operation, Remembered, Reply, Request, Served, Store, TableId,
-};
+use std::cell::RefCell;
+use tombolo_core::{Dot, Entry, Millis, Operation, Refused, Reply, Request, Served, TableId};
+use tombolo_data::time::millis_at;
+use tombolo_data::{Call, Draft, Transaction};
+
+/// Name of the procedure of the simulated programs. Each byte of its argument is a key.
+const PROCEDURE: &str = "rewrite";
 
 /// Number of keys that a call may use.
 const KEYS: usize = 3;
 
-/// Result of a call at the process that received it.
-pub(crate) enum Called {
-    /// The call was executed; carries the first and the last dot of its writes.
-    Wrote(Dot, Dot),
-    /// The call was not run, or had nothing to write.
-    Served(Served<'static>),
+/// The transaction of a long call, between its run and its commit.
+pub(crate) struct Running {
+    draft: Draft,
+    answer: Result<Vec<u8>, Refused>,
+    time: Millis,
+    /// The keys that the procedure read, each with the entry that the core showed at that moment.
+    reads: Vec<(u8, Option<Entry>)>,
 }
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Calls the procedure as a client of `process`, with random keys of one table.
     pub(crate) fn some_call(&mut self, process: usize) {
         let mut wanted: Vec<_> = (0..KEYS).map(|_| self.wanted(process)).collect();
         let table = wanted[0].table;
         wanted.retain(|wanted| wanted.table == table);
-        let keys = wanted.iter().filter_map(|wanted| wanted.key.first().copied());
-        self.ask(process, table, Operation::Call(keys.collect()));
+        let keys: Vec<u8> = wanted.iter().map(|wanted| wanted.key[0]).collect();
+        let call = Call { procedure: PROCEDURE, is_long: true, argument: &keys, ..Call::default() };
+        self.ask(process, table, &call, |_| ());
     }
 
-    /// Executes a call on a process that may be the leader. The procedure reads each key of the
-    /// argument, deletes the first if it holds something, and writes the others.
-    pub(crate) fn call(
+    /// Takes the next step of a request on a process that may be the leader. Returns the result, or
+    /// `None` if the request needs more steps.
+    pub(crate) fn execute(
         &mut self,
         process: usize,
-        table: TableId,
-        request: &Request,
-        argument: &[u8],
-    ) -> Called {
-        loop {
-            let early = self.procs[process].look(table, |t| t.early_result(request.id));
-            match early {
-                Some(None) => {}
-                Some(Some(served)) => return Called::Served(served),
-                None => return Called::Served(Served::Reply(Reply::Again)),
-            }
-            let reads = self.shown(process, table, argument);
-            // Sometimes inject a write between the reads and the commit, which the call must
-            // detect.
-            let disturbed = self.rng.chance(40);
-            if disturbed {
-                self.some_write(process);
-            }
-            if let Some(called) = self.commit(process, table, request, argument, &reads) {
-                return called;
-            }
-            self.sight(Sight::CalledAgain);
+        received: &mut ReceivedRequest,
+    ) -> Option<Served<'static>> {
+        let ReceivedRequest { table, ref request, ref mut running, .. } = *received;
+        let Operation::Call(bytes) = &request.operation else { unreachable!() };
+        let call = Call::decode(bytes).expect("a call of ours");
+        if self.procs[process].look(table, |_| ()).is_none() {
+            return Some(Served::Reply(Reply::Again));
         }
+        if !call.is_long {
+            let procedure = call.built_in().expect("the other procedure is long");
+            return self.commit(process, table, request, |writer| {
+                Some(writer.serve(request, &call, procedure))
+            });
+        }
+        if running.is_none() {
+            match self.run_long(process, table, request, &call) {
+                Ok(ran) => *running = Some(ran),
+                Err(served) => return Some(served),
+            }
+        }
+        let Running { draft, answer, time, reads } = running.take_if(|_| self.rng.chance(30))?;
+        let is_stale = |(key, read): &_| *read != self.shown(process, table, *key, time);
+        let stale = reads.into_iter().find(is_stale);
+        let before = self.requests[&request.id].carried.len();
+        let served = self
+            .commit(process, table, request, |writer| writer.answer(request, &call, draft, answer));
+        let has_written = self.requests[&request.id].carried.len() > before;
+        if let Some(stale) = stale.filter(|_| has_written) {
+            let slots = vec![self.procs[process].slot];
+            let text = format!("{:?} read {stale:?}, which has changed", request.id);
+            let invariant = "a transaction rests on what it read";
+            self.found.get_or_insert(Violation { invariant, slots, text });
+        }
+        self.sight(if served.is_some() { Sight::Called } else { Sight::CalledAgain });
+        served
     }
 
-    /// Returns the visible entries of the given one-letter keys.
-    fn shown(&mut self, process: usize, table: TableId, keys: &[u8]) -> Vec<Option<Entry>> {
-        let now = self.local(process);
-        let look = |key: &u8| self.procs[process].look(table, |t| t.visible(&[*key], now).pop());
-        keys.iter().map(|key| look(key).flatten()).collect()
-    }
-
-    /// Makes the writes of a call. Returns `None` if a key that it read has changed.
+    /// Lets `work` execute a request under the table's lock, and records the writes.
     fn commit(
         &mut self,
         process: usize,
         table: TableId,
         request: &Request,
-        keys: &[u8],
-        reads: &[Option<Entry>],
-    ) -> Option<Called> {
-        let now = self.local(process);
-        let current = self.shown(process, table, keys);
-        let value = [&[0], &request.id.number.to_le_bytes()[..]].concat();
-        let owner = Some(request.id.origin);
-        let change = |number: usize| match number {
-            0 if reads[0].is_some() => Change::Delete,
-            _ => Change::Put { value: &value, expires: None, owner },
-        };
-        let told: Arc<[u8]> = Arc::from(&value[..]);
-        let mut done: Vec<DoneWrite> = Vec::new();
-        let committed = self.procs[process].look(table, |t| {
-            let pairs = reads.iter().zip(&current);
-            let pairs = pairs.map(|(seen, now)| {
-                (seen.as_ref().map(Entry::as_ref), now.as_ref().map(Entry::as_ref))
-            });
-            let changes = (0..keys.len()).map(|number| (&keys[number..=number], change(number)));
-            t.commit(now, request, pairs, changes, Some(&told), |number, written| {
-                let value = change(number).value();
-                let key = &keys[number..=number];
-                let mut write = DoneWrite::of(table, key, value, written, Cause::Client);
-                write.asker = owner;
-                done.push(write);
-            })
-        });
-        match committed? {
-            Committed::Changed => return None,
-            Committed::Served(served) => return Some(Called::Served(served)),
-            Committed::Unwritten => {
-                let nothing = tombolo_core::Done::nothing();
-                return Some(Called::Served(Served::Reply(Reply::Done(nothing))));
-            }
-            Committed::Wrote(_) => {}
+        work: impl FnOnce(&mut crate::tables::SimWriter<'_>) -> Option<Served<'static>>,
+    ) -> Option<Served<'static>> {
+        let by = (Cause::Client, Some(request.id.origin));
+        let (served, packets) = self.with_writer(process, table, by, work)?;
+        if let Some(Served::Known { dot, told: Some(told), .. }) = &served
+            && let Some(dots) = packets.last().filter(|dots: &&Vec<Dot>| dots.contains(dot))
+        {
+            self.note_executed(process, request.id, dots);
+            let asked = self.requests.get_mut(&request.id).expect("a client has asked");
+            asked.answers.insert(*dot, told.clone());
         }
-        if *reads != current {
-            let slots = vec![self.procs[process].slot];
-            let text = format!("{:?} read {reads:?}, and found {current:?}", request.id);
-            let invariant = "a transaction rests on what it read";
-            self.found.get_or_insert(Violation { invariant, slots, text });
-        }
-        let first = done.first()?.dot;
-        let last = done.last()?.dot;
-        let Request { id, floor, .. } = *request;
-        let remembered =
-            Remembered { id, floor, dot: first, told: Some(told), lost: false, old: false };
-        done[0].request = Some(remembered);
-        self.sight(Sight::Called);
-        self.note_batch(process, table, done);
-        Some(Called::Wrote(first, last))
+        served
     }
+
+    /// Runs a long call without the table's lock, unless its request has a result already.
+    fn run_long(
+        &mut self,
+        process: usize,
+        table: TableId,
+        request: &Request,
+        call: &Call<'_>,
+    ) -> Result<Running, Served<'static>> {
+        self.local(process);
+        let tables = self.procs[process].node.tables();
+        let begun = tables.write(table, |writer| match writer.early_result(request, call) {
+            Some(served) => Err(served),
+            None => Ok(writer.start()),
+        });
+        let start = begun.expect("the process has the table").0?;
+        let reader = tables.reader(table).expect("the process has the table");
+        let mut transaction = Transaction::optimistic(&reader, start);
+        let time = millis_at(transaction.now());
+        let state = RefCell::new((self, Vec::new()));
+        let answer = call.run(&mut transaction, &|transaction, keys| {
+            let (world, reads) = &mut *state.borrow_mut();
+            for key in keys {
+                transaction.exists(&[*key]);
+                reads.push((*key, world.shown(process, table, *key, time)));
+                // Another thread may write between two reads.
+                if world.rng.chance(15) {
+                    world.some_write(process);
+                }
+            }
+            Ok(rewrite(transaction, keys, request.id.number))
+        });
+        Ok(Running { draft: transaction.finish(), answer, time, reads: state.into_inner().1 })
+    }
+
+    /// Returns the entry that a one-letter key shows at `time`.
+    fn shown(&self, process: usize, table: TableId, key: u8, time: Millis) -> Option<Entry> {
+        self.procs[process].look(table, |t| t.visible(&[key], time).pop()).flatten()
+    }
+}
+
+/// Deletes the first key if it holds something, and writes the others. Returns the written value.
+fn rewrite(transaction: &mut Transaction<'_>, keys: &[u8], number: u64) -> Vec<u8> {
+    let value = [&[0], &number.to_le_bytes()[..]].concat();
+    for (at, key) in keys.iter().enumerate() {
+        let is_deleted = at == 0 && transaction.delete(&[*key]).expect("a delete always passes");
+        if !is_deleted {
+            transaction.put(&[*key], &value, None).expect("the write is small");
+        }
+    }
+    value
 }

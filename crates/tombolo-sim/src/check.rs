@@ -12,7 +12,7 @@ use crate::world::World;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
-use tombolo_core::{BTreeStore, Entry, Millis};
+use tombolo_core::{Entry, Millis};
 use tombolo_data::time::moment;
 use tombolo_store::{Resolution, Resolver, Sibling};
 
@@ -180,7 +180,7 @@ pub fn check_resolver(
         let mut rng = Rng::new(seed);
         // The seed also determines the parameters, so that it reproduces the whole schedule.
         let config = Config::for_resolver(&mut rng, settings.steps, &settings.values);
-        let mut world: World<BTreeStore> = World::new(config, rng, false);
+        let mut world: World = World::new(config, rng, false);
         world.resolver = Some(Rc::clone(&judge));
         let outcome = run_in(world, seed);
         if let Some(failure) = outcome.failure {

@@ -9,13 +9,10 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
-use tombolo_core::BTreeStore;
-use tombolo_store::ConcurrentStore;
 
 /// Usage text of the command.
 pub const USAGE: &str = "\
-simulate [--seeds N] [--first SEED] [--steps K] [--store btree|concurrent] [--threads T]
-         [--keep-going yes|no]
+simulate [--seeds N] [--first SEED] [--steps K] [--threads T] [--keep-going yes|no]
     plays N schedules (default 2000) from seed SEED (default 1) on; stops at a violation unless
     told to keep going
 simulate --seed S [--steps K]
@@ -38,7 +35,6 @@ struct Arguments {
     first: u64,
     one: Option<u64>,
     steps: usize,
-    concurrent: bool,
     threads: usize,
     keep_going: bool,
 }
@@ -73,7 +69,6 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
         first: 1,
         one: None,
         steps: STEPS,
-        concurrent: false,
         threads: cores,
         keep_going: false,
     };
@@ -90,21 +85,10 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
             "--keep-going" if value == "yes" => parsed.keep_going = true,
             "--keep-going" if value == "no" => parsed.keep_going = false,
             "--keep-going" => return Err(format!("--keep-going is yes or no, not {value:?}")),
-            "--store" if value == "btree" => parsed.concurrent = false,
-            "--store" if value == "concurrent" => parsed.concurrent = true,
-            "--store" => return Err(format!("--store is btree or concurrent, not {value:?}")),
             _ => return Err(format!("{flag} is no flag of simulate")),
         }
     }
     Ok(parsed)
-}
-
-fn play(arguments: &Arguments, seed: u64, traced: bool) -> Outcome {
-    if arguments.concurrent {
-        run_seed::<ConcurrentStore>(seed, arguments.steps, traced)
-    } else {
-        run_seed::<BTreeStore>(seed, arguments.steps, traced)
-    }
 }
 
 fn sweep(arguments: &Arguments) -> ExitCode {
@@ -124,7 +108,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
                     if seed >= end {
                         break;
                     }
-                    let outcome = play(arguments, seed, false);
+                    let outcome = run_seed(seed, arguments.steps, false);
                     let mut found = found.lock().expect("no holder panics");
                     found.note(&outcome);
                     if outcome.failure.is_some() && !arguments.keep_going {
@@ -201,7 +185,7 @@ fn report(counts: &Counts, begun: Instant, threads: usize) {
 /// Plays a failed schedule again, this time with a trace, and prints the end of the trace.
 fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
     // Trace only on replay, because tracing takes longer than the schedule itself.
-    let Some(failure) = play(arguments, seed, true).failure else {
+    let Some(failure) = run_seed(seed, arguments.steps, true).failure else {
         println!("VIOLATION with seed {seed}, and none when it is played again: not repeatable");
         return;
     };
@@ -211,14 +195,13 @@ fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
         println!("{}", failure.trace.readable(&line.to_string()));
     }
     let steps = arguments.steps;
-    let store = if arguments.concurrent { " --store concurrent" } else { "" };
     println!("VIOLATION of {}", failure.trace.readable(&failure.violation.to_string()));
-    println!("replay: cargo xtask simulate --seed {seed} --steps {steps}{store}");
+    println!("replay: cargo xtask simulate --seed {seed} --steps {steps}");
 }
 
 fn replay(arguments: &Arguments, seed: u64) -> ExitCode {
     let begun = Instant::now();
-    let outcome = play(arguments, seed, true);
+    let outcome = run_seed(seed, arguments.steps, true);
     if outcome.failure.is_some() {
         show_failure(arguments, seed, usize::MAX);
         return ExitCode::FAILURE;

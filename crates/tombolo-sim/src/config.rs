@@ -57,6 +57,8 @@ pub struct Config {
     pub disagree: bool,
     /// Enables drops of tables.
     pub dropping: bool,
+    /// Makes syncs and snapshots walk the shipping store, which takes one step for a small table.
+    pub shipped_walks: bool,
 }
 
 impl Config {
@@ -91,6 +93,7 @@ impl Config {
             // Drawn from a copy of the generator, so that the other parameters of a seed stay the
             // same.
             dropping: rng.clone().chance(12),
+            shipped_walks: rng.chance(8),
         }
     }
 
@@ -136,6 +139,7 @@ impl Config {
             flipped_bits: false,
             disagree: false,
             dropping: true,
+            shipped_walks: false,
         }
     }
 

@@ -3,11 +3,12 @@
 use crate::fault::Fault;
 use crate::invariant::{apart, check_rest};
 use crate::network::{Channel, Lane};
-use crate::process::WantedWrite;
+use crate::oracle::Cause;
 use crate::sight::Sight;
+use crate::tables::WantedWrite;
 use crate::world::World;
 use std::rc::Rc;
-use tombolo_core::{Answer, Arrival, Dot, Event, Incarnation, Message, OpRef, Store, TableId};
+use tombolo_core::{Answer, Arrival, Dot, Event, Incarnation, Message, OpRef, TableId};
 use tombolo_wire::{Frame, decode_frame, frames, split_packet};
 
 /// Effect of one delivered frame.
@@ -16,7 +17,7 @@ enum Delivered {
     Message,
 }
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Delivers the next frame of a channel. If it has ops, up to `most` consecutive frames of ops
     /// are delivered, followed by one acknowledgement.
     pub fn deliver(&mut self, channel: Channel, most: usize) {
@@ -160,7 +161,7 @@ impl<S: Store + Default> World<S> {
     /// Sends a timer tick to a node. A client's write may run between two steps of the node's work,
     /// because in production the node releases the table's lock between steps.
     pub fn tick(&mut self, process: usize, between: Option<(usize, WantedWrite)>) {
-        let now = self.local(process);
+        self.local(process);
         let steady = self.steady();
         let between = between.filter(|(_, w)| self.procs[process].writable.contains(&w.table));
         // Check idle tables only at some ticks: the check wakes them, so they would hardly ever be
@@ -168,7 +169,7 @@ impl<S: Store + Default> World<S> {
         let checks = between.is_none() && self.now.is_multiple_of(4);
         let resting = if checks { self.procs[process].node.wake_resting() } else { Vec::new() };
         if let Some((steps, wanted)) = between {
-            self.procs[process].node.tables().plan(steps, now, wanted);
+            self.procs[process].node.tables().plan(steps, wanted);
         }
         // A forgotten member is detected by a drop in the number of awaited members.
         let awaited = self.procs[process].node.members().awaited().len();
@@ -180,9 +181,9 @@ impl<S: Store + Default> World<S> {
         if self.procs[process].node.members().awaited().len() < awaited {
             self.fault(Fault::Forgotten, &[self.procs[process].slot]);
         }
-        for done in self.procs[process].node.tables().take_done() {
+        for sent in self.procs[process].node.tables().take_done() {
             self.fault(Fault::WriteBetween, &[self.procs[process].slot]);
-            self.written(process, done);
+            self.send_ops(process, sent, Cause::Client, None);
         }
         self.carry_out(process, effects);
     }

@@ -4,19 +4,20 @@
 //! A random number decides everything that depends on chance in production: the arrival of a frame,
 //! or the thread that gets a lock first.
 
-use crate::invariant::{check_begin, check_open, check_write, is_hidden};
+use crate::invariant::{check_begin, check_open};
 use crate::network::{Channel, Lane};
-use crate::oracle::{Op, Truth};
-use crate::process::{DoneWrite, Process, SimTables, WantedWrite};
+use crate::process::Process;
+use crate::requests::ReceivedRequest;
 use crate::sight::Sight;
+use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Declaration, Dot, Effect, Event, Incarnation, Message, Node, NodeId, Notice, Purpose, Store,
-    SyncBody, TableId,
+    Declaration, Effect, Event, Incarnation, Message, Node, NodeId, Notice, Purpose, SyncBody,
+    TableId,
 };
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Starts a node as a new process with empty memory.
     pub fn start(&mut self, slot: usize) -> usize {
         let process = self.procs.len();
@@ -29,7 +30,7 @@ impl<S: Store + Default> World<S> {
         };
         let incarnation = id.incarnation();
         let settings = self.config.settings(id.clone(), format!("n{slot}:1"));
-        let tables = SimTables::new(incarnation, self.config.limits());
+        let tables = SimTables::new(incarnation, self.config.limits(), self.config.shipped_walks);
         let born = self.steady();
         self.procs.push(Process {
             slot,
@@ -115,7 +116,7 @@ impl<S: Store + Default> World<S> {
     pub fn declare(&mut self, process: usize, number: usize, declaration: Declaration) {
         self.local(process);
         let now = self.steady();
-        let name = World::<S>::table_name(number);
+        let name = World::table_name(number);
         self.trace.say(self.now, &[self.procs[process].slot], || {
             format!("creates {name}: {declaration}")
         });
@@ -149,7 +150,7 @@ impl<S: Store + Default> World<S> {
                 }
                 Effect::Writable { table } => self.opened(process, table),
                 Effect::Serve { table, to, request } => {
-                    self.procs[process].to_serve.push((table, to, request));
+                    self.procs[process].to_serve.push(ReceivedRequest::new(table, to, request));
                 }
                 Effect::Answered { id, reply } => self.answered(process, id, reply),
                 Effect::Notice(notice) => self.noticed(process, notice),
@@ -248,76 +249,5 @@ impl<S: Store + Default> World<S> {
             self.oracle.logs.entry(id).or_default().declared(&declaration, &epochs);
             self.procs[process].may_hold |= declaration.holds();
         }
-    }
-
-    /// Writes as a client of a process, if the table is open there. Returns true if something was
-    /// written.
-    pub fn write(&mut self, process: usize, wanted: &WantedWrite) -> bool {
-        if !self.procs[process].writable.contains(&wanted.table) {
-            return false;
-        }
-        let now = self.local(process);
-        let Some(done) = self.procs[process].node.tables().write(now, wanted) else {
-            return false;
-        };
-        self.sight_of_table(process, wanted.table);
-        self.written(process, done);
-        true
-    }
-
-    /// Records an op, and queues it for every peer that has the table.
-    pub fn written(&mut self, process: usize, done: DoneWrite) {
-        let linked = self.send_ops(process, done.table, std::slice::from_ref(&done));
-        self.note_written(process, done, linked);
-    }
-
-    /// Records an op that was sent on the links `linked`.
-    pub(crate) fn note_written(
-        &mut self,
-        process: usize,
-        done: DoneWrite,
-        linked: Vec<(usize, u64)>,
-    ) {
-        self.dirty.insert(process);
-        self.counts.ops += 1;
-        let me = self.procs[process].slot;
-        self.trace.say(self.now, &[me], || format!("writes {done:?}"));
-        let truth: &mut Truth = self.procs[process].truth.entry(done.table).or_default();
-        truth.applied.insert(done.dot);
-        // A process that knows no other node may drop a tombstone in the step that writes it, so
-        // record the dot here.
-        truth.live.insert(done.dot, done.value.is_some());
-        truth.waiting.push((done.dot.seq, linked));
-        let alone = truth.opened_alone && !truth.synced;
-        let op = Op {
-            dot: done.dot,
-            stamp: done.stamp,
-            mark: done.mark,
-            cause: done.cause,
-            owner: done.owner(),
-            knew: self.knew(process, done.table, &done.key, done.dot),
-            key: done.key,
-            value: done.value,
-            expires: done.expires,
-            replaces: done.replaces,
-            alone,
-            unmet: BTreeSet::new(),
-            held_by: BTreeSet::new(),
-        };
-        // Check before adding the op to the log, because the op is compared with all other ops of
-        // its key.
-        if let Err(violation) = check_write(self, process, done.table, &op) {
-            self.found.get_or_insert(violation);
-        }
-        self.oracle.logs.entry(done.table).or_default().add(op);
-    }
-
-    /// Returns the events of a key that a process has taken in, without those that are merely
-    /// hidden there.
-    fn knew(&self, process: usize, table: TableId, key: &[u8], own: Dot) -> Vec<Dot> {
-        let Some(log) = self.oracle.logs.get(&table) else { return Vec::new() };
-        let known = log.newest_first(key).map(|op| op.dot);
-        let known = known.filter(|dot| *dot != own && self.procs[process].has(table, *dot));
-        known.filter(|dot| !is_hidden(&self.procs[process], table, key, *dot)).collect()
     }
 }

@@ -2,12 +2,12 @@
 
 use crate::sight::Sight;
 use crate::world::World;
-use tombolo_core::{Store, TableId};
+use tombolo_core::TableId;
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Returns the id of a fragment, in the generation that a process has or would create.
     pub(crate) fn fragment_id(&self, process: usize, number: usize, fragment: u16) -> TableId {
-        let name = World::<S>::table_name(number);
+        let name = World::table_name(number);
         let generation = self.procs[process].node.generation(&name);
         TableId::of_fragment(&name, generation, fragment)
     }
@@ -23,7 +23,7 @@ impl<S: Store + Default> World<S> {
 
     /// Drops a table through one process. Returns false if the process does not have it.
     pub fn drop_table(&mut self, process: usize, number: usize) -> bool {
-        let name = World::<S>::table_name(number);
+        let name = World::table_name(number);
         let Ok(effects) = self.procs[process].node.drop_table(&name) else { return false };
         self.sight(Sight::Drop);
         self.carry_out(process, effects);

@@ -6,18 +6,19 @@ use crate::fault::Fault;
 use crate::invariant::View;
 use crate::judge::{Judgement, judge, newest};
 use crate::oracle::{Cause, Log};
-use crate::process::{DoneWrite, PausedState};
+use crate::process::PausedState;
 use crate::sight::Sight;
+use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
-    Declaration, Effect, Entry, ExclusiveWrite, HoldError, Kind, Millis, OwnerDown, Policy,
-    Resolvable, Resolved, Store, Table, TableId,
+    Declaration, Effect, ExclusiveWrite, HoldError, Kind, OwnerDown, Policy, Resolvable, Resolved,
+    TableId,
 };
 
 /// Largest number of keys that are resolved at a time.
 const KEYS: usize = 64;
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Applies the table's policy to its stable conflicts. Only the leader writes outcomes.
     pub(crate) fn judge(&mut self, process: usize, table: TableId, leads: bool) {
         let now = self.local(process);
@@ -34,20 +35,17 @@ impl<S: Store + Default> World<S> {
             };
             match judgement {
                 Judgement::Keep(sibling) if leads => {
-                    let resolved = |t: &Table<S>| t.keeping(&sibling);
-                    self.resolve(process, table, now, &resolvable, resolved);
+                    self.resolve(process, table, &resolvable, |t| t.keeping(&sibling));
                 }
                 Judgement::Value(value) if leads => {
-                    // An outcome with the value of a sibling inherits that sibling's expiry, so
-                    // that the value does not live longer.
-                    let same = |entry: &&Entry| entry.value.as_deref() == Some(&value[..]);
-                    let expires = resolvable.siblings.iter().rev().find(same);
-                    let expires = expires.and_then(|entry| entry.expires);
-                    let resolved = |_: &Table<S>| Resolved::Value { value: &value, expires };
-                    self.resolve(process, table, now, &resolvable, resolved);
+                    // The outcome expires with the last of its siblings, or never.
+                    let expiries = resolvable.siblings.iter().map(|entry| entry.expires);
+                    let expires = expiries.reduce(|one, two| Some(one?.max(two?))).flatten();
+                    let resolved = Resolved::Value { value: &value, expires };
+                    self.resolve(process, table, &resolvable, |_| resolved);
                 }
                 Judgement::Delete if leads => {
-                    self.resolve(process, table, now, &resolvable, |_| Resolved::Delete);
+                    self.resolve(process, table, &resolvable, |_| Resolved::Delete);
                 }
                 // Every node raises the alarm itself, leader or not (rule 8).
                 Judgement::Undecided(cause) => {
@@ -66,23 +64,15 @@ impl<S: Store + Default> World<S> {
         &mut self,
         process: usize,
         table: TableId,
-        now: Millis,
         resolvable: &Resolvable,
-        choose: impl FnOnce(&Table<S>) -> Resolved<'v>,
+        choose: impl FnOnce(&SimTable) -> Resolved<'v>,
     ) {
-        let done = self.procs[process].look(table, |t| {
-            let resolved = choose(t);
-            let value = match resolved {
-                Resolved::Value { value, .. } => Some(value),
-                Resolved::Delete | Resolved::Keep(_) => None,
-            };
-            // Nothing is written if the siblings have changed since they were read.
-            let written = t.resolve(now, resolvable, resolved)?;
-            Some(DoneWrite::of(table, &resolvable.key, value, &written, Cause::Resolution))
+        // Nothing is written if the siblings have changed since they were read.
+        let done = self.with_writer(process, table, (Cause::Resolution, None), |writer| {
+            writer.resolve(resolvable, choose(writer.table))
         });
-        if let Some(done) = done.flatten() {
+        if done.is_some_and(|(written, _)| written.is_some()) {
             self.sight(Sight::Outcome);
-            self.written(process, done);
         }
     }
 
@@ -93,19 +83,11 @@ impl<S: Store + Default> World<S> {
         table: TableId,
         exclusive: &[ExclusiveWrite],
     ) {
-        let now = self.local(process);
-        for ExclusiveWrite { key, writes } in exclusive {
-            let done = self.procs[process].look(table, |t| {
-                // The key may have changed since the search, so that there is nothing left to
-                // override.
-                let (written, shown) = t.override_writes(now, key, writes)?;
-                let value = shown.as_ref().and_then(|entry| entry.value.as_deref());
-                Some(DoneWrite::of(table, key, value, &written, Cause::Override))
-            });
-            if let Some(done) = done.flatten() {
-                self.sight(Sight::Override);
-                self.written(process, done);
-            }
+        let done = self.with_writer(process, table, (Cause::Override, None), |writer| {
+            writer.override_writes(exclusive);
+        });
+        if done.is_some_and(|((), packets)| !packets.is_empty()) {
+            self.sight(Sight::Override);
         }
     }
 
@@ -145,7 +127,7 @@ impl<S: Store + Default> World<S> {
     /// Alters a random table.
     pub(crate) fn some_alter(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
-        let name = World::<S>::table_name(number);
+        let name = World::table_name(number);
         let table = self.fragment_id(process, number, 0);
         let declared = self.procs[process].node.tables().declared(table);
         let Some(declared) = declared else { return };

@@ -3,9 +3,9 @@
 use crate::fault::Fault;
 use crate::sight::Sight;
 use crate::world::World;
-use tombolo_core::{Event, Met, Store};
+use tombolo_core::{Event, Met};
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Completes one of the pending dials, with or without a link.
     pub fn resolve_dial(&mut self, attempt: usize) {
         let (dialer, slot) = self.attempts.swap_remove(attempt);

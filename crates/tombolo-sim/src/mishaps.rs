@@ -4,9 +4,9 @@ use crate::fault::Fault;
 use crate::network::{Channel, LANES};
 use crate::sight::Sight;
 use crate::world::World;
-use tombolo_core::{Event, Store};
+use tombolo_core::Event;
 
-impl<S: Store + Default> World<S> {
+impl World {
     pub(crate) fn some_other_fault(&mut self, process: usize) {
         let peers = self.network.peers(process);
         let peer = self.rng.pick(&peers);
@@ -70,7 +70,7 @@ impl<S: Store + Default> World<S> {
         }
         let number = self.rng.below(self.config.tables.len());
         let choose = self.rng.chance(50);
-        self.decide(process, &World::<S>::table_name(number), choose);
+        self.decide(process, &World::table_name(number), choose);
     }
 
     /// Makes the clock of a random machine jump, or corrects the wrong clock. Only one clock is

@@ -1,8 +1,26 @@
 //! Records of the requests for atomic operations.
 
+use crate::calls::Running;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{Dot, Incarnation, Reply, Request, RequestId, TableId};
+use tombolo_data::AtomicOp;
+
+/// A request that a process has received, and not executed yet.
+pub(crate) struct ReceivedRequest {
+    pub(crate) table: TableId,
+    /// The process that gets the reply.
+    pub(crate) asker: Incarnation,
+    pub(crate) request: Request,
+    /// The transaction of a long call that has run, and waits for its commit.
+    pub(crate) running: Option<Running>,
+}
+
+impl ReceivedRequest {
+    pub(crate) fn new(table: TableId, asker: Incarnation, request: Request) -> ReceivedRequest {
+        ReceivedRequest { table, asker, request, running: None }
+    }
+}
 
 /// A request that its leader has executed and not answered.
 #[derive(Clone, Debug)]
@@ -22,7 +40,10 @@ pub struct RequestState {
     /// The process that sent the request.
     pub(crate) process: usize,
     pub(crate) table: TableId,
-    pub(crate) request: Request,
+    /// The operation, if the request has only one.
+    pub(crate) operation: Option<AtomicOp>,
+    /// The answer of each execution, by its last write.
+    pub(crate) answers: BTreeMap<Dot, Arc<[u8]>>,
     /// The writes that executed the request, each with the process that made it.
     pub carried: Vec<(Dot, usize)>,
     /// The reply that the client got.

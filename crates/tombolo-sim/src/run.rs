@@ -5,7 +5,6 @@ use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::violation::Violation;
 use crate::world::{Counts, World};
-use tombolo_core::Store;
 
 /// A schedule that violated an invariant.
 #[derive(Debug)]
@@ -28,14 +27,14 @@ pub struct Outcome {
 }
 
 /// Plays the schedule of a seed. A panic in the core counts as a violation.
-pub fn run_seed<S: Store + Default>(seed: u64, steps: usize, traced: bool) -> Outcome {
+pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
     let mut rng = Rng::new(seed);
     let config = Config::of(&mut rng, steps);
-    run_in(World::<S>::new(config, rng, traced), seed)
+    run_in(World::new(config, rng, traced), seed)
 }
 
 /// Plays a schedule in a given world.
-pub(crate) fn run_in<S: Store + Default>(mut world: World<S>, seed: u64) -> Outcome {
+pub(crate) fn run_in(mut world: World, seed: u64) -> Outcome {
     let traced = world.trace.is_wanted();
     world.trace.say(0, &[], || format!("seed {seed}"));
     // After a panic, the world is only read for its trace.

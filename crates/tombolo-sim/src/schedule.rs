@@ -4,12 +4,12 @@ use crate::config::some_alteration;
 use crate::fault::Fault;
 use crate::invariant::check;
 use crate::network::Channel;
-use crate::process::WantedWrite;
+use crate::tables::WantedWrite;
 use crate::violation::Checked;
 use crate::world::World;
-use tombolo_core::{Event, Kind, Store, fragment_of};
+use tombolo_core::{Consistency, Declaration, Event, Kind, fragment_of};
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Starts the nodes, and plays the random steps.
     pub fn play(&mut self) -> Checked {
         self.set_up();
@@ -175,16 +175,18 @@ impl<S: Store + Default> World<S> {
     }
 
     pub(crate) fn some_write(&mut self, process: usize) {
-        if self.some_count(process) {
-            return;
-        }
-        if self.rng.chance(15) {
-            return self.some_batch(process);
-        }
-        let wanted = self.wanted(process);
-        let renews = self.config.expiry && wanted.value.is_some() && self.rng.chance(30);
-        if !(renews && self.renew(process, wanted.table, &wanted.key, wanted.expires)) {
-            self.write(process, &wanted);
+        let wrote = if self.rng.chance(15) {
+            self.some_batch(process)
+        } else {
+            let wanted = self.wanted(process);
+            let renews = self.config.expiry && wanted.value.is_some() && self.rng.chance(30);
+            renews && self.renew(process, wanted.table, &wanted.key, wanted.expires)
+                || self.write(process, &wanted)
+        };
+        // Only the leader writes to an ordered table.
+        let is_ordered = |declared: &Declaration| declared.consistency == Consistency::Ordered;
+        if !wrote && self.config.tables.iter().any(is_ordered) {
+            self.some_request(process);
         }
     }
 

@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::sight::Sight;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Event, MemberState, Policy, Store};
+use tombolo_core::{Event, MemberState, Policy};
 
 /// Number of rounds, each of ten milliseconds, in which the cluster must settle. It is several
 /// times the sum of the longest pauses between dials, reports and syncs.
@@ -20,7 +20,7 @@ const PATIENCE: usize = 100;
 /// which may send a frame, and a dozen nodes sync with each other.
 const FRAMES: usize = 100_000;
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Repairs all faults, lets time pass until the cluster has settled, and checks the final
     /// invariants.
     pub fn settle(&mut self) -> Checked {
@@ -81,7 +81,7 @@ impl<S: Store + Default> World<S> {
     }
 
     fn note_ledgers(&mut self) {
-        let noted = |process: &Process<S>| {
+        let noted = |process: &Process| {
             let tables = process.node.tables();
             let entries = |id| tables.look(id, |t| t.ledger().noted()).unwrap_or(0);
             tables.ids().into_iter().any(|id| entries(id) > 0)
@@ -117,7 +117,7 @@ impl<S: Store + Default> World<S> {
     fn decide_all(&mut self) {
         for process in self.alive() {
             for number in 0..self.config.tables.len() {
-                let name = World::<S>::table_name(number);
+                let name = World::table_name(number);
                 let table = self.fragment_id(process, number, 0);
                 let declared = self.procs[process].node.tables().declared(table);
                 // `yield_island` has to decide without an operator.

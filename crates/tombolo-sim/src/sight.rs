@@ -79,8 +79,6 @@ listed! {
     CalledAgain,
     /// A client got the reply to its atomic operation.
     Answered,
-    /// A counter had increments from several processes.
-    AddedUp,
     /// Several keys were written as a batch.
     Batch,
     /// A sync sent a batch.

@@ -5,7 +5,7 @@ use crate::sight::Sight;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{
-    Answered, DeclareError, Epochs, Incarnation, Message, Replayed, Store, SyncBody, TableId,
+    Answered, DeclareError, Epochs, Incarnation, Message, Replayed, SyncBody, TableId,
     VersionVector,
 };
 use tombolo_wire::{Frame, MAX_FRAME};
@@ -14,7 +14,7 @@ use tombolo_wire::{Frame, MAX_FRAME};
 /// was restored from a backup.
 const KEPT: usize = 4;
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Writes a few steps of a random table's snapshot, or begins one.
     pub(crate) fn some_snapshot(&mut self, process: usize) {
         let ids = self.procs[process].node.tables().ids();

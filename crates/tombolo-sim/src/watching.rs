@@ -7,7 +7,8 @@ use crate::violation::Checked;
 use crate::watcher::{Wanted, Watcher};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{ChangeKind, Kind, Store, TableId};
+use tombolo_core::Store;
+use tombolo_core::{ChangeKind, Kind, TableId};
 
 /// Number of watchers in a schedule.
 const WATCHERS: usize = 5;
@@ -18,7 +19,7 @@ const READS: u32 = 4;
 /// Number of pending changes at which a watcher counts as lagging.
 const FAR: usize = 4;
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Takes a step of a random watcher, or starts one.
     pub(crate) fn watch_some(&mut self) {
         if !self.watch_rng.chance(20) {
@@ -56,7 +57,7 @@ impl<S: Store + Default> World<S> {
 
     /// Starts a watcher of all keys of a node's first table.
     pub(crate) fn watch(&mut self, slot: usize) {
-        let table = TableId::of(&World::<S>::table_name(0));
+        let table = TableId::of(&World::table_name(0));
         self.watchers.push(Watcher {
             slot,
             table,
@@ -89,7 +90,7 @@ impl<S: Store + Default> World<S> {
         let number = self.watch_rng.below(self.config.tables.len());
         Watcher {
             slot: self.watch_rng.below(self.config.nodes),
-            table: TableId::of(&World::<S>::table_name(number)),
+            table: TableId::of(&World::table_name(number)),
             wanted,
             cursor: None,
             unread: None,
@@ -119,7 +120,7 @@ impl<S: Store + Default> World<S> {
 }
 
 impl Watcher {
-    fn begin<S: Store + Default>(&mut self, world: &World<S>, process: usize) -> bool {
+    fn begin(&mut self, world: &World, process: usize) -> bool {
         self.map.clear();
         let me = &world.procs[process];
         // Take the feed position before scanning the table. Concurrent changes are then seen twice,
@@ -130,7 +131,7 @@ impl Watcher {
         false
     }
 
-    fn read<S: Store + Default>(&mut self, world: &World<S>, process: usize) -> bool {
+    fn read(&mut self, world: &World, process: usize) -> bool {
         let mut keys: BTreeSet<Box<[u8]>> = BTreeSet::new();
         world.procs[process].look(self.table, |t| {
             self.unread = t.store().walk(self.unread.unwrap_or(0), &mut |key, _| {
@@ -146,13 +147,7 @@ impl Watcher {
         false
     }
 
-    fn follow<S: Store + Default>(
-        &mut self,
-        world: &mut World<S>,
-        process: usize,
-        number: u64,
-        most: usize,
-    ) -> bool {
+    fn follow(&mut self, world: &mut World, process: usize, number: u64, most: usize) -> bool {
         let changes = world.procs[process].look(self.table, |t| t.changes_since(number, most));
         // The feed is bounded, and has dropped changes that this watcher had not read.
         let Some(Ok(changes)) = changes else {

@@ -14,7 +14,7 @@ use crate::trace::Trace;
 use crate::violation::Violation;
 use crate::watcher::Watcher;
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Incarnation, Millis, Store, TableId};
+use tombolo_core::{Incarnation, Millis, TableId};
 
 /// Time at which every clock starts. It leaves room for clocks that are behind.
 const START: u64 = 1_000_000;
@@ -69,7 +69,7 @@ pub struct WallClock {
 }
 
 /// The world of a schedule.
-pub struct World<S> {
+pub struct World {
     /// Parameters of the schedule.
     pub config: Config,
     /// Source of all random decisions.
@@ -77,7 +77,7 @@ pub struct World<S> {
     /// The true time, in milliseconds.
     pub now: u64,
     /// All processes that ever ran.
-    pub procs: Vec<Process<S>>,
+    pub procs: Vec<Process>,
     /// The running process of each node.
     pub current: Vec<Option<usize>>,
     /// The clock of each node.
@@ -114,12 +114,12 @@ pub struct World<S> {
     pub(crate) found: Option<Violation>,
 }
 
-impl<S: Store + Default> World<S> {
+impl World {
     /// Creates a world without processes.
-    pub fn new(config: Config, rng: Rng, traced: bool) -> World<S> {
+    pub fn new(config: Config, rng: Rng, traced: bool) -> World {
         let mut trace = Trace::new(traced);
         for (number, declaration) in config.tables.iter().enumerate() {
-            let name = World::<S>::table_name(number);
+            let name = World::table_name(number);
             trace.name(format!("{:?}", TableId::of(&name)), name.clone());
             for fragment in 1..declaration.fragments {
                 let id = TableId::of_fragment(&name, 0, fragment);
@@ -226,7 +226,7 @@ impl<S: Store + Default> World<S> {
                     text += &format!(" seen {:?} removed ahead {ahead:?}", t.seen());
                     // The store's order is the same in every run of a seed, so the trace is
                     // reproducible.
-                    t.store().walk_all(&mut |key, entry| {
+                    t.store().each(&mut |key, entry| {
                         let dot = entry.dot;
                         let details = (entry.expires, entry.mark);
                         let kind = if entry.value.is_some() { "value" } else { "tombstone" };

@@ -7,7 +7,7 @@
 use super::{Checked, View, Violation};
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Dot, Incarnation, Store, TableId};
+use tombolo_core::{Dot, Incarnation, TableId};
 
 /// Acknowledgements that the process got since the last check.
 pub(super) struct Acknowledged {
@@ -16,10 +16,7 @@ pub(super) struct Acknowledged {
     done_up_to: u64,
 }
 
-pub(super) fn check<S: Store + Default>(
-    world: &World<S>,
-    view: &View<'_, S>,
-) -> Result<Acknowledged, Violation> {
+pub(super) fn check(world: &World, view: &View<'_>) -> Result<Acknowledged, Violation> {
     let me = view.process.incarnation;
     let truth = view.process.truth.get(&view.table);
     let mut told = Acknowledged { held_up_to: BTreeMap::new(), held: Vec::new(), done_up_to: 0 };
@@ -54,8 +51,8 @@ pub(super) fn check<S: Store + Default>(
 }
 
 /// Records the acknowledgements, and checks the writes that all links have acknowledged now.
-pub(super) fn remember<S: Store + Default>(
-    world: &mut World<S>,
+pub(super) fn remember(
+    world: &mut World,
     process: usize,
     table: TableId,
     told: Acknowledged,

@@ -6,7 +6,7 @@
 
 use super::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Declaration, Store, TableId, VersionVector};
+use tombolo_core::{Declaration, TableId, VersionVector};
 
 /// A table that a process holds apart from a peer, with its contents.
 #[derive(PartialEq)]
@@ -18,11 +18,7 @@ pub(crate) struct Apart {
 }
 
 /// Records the tables that are held apart, before a message of the peer is applied.
-pub(crate) fn before<S: Store + Default>(
-    world: &World<S>,
-    process: usize,
-    peer: usize,
-) -> Vec<Apart> {
+pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<Apart> {
     let me = &world.procs[process];
     // Return early for speed: the code below copies `seen` for every frame, and few processes hold
     // a table apart.
@@ -48,12 +44,7 @@ pub(crate) fn before<S: Store + Default>(
 }
 
 /// Checks that the tables which are still held apart have not changed.
-pub(crate) fn after<S: Store + Default>(
-    world: &World<S>,
-    process: usize,
-    peer: usize,
-    apart: &[Apart],
-) -> Checked {
+pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[Apart]) -> Checked {
     if apart.is_empty() {
         return Ok(());
     }

@@ -7,10 +7,10 @@
 use super::{Checked, Violation};
 use crate::process::Process;
 use crate::world::World;
-use tombolo_core::{Met, Store, TableId};
+use tombolo_core::{Met, TableId};
 
 /// Checks a process at the moment it begins a cluster.
-pub fn check_begin<S: Store + Default>(world: &World<S>, process: usize) -> Checked {
+pub fn check_begin(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let violation = |text: String| {
         let text = format!("n{} began a cluster {text}", me.slot);
@@ -36,7 +36,7 @@ pub fn check_begin<S: Store + Default>(world: &World<S>, process: usize) -> Chec
 }
 
 /// Checks a process at the moment it opens a table.
-pub fn check_open<S>(me: &Process<S>, table: TableId) -> Checked {
+pub fn check_open(me: &Process, table: TableId) -> Checked {
     let violation = |text: &str| {
         let text = format!("n{} opened {table:?} {text}", me.slot);
         Err(Violation { invariant: "no empty table is served", slots: vec![me.slot], text })

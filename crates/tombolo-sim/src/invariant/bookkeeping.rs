@@ -6,10 +6,11 @@
 //! tombstone of an expired value.
 
 use super::{Checked, View};
+use crate::tables::SimTable;
 use std::collections::BTreeMap;
-use tombolo_core::{DotSet, Entry, Incarnation, Store, Table, fingerprint_of};
+use tombolo_core::{DotSet, Entry, Incarnation, fingerprint_of};
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     let found = view.process.look(view.table, |table| compare(view, table));
     match found.flatten() {
         Some(text) => Err(view.violation("bookkeeping", text)),
@@ -17,7 +18,7 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
     }
 }
 
-fn compare<S: Store + Default>(view: &View<'_, S>, table: &Table<S>) -> Option<String> {
+fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
     let mut live: BTreeMap<Incarnation, DotSet> = BTreeMap::new();
     let mut sums: BTreeMap<Incarnation, u64> = BTreeMap::new();
     let mut values = 0;
@@ -75,7 +76,7 @@ fn compare<S: Store + Default>(view: &View<'_, S>, table: &Table<S>) -> Option<S
     (ahead.len() != table.origins().removed_ahead_len()).then(|| "removed_ahead_len".to_string())
 }
 
-fn integrity<S: Store + Default>(view: &View<'_, S>) -> Checked {
+fn integrity(view: &View<'_>) -> Checked {
     for (at, (key, entry)) in view.entries.iter().enumerate() {
         let written = view.log.find(entry.dot).filter(|op| {
             let made = (op.stamp, op.mark, op.expires) == (entry.stamp, entry.mark, entry.expires);

@@ -4,9 +4,8 @@
 
 use super::{Checked, View};
 use crate::oracle::Op;
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked {
+pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     // Compare stamps, not ranks: a renewal's rank uses the stamp of its original.
     let order = |op: &Op| (op.mark.epoch, op.stamp, op.dot);
     for other in view.log.newest_first(&op.key) {

@@ -8,7 +8,7 @@ use super::{Checked, Violation};
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tombolo_core::{Declaration, Dot, Store, TableId, VersionVector};
+use tombolo_core::{Declaration, Dot, TableId, VersionVector};
 
 #[derive(PartialEq, Debug)]
 struct Content {
@@ -19,7 +19,7 @@ struct Content {
     writable: bool,
 }
 
-pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
     for (at, process) in alive.iter().enumerate() {
         // Check each pair of processes once.
@@ -48,16 +48,12 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     Ok(())
 }
 
-fn content<S: Store + Default>(
-    world: &World<S>,
-    process: usize,
-    table: TableId,
-) -> Option<Content> {
+fn content(world: &World, process: usize, table: TableId) -> Option<Content> {
     let writable = world.procs[process].writable.contains(&table);
     let declared = world.procs[process].node.tables().declared(table);
     world.procs[process].look(table, |t| {
         let mut values = BTreeMap::new();
-        t.store().walk_all(&mut |key, entry| {
+        t.store().each(&mut |key, entry| {
             if entry.value.is_some() {
                 // Dots and keys are enough here, because the fingerprint covers the values.
                 values.insert(entry.dot, key.into());
@@ -67,7 +63,7 @@ fn content<S: Store + Default>(
     })
 }
 
-fn apart<S: Store + Default>(world: &World<S>, a: usize, b: usize, text: String) -> Violation {
+fn apart(world: &World, a: usize, b: usize, text: String) -> Violation {
     let slots = vec![world.procs[a].slot, world.procs[b].slot];
     let text = format!("n{} and n{} {text}", slots[0], slots[1]);
     Violation { invariant: "C, convergence", slots, text }

@@ -5,12 +5,10 @@
 use super::{View, Violation};
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Dot, Store, TableId};
+use tombolo_core::{Dot, TableId};
 
 /// Returns the dots that are live now, or the violation if a dead one has returned.
-pub(super) fn check<S: Store + Default>(
-    view: &View<'_, S>,
-) -> Result<BTreeMap<Dot, bool>, Violation> {
+pub(super) fn check(view: &View<'_>) -> Result<BTreeMap<Dot, bool>, Violation> {
     let truth = view.process.truth.get(&view.table);
     let mut lives = BTreeMap::new();
     for (key, entry) in &view.entries {
@@ -29,8 +27,8 @@ pub(super) fn check<S: Store + Default>(
 }
 
 /// Keeps the live dots for the next check.
-pub(super) fn remember<S: Store + Default>(
-    world: &mut World<S>,
+pub(super) fn remember(
+    world: &mut World,
     process: usize,
     table: TableId,
     lives: BTreeMap<Dot, bool>,

@@ -6,10 +6,10 @@
 use super::{Checked, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Store, TableId};
+use tombolo_core::TableId;
 
 /// Checks a process after each of its steps.
-pub(super) fn check<S: Store + Default>(world: &World<S>, process: usize) -> Checked {
+pub(super) fn check(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let back = me.node.tables().ids().into_iter().find(|id| me.dropped.contains(id));
     back.map_or(Ok(()), |id| Err(violation(me.slot, id)))
@@ -17,7 +17,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, process: usize) -> Che
 
 /// Checks at the end that all processes know of the same drops, and that no process has a table
 /// that was dropped elsewhere.
-pub(super) fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check_end(world: &World) -> Checked {
     let alive = world.alive();
     let dropped: BTreeSet<TableId> =
         alive.iter().flat_map(|process| world.procs[*process].dropped.iter().copied()).collect();

@@ -4,9 +4,8 @@
 //! later.
 
 use super::{Checked, View};
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     let truth = view.process.truth.get(&view.table);
     if truth.is_some_and(|truth| truth.synced || truth.opened_alone) {
         return Ok(());

@@ -8,9 +8,10 @@ use super::{Checked, View};
 use crate::process::Process;
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Dot, Store, TableId};
+use tombolo_core::Store;
+use tombolo_core::{Dot, TableId};
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     let tables = view.process.node.tables();
     let hides = tables.hides(view.table);
     let up = view.process.node.members().up();
@@ -34,10 +35,7 @@ pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
 }
 
 /// Tests if a record was removed together with its owner since the last check of the process.
-pub(super) fn banished<S: Store + Default>(
-    view: &View<'_, S>,
-    lives: &BTreeMap<Dot, bool>,
-) -> bool {
+pub(super) fn banished(view: &View<'_>, lives: &BTreeMap<Dot, bool>) -> bool {
     let Some(truth) = view.process.truth.get(&view.table).filter(|_| view.log.ever_hid()) else {
         return false;
     };
@@ -48,7 +46,7 @@ pub(super) fn banished<S: Store + Default>(
 }
 
 /// Checks at the end that no record is left of an owner that a newer process has replaced.
-pub(super) fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check_end(world: &World) -> Checked {
     for process in world.alive() {
         for (table, log) in &world.oracle.logs {
             let view = View::of(world, process, *table, log);
@@ -70,12 +68,7 @@ pub(super) fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
 }
 
 /// Tests if a value is live on a process, but hidden there.
-pub fn is_hidden<S: Store + Default>(
-    process: &Process<S>,
-    table: TableId,
-    key: &[u8],
-    dot: Dot,
-) -> bool {
+pub fn is_hidden(process: &Process, table: TableId, key: &[u8], dot: Dot) -> bool {
     let tables = process.node.tables();
     if !tables.hides(table) {
         return false;

@@ -8,9 +8,9 @@ use super::{Checked, Violation};
 use crate::oracle::{Cause, Log, Op};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Dot, Store, TableId};
+use tombolo_core::{Dot, TableId};
 
-pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check(world: &World) -> Checked {
     if world.config.forgetting {
         return Ok(());
     }
@@ -31,7 +31,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
 
 /// Returns the values that the ledgers of all processes list as lost, ended processes included.
 /// Returns `None` if a ledger overflowed.
-fn noted<S: Store + Default>(world: &World<S>, table: TableId) -> Option<BTreeSet<Dot>> {
+fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
     let mut noted = BTreeSet::new();
     for process in &world.procs {
         let dropped = process.look(table, |t| {
@@ -47,7 +47,7 @@ fn noted<S: Store + Default>(world: &World<S>, table: TableId) -> Option<BTreeSe
     Some(noted)
 }
 
-fn was_lost<S: Store + Default>(world: &World<S>, table: TableId, log: &Log, op: &Op) -> bool {
+fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
     let replacers = || log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
     // A client that replaced the value had seen it, so the value was not lost.
     if replacers().any(|by| by.cause == Cause::Client) {

@@ -15,9 +15,9 @@ use super::{Checked, View};
 use crate::oracle::Op;
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Dot, Store};
+use tombolo_core::Dot;
 
-pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) -> Checked {
+pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     for op in view.log.iter().filter(|op| op.value.is_some() && view.has(op.dot)) {
         let over = world.oracle.may_be_over(op.expires) || is_banished(world, view, op);
         if !over && !view.is_live(op.dot) && !is_accounted_for(world, view, op) {
@@ -33,11 +33,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) ->
 /// In tables that keep tombstones (rule 7), the process must know the delete itself. There are
 /// three exceptions, in which stability may have dropped the tombstone before: the last step of a
 /// sync, members that were forgotten, and snapshots, which outlive their process.
-pub(super) fn is_accounted_for<S: Store + Default>(
-    world: &World<S>,
-    view: &View<'_, S>,
-    op: &Op,
-) -> bool {
+pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool {
     let deletes_count =
         !view.log.is_always_lww() || world.config.forgetting || is_finishing(world, view);
     let is_delete = |by: &Op| by.value.is_none() || world.oracle.may_be_over(by.expires);
@@ -61,10 +57,7 @@ pub(super) fn is_accounted_for<S: Store + Default>(
 }
 
 /// Returns the events that replace `op`: writes that saw it, and by rule 7 every newer event.
-pub(super) fn beaters<'a, S: Store + Default>(
-    view: &'a View<'_, S>,
-    op: &'a Op,
-) -> impl Iterator<Item = &'a Op> {
+pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item = &'a Op> {
     let log = view.log;
     let replacers = log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
     let newer = log.newest_first(&op.key).take_while(|other| other.rank() > op.rank());
@@ -73,15 +66,11 @@ pub(super) fn beaters<'a, S: Store + Default>(
     replacers.chain(newer.filter(|other| log.may_beat(op.mark.epoch, other.mark.epoch)))
 }
 
-pub(super) fn is_banished<S: Store + Default>(
-    world: &World<S>,
-    view: &View<'_, S>,
-    op: &Op,
-) -> bool {
+pub(super) fn is_banished(world: &World, view: &View<'_>, op: &Op) -> bool {
     view.log.ever_hid() && world.is_superseded(op.owner)
 }
 
-fn is_finishing<S: Store + Default>(world: &World<S>, view: &View<'_, S>) -> bool {
+fn is_finishing(world: &World, view: &View<'_>) -> bool {
     let mut peers = world.by_incarnation.keys();
     peers.any(|peer| view.process.look(view.table, |t| t.is_finishing(*peer)) == Some(true))
 }

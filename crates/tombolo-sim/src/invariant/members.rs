@@ -3,9 +3,9 @@
 use super::{Checked, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{NodeId, Store};
+use tombolo_core::NodeId;
 
-pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
     let Some(first) = alive.first() else { return Ok(()) };
     let expected = known(world, *first);
@@ -30,7 +30,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
 }
 
 /// Returns the members that a node knows and that have not said goodbye, itself included.
-fn known<S: Store + Default>(world: &World<S>, process: usize) -> BTreeSet<NodeId> {
+fn known(world: &World, process: usize) -> BTreeSet<NodeId> {
     let members = world.procs[process].node.members();
     let others = members.others().filter(|known| !known.member.left);
     others.chain([members.me()]).map(|known| known.member.id.clone()).collect()

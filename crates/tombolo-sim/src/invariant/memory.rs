@@ -3,9 +3,8 @@
 
 use super::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(world: &World<S>, process: usize) -> Checked {
+pub(super) fn check(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let linked = world.network.peers(process);
     for (incarnation, peer) in &world.by_incarnation {

@@ -9,7 +9,6 @@ mod begin;
 mod bookkeeping;
 mod causal;
 mod convergence;
-mod counts;
 mod dead_for_ever;
 mod dropped;
 mod fresh;
@@ -26,6 +25,7 @@ mod removed_ahead;
 mod resolved;
 mod rest;
 mod same_view;
+mod stores;
 mod survival;
 mod together;
 mod tombstones;
@@ -42,12 +42,12 @@ use crate::process::Process;
 use crate::sight::Sight;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Dot, Entry, Store, TableId, VersionVector};
+use tombolo_core::{Dot, Entry, TableId, VersionVector};
 
 /// The present state of one table on one process, read once for all invariants.
-pub struct View<'a, S> {
+pub struct View<'a> {
     /// The process under check.
-    pub process: &'a Process<S>,
+    pub process: &'a Process,
     /// The table under check.
     pub table: TableId,
     /// All writes and deletes of the table so far.
@@ -58,13 +58,13 @@ pub struct View<'a, S> {
     pub seen: VersionVector,
 }
 
-impl<'a, S: Store + Default> View<'a, S> {
+impl<'a> View<'a> {
     /// Reads the present state of a table.
-    pub fn of(world: &'a World<S>, process: usize, table: TableId, log: &'a Log) -> View<'a, S> {
+    pub fn of(world: &'a World, process: usize, table: TableId, log: &'a Log) -> View<'a> {
         let process = &world.procs[process];
         let mut entries = Vec::new();
         let seen = process.look(table, |t| {
-            t.store().walk_all(&mut |key, entry| {
+            t.store().each(&mut |key, entry| {
                 entries.push((key.into(), entry.to_entry()));
             });
             t.seen()
@@ -96,7 +96,7 @@ impl<'a, S: Store + Default> View<'a, S> {
 }
 
 /// Checks the processes that have changed since the last call.
-pub fn check<S: Store + Default>(world: &mut World<S>) -> Checked {
+pub fn check(world: &mut World) -> Checked {
     let dirty: Vec<usize> = std::mem::take(&mut world.dirty).into_iter().collect();
     // A table without any write has no log yet.
     let empty = Log::default();
@@ -144,12 +144,7 @@ pub fn check<S: Store + Default>(world: &mut World<S>) -> Checked {
 }
 
 /// Checks a write when it is made.
-pub fn check_write<S: Store + Default>(
-    world: &World<S>,
-    process: usize,
-    table: TableId,
-    op: &Op,
-) -> Checked {
+pub fn check_write(world: &World, process: usize, table: TableId, op: &Op) -> Checked {
     let empty = Log::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
     let view = View::of(world, process, table, log);
@@ -161,13 +156,13 @@ pub fn check_write<S: Store + Default>(
 }
 
 /// Checks the invariants that hold only after everything has settled.
-pub fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
+pub fn check_end(world: &World) -> Checked {
     members::check(world)?;
     dropped::check_end(world)?;
     convergence::check(world)?;
+    stores::check(world)?;
     same_view::check(world)?;
     survival::check(world)?;
-    counts::check(world)?;
     hide::check_end(world)?;
     ledger::check(world)?;
     watch::check_end(world)?;
@@ -176,7 +171,7 @@ pub fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
 }
 
 /// Tests if the cluster has settled, so that more waiting cannot change the result of a check.
-pub fn is_settled<S: Store + Default>(world: &World<S>) -> bool {
+pub fn is_settled(world: &World) -> bool {
     members::check(world).is_ok()
         && dropped::check_end(world).is_ok()
         && convergence::check(world).is_ok()

@@ -9,9 +9,8 @@
 //! older event's to its own.
 
 use super::{Checked, View};
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
         for op in view.log.newest_first(key) {
             // The remaining events are all older than the live value.

@@ -3,9 +3,8 @@
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked {
+pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let is_outcome = |op: &Op| op.cause == Cause::Resolution;
     let mut replaced = op.replaces.iter().filter_map(|dot| view.log.find(*dot));
     if is_outcome(op) && replaced.all(|op| op.mark.outcome) {

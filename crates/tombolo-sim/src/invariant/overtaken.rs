@@ -2,9 +2,9 @@
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Log, Op};
-use tombolo_core::{Dot, Stamp, Store};
+use tombolo_core::{Dot, Stamp};
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>, op: &Op) -> Checked {
+pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     if op.cause != Cause::Overtaken {
         return Ok(());
     }

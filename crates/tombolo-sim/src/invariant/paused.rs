@@ -3,11 +3,11 @@
 
 use super::{Checked, View};
 use crate::process::PausedState;
-use tombolo_core::{Dot, Store};
+use tombolo_core::Dot;
 
 impl PausedState {
     /// Reads the present contents of a table.
-    pub fn of<S: Store + Default>(view: &View<'_, S>) -> PausedState {
+    pub fn of(view: &View<'_>) -> PausedState {
         let live = view.entries.iter().map(|(_, entry)| (entry.dot, entry.value.is_some()));
         let mut live: Vec<(Dot, bool)> = live.collect();
         live.sort_unstable();
@@ -15,7 +15,7 @@ impl PausedState {
     }
 }
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     let Some(before) = view.process.paused.get(&view.table) else { return Ok(()) };
     let now = PausedState::of(view);
     if now.seen == before.seen && now.live == before.live {

@@ -6,9 +6,9 @@
 //! came by a sync.
 
 use super::{Checked, View};
-use tombolo_core::{Dot, Store};
+use tombolo_core::Dot;
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     let mut ahead: Option<Vec<Dot>> = None;
     for (dot, replacers) in view.log.replaced_beyond(&view.seen) {
         let Some(by) = replacers.iter().find(|by| view.has(**by)) else { continue };

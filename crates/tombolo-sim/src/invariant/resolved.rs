@@ -9,9 +9,9 @@
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};
 use crate::world::World;
-use tombolo_core::{Dot, Store};
+use tombolo_core::Dot;
 
-pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op: &Op) -> Checked {
+pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
     // Skip schedules that forget members: a forgotten member may hold the write that orders the
     // siblings.
     if op.cause != Cause::Resolution || world.config.forgetting {
@@ -33,7 +33,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op
 
 /// Tests if a running process has the event that replaced `older`, so that the order of the
 /// siblings could be known.
-fn counts<S: Store + Default>(world: &World<S>, view: &View<'_, S>, older: Dot) -> bool {
+fn counts(world: &World, view: &View<'_>, older: Dot) -> bool {
     let Some(older) = view.log.find(older) else { return false };
     let banished = view.log.ever_hid() && world.is_superseded(older.owner);
     let between = super::loss::beaters(view, older);

@@ -5,12 +5,12 @@ use super::{Checked, Violation};
 use crate::judge::shown;
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Store, TableId};
+use tombolo_core::TableId;
 
 /// The visible value of each key that has one.
 type Shown<'a> = BTreeMap<&'a [u8], Vec<u8>>;
 
-pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
     for (table, log) in &world.oracle.logs {
         // Check every key that was ever written, to catch a deleted key that is still visible.
@@ -35,12 +35,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     Ok(())
 }
 
-fn shown_by<'a, S: Store + Default>(
-    world: &World<S>,
-    process: usize,
-    table: TableId,
-    keys: &[&'a [u8]],
-) -> Shown<'a> {
+fn shown_by<'a>(world: &World, process: usize, table: TableId, keys: &[&'a [u8]]) -> Shown<'a> {
     let tables = world.procs[process].node.tables();
     let (Some(declared), now) = (tables.declared(table), tables.wall()) else {
         return BTreeMap::new();

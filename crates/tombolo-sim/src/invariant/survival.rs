@@ -8,9 +8,8 @@
 use super::loss::is_accounted_for;
 use super::{Checked, View};
 use crate::world::World;
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
     let lives = |incarnation| world.procs[world.by_incarnation[incarnation]].alive;
     for (table, log) in &world.oracle.logs {

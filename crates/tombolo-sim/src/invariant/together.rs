@@ -9,9 +9,9 @@ use super::{Checked, View, loss};
 use crate::oracle::Op;
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Dot, Store, TableId};
+use tombolo_core::{Dot, TableId};
 
-pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) -> Checked {
+pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     if !view.process.writable.contains(&view.table) {
         return Ok(());
     }
@@ -40,7 +40,7 @@ pub(super) fn check<S: Store + Default>(world: &World<S>, view: &View<'_, S>) ->
 /// Tests if neither the write nor a replacement of it is known. A delete leaves no trace in tables
 /// without tombstones, nor where a node has dropped its tombstone, so it is never missing there.
 /// Neither is a write that such a delete replaced.
-fn is_missing<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op: &Op) -> bool {
+fn is_missing(world: &World, view: &View<'_>, op: &Op) -> bool {
     let leaves_nothing = |op: &Op| {
         op.value.is_none() && (!view.log.is_always_lww() || is_dropped(world, view.table, op.dot))
     };
@@ -53,7 +53,7 @@ fn is_missing<S: Store + Default>(world: &World<S>, view: &View<'_, S>, op: &Op)
 }
 
 /// Tests if a process has seen the delete `dot` and dropped its tombstone.
-fn is_dropped<S: Store + Default>(world: &World<S>, table: TableId, dot: Dot) -> bool {
+fn is_dropped(world: &World, table: TableId, dot: Dot) -> bool {
     world.procs.iter().any(|process| {
         let dropped = process.look(table, |table| {
             table.seen_of(dot.origin) >= dot.seq && !table.origins().is_live(dot)
@@ -63,7 +63,7 @@ fn is_dropped<S: Store + Default>(world: &World<S>, table: TableId, dot: Dot) ->
 }
 
 /// Records the batches that a process has forgotten since its last check.
-pub(super) fn remember<S: Store + Default>(world: &mut World<S>, process: usize, table: TableId) {
+pub(super) fn remember(world: &mut World, process: usize, table: TableId) {
     let known = world.procs[process].look(table, |t| t.batches().map(|(first, _)| first).collect());
     let known: BTreeSet<Dot> = known.unwrap_or_default();
     let me = &mut world.procs[process];

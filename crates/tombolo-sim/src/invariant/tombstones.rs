@@ -6,9 +6,9 @@
 
 use super::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Dot, Store, TableId};
+use tombolo_core::{Dot, TableId};
 
-pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
     let everybody = alive.len() == world.config.nodes;
     for process in &alive {
@@ -32,10 +32,10 @@ pub(super) fn check<S: Store + Default>(world: &World<S>) -> Checked {
     Ok(())
 }
 
-fn tombstones<S: Store + Default>(world: &World<S>, process: usize, table: TableId) -> Vec<Dot> {
+fn tombstones(world: &World, process: usize, table: TableId) -> Vec<Dot> {
     let mut dots = Vec::new();
     world.procs[process].look(table, |t| {
-        t.store().walk_all(&mut |_, entry| {
+        t.store().each(&mut |_, entry| {
             dots.extend(entry.value.is_none().then_some(entry.dot));
         });
     });

@@ -8,18 +8,14 @@
 
 use super::{Checked, Violation};
 use crate::judge::shown;
+use crate::tables::SimTable;
 use crate::watcher::Watcher;
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Store, Sweep, Table, TableId};
+use tombolo_core::{Sweep, TableId};
 
 /// Returns the visible value of a key on a process.
-pub fn shown_by<S: Store + Default>(
-    world: &World<S>,
-    process: usize,
-    table: TableId,
-    key: &[u8],
-) -> Option<Vec<u8>> {
+pub fn shown_by(world: &World, process: usize, table: TableId, key: &[u8]) -> Option<Vec<u8>> {
     let tables = world.procs[process].node.tables();
     let declared = tables.declared(table)?;
     let now = tables.wall();
@@ -28,11 +24,7 @@ pub fn shown_by<S: Store + Default>(
 }
 
 /// Compares the map of a watcher with the visible contents of its table.
-pub fn check_watcher<S: Store + Default>(
-    world: &World<S>,
-    watcher: &Watcher,
-    at_end: bool,
-) -> Checked {
+pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked {
     let Some(process) = world.current[watcher.slot] else { return Ok(()) };
     let tables = world.procs[process].node.tables();
     let Some(turning) = tables.look(watcher.table, |t| t.is_turning()) else { return Ok(()) };
@@ -43,7 +35,7 @@ pub fn check_watcher<S: Store + Default>(
     let mut keys: BTreeSet<Box<[u8]>> = watcher.map.keys().cloned().collect();
     let mut expiring: BTreeSet<Box<[u8]>> = BTreeSet::new();
     tables.look(watcher.table, |t| {
-        t.store().walk_all(&mut |key, entry| {
+        t.store().each(&mut |key, entry| {
             keys.insert(key.into());
             if entry.expires.is_some() {
                 expiring.insert(key.into());
@@ -71,18 +63,18 @@ pub fn check_watcher<S: Store + Default>(
 }
 
 /// Checks all watchers at the end, after they have read all changes.
-pub(super) fn check_end<S: Store + Default>(world: &World<S>) -> Checked {
+pub(super) fn check_end(world: &World) -> Checked {
     world.watchers.iter().try_for_each(|watcher| check_watcher(world, watcher, true))
 }
 
 /// Tests if all changes of owners are reported, and all expired records removed.
-pub(super) fn is_settled<S: Store + Default>(world: &World<S>) -> bool {
+pub(super) fn is_settled(world: &World) -> bool {
     world.alive().into_iter().all(|process| {
         let tables = world.procs[process].node.tables();
         let now = tables.wall();
-        let settled = |table: &mut Table<S>| {
+        let settled = |table: &mut SimTable| {
             let mut unswept = false;
-            table.store().walk_all(&mut |_, entry| {
+            table.store().each(&mut |_, entry| {
                 // The sweep has yet to remove this record and notify the watchers.
                 unswept |= entry.value.is_some() && !entry.is_visible(now);
             });

@@ -5,9 +5,8 @@
 //! tombstones are not checked, because no reader sees them.
 
 use super::{Checked, View};
-use tombolo_core::Store;
 
-pub(super) fn check<S: Store + Default>(view: &View<'_, S>) -> Checked {
+pub(super) fn check(view: &View<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
         // Only writes that saw the entry count here. Rule 7 has a separate check.
         let mut replacers = view.log.replacers(entry.dot).iter();

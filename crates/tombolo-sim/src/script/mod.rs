@@ -60,19 +60,20 @@ mod see;
 
 use crate::config::Config;
 use crate::network::{Channel, Lane};
-use crate::process::WantedWrite;
 use crate::rng::Rng;
+use crate::tables::WantedWrite;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Declaration, Edit, Event, Expect, Expiry, Store, TableId};
+use tombolo_core::{Declaration, Event, TableId};
+use tombolo_data::{Edit, Expect, Expiry};
 
 /// Name of the violation that a failed command of a script reports.
 const SCRIPT: &str = "the script";
 
 /// Plays a script in a world with `nodes` nodes. The error has the violation and the trace.
-pub fn play<S: Store + Default>(nodes: usize, script: &str) -> Result<(), String> {
+pub fn play(nodes: usize, script: &str) -> Result<(), String> {
     // The seed is fixed, so that a script is reproducible.
-    let mut world: World<S> = World::new(Config::scripted(nodes), Rng::new(1), true);
+    let mut world: World = World::new(Config::scripted(nodes), Rng::new(1), true);
     for (number, line) in script.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
@@ -90,7 +91,7 @@ pub fn play<S: Store + Default>(nodes: usize, script: &str) -> Result<(), String
     Ok(())
 }
 
-fn command<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked {
+fn command(world: &mut World, words: &[&str]) -> Checked {
     let number = |at: usize| words[at].parse::<usize>().expect("a number");
     match words[0] {
         "fails" => {
@@ -143,14 +144,14 @@ fn command<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked 
 }
 
 /// Dials an address that discovery names, so that the process does not begin a cluster of its own.
-fn dial<S: Store + Default>(world: &mut World<S>, process: usize, slot: usize) {
+fn dial(world: &mut World, process: usize, slot: usize) {
     let addresses = vec![format!("n{slot}:1")];
     world.event(process, Event::Discovered { addresses, complete: true });
     world.attempts.push((process, slot));
 }
 
 /// Runs the commands that name running processes.
-fn on_processes<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked {
+fn on_processes(world: &mut World, words: &[&str]) -> Checked {
     let process = running(world, words[1].parse().expect("a node"));
     let second = words.get(2).and_then(|word| word.parse().ok());
     // Look the peer up lazily, because most commands name only one node.
@@ -218,7 +219,7 @@ fn on_processes<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Che
 }
 
 /// Runs the commands of an operator.
-fn operate<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&str]) -> Checked {
+fn operate(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let done = match words[0] {
         "alter" => world.alter(process, "t0", declaration(&words[2..])),
         "drop" => world.drop_table(process, 0),
@@ -229,7 +230,7 @@ fn operate<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&s
 }
 
 /// Delivers the next messages of a channel, or holds them for a time.
-fn on_channel<S: Store + Default>(world: &mut World<S>, channel: Channel, words: &[&str]) {
+fn on_channel(world: &mut World, channel: Channel, words: &[&str]) {
     if words[0] == "deliver" {
         (0..count(words[4])).for_each(|_| world.deliver(channel, 1));
     } else if let Some(queue) = world.network.queue_mut(channel) {
@@ -241,7 +242,7 @@ fn count(word: &str) -> u64 {
     word.parse().expect("a number")
 }
 
-fn running<S: Store + Default>(world: &World<S>, slot: usize) -> usize {
+fn running(world: &World, slot: usize) -> usize {
     world.current[slot].expect("the node runs")
 }
 
@@ -254,7 +255,7 @@ fn lane(word: &str) -> Lane {
     }
 }
 
-fn write<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&str]) -> Checked {
+fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let now = world.local(process);
     let span = words.get(4).map(|word| word.parse::<u64>().expect("a number"));
     let wanted = WantedWrite {
@@ -267,7 +268,7 @@ fn write<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&str
     require(world, process, written, || "nothing was written".to_string())
 }
 
-fn wait<S: Store + Default>(world: &mut World<S>, span: usize) -> Checked {
+fn wait(world: &mut World, span: usize) -> Checked {
     // A round lasts ten milliseconds.
     for _ in 0..span.div_ceil(10) {
         world.round()?;
@@ -276,7 +277,7 @@ fn wait<S: Store + Default>(world: &mut World<S>, span: usize) -> Checked {
 }
 
 /// Tells a process that the latest process of a node is up or down.
-fn hear<S: Store + Default>(world: &mut World<S>, process: usize, slot: usize, up: bool) {
+fn hear(world: &mut World, process: usize, slot: usize, up: bool) {
     let about = world.procs.iter().rev().find(|about| about.slot == slot);
     let id = about.expect("the node ran").id.clone();
     world.event(process, Event::Heard { id, address: format!("n{slot}:1"), up });
@@ -299,12 +300,7 @@ fn declaration(words: &[&str]) -> Declaration {
     declaration
 }
 
-fn require<S>(
-    world: &World<S>,
-    process: usize,
-    holds: bool,
-    text: impl FnOnce() -> String,
-) -> Checked {
+fn require(world: &World, process: usize, holds: bool, text: impl FnOnce() -> String) -> Checked {
     if holds {
         return Ok(());
     }
@@ -313,11 +309,11 @@ fn require<S>(
 }
 
 /// Plays events until a sync has reached a checkpoint.
-fn come<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked {
+fn come(world: &mut World, words: &[&str]) -> Checked {
     let node = |at: usize| words[at].parse().expect("a node");
     let process = running(world, node(1));
     let peer = running(world, node(2));
-    let table = TableId::of(&World::<S>::table_name(0));
+    let table = TableId::of(&World::table_name(0));
     let peer = world.procs[peer].incarnation;
     // The limit is far more events than a scripted sync ever needs.
     for _ in 0..10_000 {

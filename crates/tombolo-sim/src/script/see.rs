@@ -2,9 +2,10 @@
 
 use super::{SCRIPT, require, running};
 use crate::judge::shown;
+use crate::tables::SimTable;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Store, Table, TableId, TableView};
+use tombolo_core::{TableId, TableView};
 
 /// The commands that test a state and change nothing.
 pub(super) const WORDS: [&str; 21] = [
@@ -31,7 +32,7 @@ pub(super) const WORDS: [&str; 21] = [
     "waiting",
 ];
 
-pub(super) fn see<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> Checked {
+pub(super) fn see(world: &mut World, words: &[&str]) -> Checked {
     let number = |at: usize| words[at].parse::<usize>().expect("a number");
     match words[0] {
         "outcomes" => outcomes(world, words[1], number(2)),
@@ -49,7 +50,7 @@ pub(super) fn see<S: Store + Default>(world: &mut World<S>, words: &[&str]) -> C
     }
 }
 
-fn see_on<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&str]) -> Checked {
+fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let found = match words[0] {
         "expect" | "siblings" => values(world, process, words),
         "held" | "joined" | "open" | "shut" | "missing" => of_view(world, process, words),
@@ -63,7 +64,7 @@ fn see_on<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&st
         }
         "gone" => {
             let tables = world.procs[process].node.table_views();
-            let is_gone = tables.iter().all(|view| view.name != World::<S>::table_name(0));
+            let is_gone = tables.iter().all(|view| view.name != World::table_name(0));
             if is_gone { "gone".to_string() } else { "there".to_string() }
         }
         "leads" => {
@@ -92,7 +93,7 @@ fn see_on<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&st
 }
 
 /// Returns the visible value of a key, or all its visible values.
-fn values<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&str]) -> String {
+fn values(world: &mut World, process: usize, words: &[&str]) -> String {
     let now = world.local(process);
     let table = world.fragment_id(process, 0, 0);
     let tables = world.procs[process].node.tables();
@@ -110,7 +111,7 @@ fn values<S: Store + Default>(world: &mut World<S>, process: usize, words: &[&st
     values.join(" ")
 }
 
-fn of_view<S: Store + Default>(world: &World<S>, process: usize, words: &[&str]) -> String {
+fn of_view(world: &World, process: usize, words: &[&str]) -> String {
     let views = world.procs[process].node.table_views();
     let table = world.fragment_id(process, 0, 0);
     let view: Option<&TableView> = views.iter().find(|view| view.id == table);
@@ -131,8 +132,8 @@ fn of_view<S: Store + Default>(world: &World<S>, process: usize, words: &[&str])
     }
 }
 
-fn outcomes<S: Store + Default>(world: &World<S>, key: &str, expected: usize) -> Checked {
-    let log = world.oracle.logs.get(&TableId::of(&World::<S>::table_name(0)));
+fn outcomes(world: &World, key: &str, expected: usize) -> Checked {
+    let log = world.oracle.logs.get(&TableId::of(&World::table_name(0)));
     let of_key = log.into_iter().flat_map(|log| log.newest_first(key.as_bytes()));
     let found = of_key.filter(|op| op.mark.outcome).count();
     if found == expected {
@@ -142,11 +143,7 @@ fn outcomes<S: Store + Default>(world: &World<S>, key: &str, expected: usize) ->
     Err(Violation { invariant: SCRIPT, slots: Vec::new(), text })
 }
 
-fn of_table<S: Store + Default, R>(
-    world: &World<S>,
-    process: usize,
-    look: impl FnOnce(&mut Table<S>) -> R,
-) -> R {
+fn of_table<R>(world: &World, process: usize, look: impl FnOnce(&mut SimTable) -> R) -> R {
     let table = world.fragment_id(process, 0, 0);
     world.procs[process].look(table, look).expect("the table is there")
 }

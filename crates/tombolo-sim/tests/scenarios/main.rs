@@ -12,12 +12,11 @@ mod peers;
 mod policies;
 mod renewals;
 
-use tombolo_core::BTreeStore;
 use tombolo_sim::play;
 
 /// Plays a script. The panic message has the trace.
 fn scenario(nodes: usize, script: &str) {
-    if let Err(story) = play::<BTreeStore>(nodes, script) {
+    if let Err(story) = play(nodes, script) {
         panic!("{story}");
     }
 }

@@ -1,0 +1,59 @@
+//! The store of a simulated table: the shipping store, beside the core's reference store.
+
+use std::collections::BTreeSet;
+use tombolo_core::{BTreeStore, Dot, EntryRef, Incarnation, Store};
+use tombolo_store::{ConcurrentStore, Order, Reader, Records};
+
+/// A store that writes to both the shipping store and the reference store.
+///
+/// The core and the data types read the shipping store, and the invariants the reference store.
+pub struct SimStore {
+    pub(crate) shipped: ConcurrentStore,
+    reference: BTreeStore,
+    /// False if the core walks the reference store, which takes several steps even for a few keys.
+    walks_shipped: bool,
+}
+
+impl SimStore {
+    /// Returns an empty store, and the handle by which transactions read it.
+    pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
+        let (shipped, reader) = Records::open(Order::Hashed, 0);
+        (SimStore { shipped, reference: BTreeStore::default(), walks_shipped }, reader)
+    }
+
+    /// Calls `see` with every entry of the reference store.
+    pub fn each(&self, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
+        self.reference.walk_all(see);
+    }
+}
+
+impl Store for SimStore {
+    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.shipped.entries(key, see);
+    }
+
+    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
+        self.shipped.replace(key, gone, new);
+        self.reference.replace(key, gone, new);
+    }
+
+    fn begin(&mut self) {
+        self.shipped.begin();
+    }
+
+    fn commit(&mut self) {
+        self.shipped.commit();
+    }
+
+    fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64> {
+        if self.walks_shipped {
+            self.shipped.walk(from, see)
+        } else {
+            self.reference.walk(from, see)
+        }
+    }
+
+    fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
+        self.shipped.show_owners(up);
+    }
+}

@@ -1,0 +1,297 @@
+//! The tables of a process, each with everything that the library keeps under a table's lock.
+
+use crate::oracle::Cause;
+use crate::store::SimStore;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use tombolo_core::{
+    Declaration, Dot, Epochs, Evict, Incarnation, Limits, Mark, Millis, NewTable, OpRef, OwnerDown,
+    Stamp, Table, TableId, Tables,
+};
+use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
+use tombolo_store::Reader;
+
+/// A table of the shipping core.
+pub type SimTable = Table<SimStore>;
+
+/// The shipping writer of a table.
+pub(crate) type SimWriter<'w> = Writer<'w, 'w, SimStore>;
+
+/// A completed local write, with all fields of its op.
+#[derive(Clone, Debug)]
+pub(crate) struct DoneWrite {
+    pub(crate) table: TableId,
+    pub(crate) key: Box<[u8]>,
+    /// The value, or `None` for a delete.
+    pub(crate) value: Option<Box<[u8]>>,
+    pub(crate) expires: Option<Millis>,
+    pub(crate) dot: Dot,
+    pub(crate) stamp: Stamp,
+    pub(crate) mark: Mark,
+    pub(crate) replaces: Vec<Dot>,
+    pub(crate) cause: Cause,
+    /// The process that sent the request to the leader.
+    pub(crate) asker: Option<Incarnation>,
+}
+
+impl DoneWrite {
+    /// Returns the process that must own the record: the one that asked for the write. An
+    /// outcome or an island's value repeats an earlier value, and the core chooses its owner.
+    pub(crate) fn owner(&self) -> Incarnation {
+        match (self.asker, self.cause) {
+            (Some(asker), _) => asker,
+            (None, Cause::Client) => self.dot.origin,
+            (None, _) => self.mark.owner.unwrap_or(self.dot.origin),
+        }
+    }
+}
+
+/// A packet of ops that a writer has sent.
+pub(crate) struct Sent {
+    pub(crate) table: TableId,
+    pub(crate) packet: Rc<[u8]>,
+    pub(crate) ops: Vec<DoneWrite>,
+    pub(crate) is_batch: bool,
+}
+
+/// An outbox that keeps the packets for the simulated network.
+struct Gathered {
+    table: TableId,
+    encoder: tombolo_wire::Ops,
+    ops: Vec<DoneWrite>,
+    sent: Vec<Sent>,
+}
+
+impl Outbox for Gathered {
+    fn add(&mut self, op: &OpRef<'_>) {
+        self.encoder.add(self.table, op);
+        self.ops.push(DoneWrite {
+            table: self.table,
+            key: op.key.into(),
+            value: op.entry.value.map(Box::from),
+            expires: op.entry.expires,
+            dot: op.entry.dot,
+            stamp: op.entry.stamp,
+            mark: op.entry.mark,
+            replaces: op.replaces.to_vec(),
+            cause: Cause::Client,
+            asker: None,
+        });
+    }
+
+    fn send(&mut self, seq: u64, is_batch: bool) {
+        assert_eq!(self.ops.last().map(|op| op.dot.seq), Some(seq), "a packet names its last op");
+        let packet = self.encoder.finish(is_batch).into();
+        let ops = std::mem::take(&mut self.ops);
+        self.sent.push(Sent { table: self.table, packet, ops, is_batch });
+    }
+}
+
+/// A write that a client is about to make.
+#[derive(Clone, Debug)]
+pub struct WantedWrite {
+    /// The table.
+    pub table: TableId,
+    /// The key.
+    pub key: Box<[u8]>,
+    /// The value, or `None` for a delete.
+    pub value: Option<Box<[u8]>>,
+    /// Expiry time of the value.
+    pub expires: Option<Millis>,
+}
+
+impl WantedWrite {
+    /// Makes the write, unless the table refuses it. A real client would then wait, or ask the
+    /// leader.
+    pub(crate) fn put(&self, writer: &mut SimWriter<'_>) {
+        let strings = [(&*self.key, self.value.as_deref())].into_iter();
+        let _ = writer.put(strings, self.expires).expect("the write is small");
+    }
+}
+
+/// One table of a process.
+struct Hosted {
+    table: SimTable,
+    keyspace: Keyspace,
+    reader: Reader,
+}
+
+/// The tables of one process. The node accesses them through [`Tables`].
+pub struct SimTables {
+    me: Incarnation,
+    limits: Limits,
+    walks_shipped: bool,
+    tables: RefCell<BTreeMap<TableId, Hosted>>,
+    declared: RefCell<BTreeMap<TableId, (Declaration, Epochs)>>,
+    /// The tables that were created since the last call of [`take_made`](Self::take_made).
+    made: RefCell<Vec<TableId>>,
+    /// The cluster time that the node currently uses.
+    wall: Cell<Millis>,
+    /// The shortage of the process's memory.
+    pub(crate) pressure: Cell<Pressure>,
+    /// Writes of client threads that take a table's lock between two steps of the node, each with
+    /// the number of steps to wait.
+    planned: RefCell<VecDeque<(usize, WantedWrite)>>,
+    done: RefCell<Vec<Sent>>,
+}
+
+impl SimTables {
+    /// Returns an empty set of tables. `walks_shipped` is as in [`Config`](crate::Config).
+    pub fn new(me: Incarnation, limits: Limits, walks_shipped: bool) -> SimTables {
+        SimTables {
+            me,
+            limits,
+            walks_shipped,
+            tables: RefCell::default(),
+            declared: RefCell::default(),
+            made: RefCell::default(),
+            wall: Cell::default(),
+            pressure: Cell::default(),
+            planned: RefCell::default(),
+            done: RefCell::default(),
+        }
+    }
+
+    /// Calls `look` with a table, if it exists.
+    pub fn look<R>(&self, id: TableId, look: impl FnOnce(&mut SimTable) -> R) -> Option<R> {
+        let mut tables = self.tables.borrow_mut();
+        let table = &mut tables.get_mut(&id)?.table;
+        table.set_wall(self.wall.get());
+        Some(look(table))
+    }
+
+    /// Calls `work` with the writer of a table, if it exists. Also returns the packets to send.
+    pub(crate) fn write<R>(
+        &self,
+        id: TableId,
+        work: impl FnOnce(&mut SimWriter<'_>) -> R,
+    ) -> Option<(R, Vec<Sent>)> {
+        let mut tables = self.tables.borrow_mut();
+        let Hosted { table, keyspace, reader } = tables.get_mut(&id)?;
+        let now = self.wall.get();
+        table.set_wall(now);
+        let encoder = tombolo_wire::Ops::default();
+        let mut outbox = Gathered { table: id, encoder, ops: Vec::new(), sent: Vec::new() };
+        let result = work(&mut Writer {
+            table,
+            keyspace,
+            records: reader,
+            outbox: &mut outbox,
+            now,
+            pressure: self.pressure.get(),
+            room: usize::MAX,
+        });
+        assert!(outbox.ops.is_empty(), "every op is sent before the lock is released");
+        Some((result, outbox.sent))
+    }
+
+    /// Returns the handle by which a table is read without its lock.
+    pub(crate) fn reader(&self, id: TableId) -> Option<Reader> {
+        Some(self.tables.borrow().get(&id)?.reader.clone())
+    }
+
+    /// Returns the cluster time that the node used last.
+    pub fn wall(&self) -> Millis {
+        self.wall.get()
+    }
+
+    /// Sets the cluster time that the node uses.
+    pub fn set_wall(&self, wall: Millis) {
+        self.wall.set(wall);
+    }
+
+    /// Returns the declaration of a table.
+    pub fn declared(&self, id: TableId) -> Option<Declaration> {
+        self.declared.borrow().get(&id).map(|(declaration, _)| declaration.clone())
+    }
+
+    /// Returns the tables that were created since the last call, with their declarations.
+    pub fn take_made(&self) -> Vec<(TableId, Declaration, Epochs)> {
+        let declared = self.declared.borrow();
+        let made = self.made.take().into_iter();
+        made.map(|id| (id, declared[&id].0.clone(), declared[&id].1.clone())).collect()
+    }
+
+    /// Tests if a table hides the records of owners that are down.
+    pub fn hides(&self, id: TableId) -> bool {
+        let declared = self.declared.borrow();
+        declared.get(&id).is_some_and(|(now, _)| now.owner_down == OwnerDown::Hide)
+    }
+
+    /// Returns the number of alterations of a table that this process knows of.
+    pub fn epoch(&self, id: TableId) -> Option<u8> {
+        self.declared.borrow().get(&id).map(|(_, epochs)| epochs.current())
+    }
+
+    /// Applies an alteration to a table.
+    pub fn adopt(&self, id: TableId, declaration: &Declaration, epochs: &Epochs) {
+        self.write(id, |writer| {
+            writer.table.adopt(declaration, epochs.clone());
+            writer.keyspace.adopt(Rules::of(declaration));
+        });
+        self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
+    }
+
+    /// Returns the existing tables.
+    pub fn ids(&self) -> Vec<TableId> {
+        self.tables.borrow().keys().copied().collect()
+    }
+
+    /// Schedules a write for the time after the next `after_steps` steps of the node.
+    pub fn plan(&self, after_steps: usize, wanted: WantedWrite) {
+        self.planned.borrow_mut().push_back((after_steps, wanted));
+    }
+
+    /// Returns the scheduled writes that were made, and cancels the others.
+    pub(crate) fn take_done(&self) -> Vec<Sent> {
+        self.planned.borrow_mut().clear();
+        self.done.take()
+    }
+
+    fn run_planned(&self, id: TableId) {
+        let mut planned = self.planned.borrow_mut();
+        let Some((steps, wanted)) = planned.front_mut() else {
+            return;
+        };
+        if *steps > 0 {
+            *steps -= 1;
+        } else if wanted.table == id {
+            let done = self.write(id, |writer| wanted.put(writer));
+            self.done.borrow_mut().extend(done.into_iter().flat_map(|((), sent)| sent));
+            planned.pop_front();
+        }
+    }
+}
+
+impl Tables for SimTables {
+    type Store = SimStore;
+
+    fn create(&mut self, new: NewTable<'_>) {
+        let NewTable { id, declaration, epochs, .. } = new;
+        let (store, reader) = SimStore::open(self.walks_shipped);
+        reader.set_notes_use(declaration.evict != Evict::NoEviction);
+        let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
+        let keyspace = Keyspace::new(Rules::of(declaration));
+        self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
+        self.made.borrow_mut().push(id);
+        let before = self.tables.borrow_mut().insert(id, Hosted { table, keyspace, reader });
+        assert!(before.is_none(), "a table was made twice");
+    }
+
+    fn remove(&mut self, id: TableId) {
+        self.tables.borrow_mut().remove(&id);
+        self.declared.borrow_mut().remove(&id);
+        self.made.borrow_mut().retain(|made| *made != id);
+    }
+
+    fn take_stirred(&mut self) -> Vec<TableId> {
+        let tables = self.tables.get_mut().iter_mut();
+        tables.filter_map(|(id, hosted)| hosted.table.take_stirred().then_some(*id)).collect()
+    }
+
+    fn with<R>(&self, id: TableId, step: impl FnOnce(&mut SimTable) -> R) -> R {
+        self.run_planned(id);
+        self.look(id, step).expect("the node speaks of tables that it made")
+    }
+}

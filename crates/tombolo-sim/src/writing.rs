@@ -1,0 +1,193 @@
+//! Writes. Each goes through the shipping [`tombolo_data::Writer`], and this module sends and records its ops.
+
+use crate::invariant::{check_write, is_hidden};
+use crate::network::{Channel, Lane};
+use crate::oracle::{Batch, Cause, Op, Truth};
+use crate::sight::Sight;
+use crate::tables::{DoneWrite, Sent, SimWriter, WantedWrite};
+use crate::world::World;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use tombolo_core::{Dot, Incarnation, Millis, TableId};
+use tombolo_data::Order;
+use tombolo_data::time::moment;
+
+/// Largest number of writes in a batch.
+const WRITES: usize = 4;
+
+impl World {
+    /// Calls `work` with the writer of a table, as a thread that has the table's lock. Returns its
+    /// result, and the dots of each packet that it sent. `asker` must own the new values.
+    pub(crate) fn with_writer<R>(
+        &mut self,
+        process: usize,
+        table: TableId,
+        (cause, asker): (Cause, Option<Incarnation>),
+        work: impl FnOnce(&mut SimWriter<'_>) -> R,
+    ) -> Option<(R, Vec<Vec<Dot>>)> {
+        self.local(process);
+        let (result, packets) = self.procs[process].node.tables().write(table, work)?;
+        let send = |sent: Sent| self.send_ops(process, sent, cause, asker);
+        let dots: Vec<Vec<Dot>> = packets.into_iter().map(send).collect();
+        Some((result, dots))
+    }
+
+    /// Calls `work` as a client of `process`, if the table is open there. Returns true if something
+    /// was written.
+    fn as_client(
+        &mut self,
+        process: usize,
+        table: TableId,
+        owner: Option<Incarnation>,
+        work: impl FnOnce(&mut SimWriter<'_>),
+    ) -> bool {
+        if !self.procs[process].writable.contains(&table) {
+            return false;
+        }
+        let done = self.with_writer(process, table, (Cause::Client, owner), work);
+        let wrote = done.is_some_and(|((), packets)| !packets.is_empty());
+        if wrote {
+            self.sight_of_table(process, table);
+        }
+        wrote
+    }
+
+    /// Makes a plain write as a client of `process`. Returns true if something was written.
+    pub fn write(&mut self, process: usize, wanted: &WantedWrite) -> bool {
+        self.as_client(process, wanted.table, None, |writer| wanted.put(writer))
+    }
+
+    /// Writes random keys of one table in a transaction, as a client of `process`.
+    pub(crate) fn some_batch(&mut self, process: usize) -> bool {
+        let mut wanted: Vec<WantedWrite> = (0..WRITES).map(|_| self.wanted(process)).collect();
+        let table = wanted[0].table;
+        wanted.retain(|wanted| wanted.table == table);
+        self.as_client(process, table, None, |writer| {
+            let mut transaction = writer.begin();
+            for WantedWrite { key, value, expires, .. } in &wanted {
+                let done = match value {
+                    Some(value) => transaction.put(key, value, expires.map(moment)),
+                    None => transaction.delete(key).map(drop),
+                };
+                done.expect("the write is small");
+            }
+            // A real client would wait for a paused table, or ask the leader.
+            let _ = writer.commit(transaction.finish(), Order::Table);
+        })
+    }
+
+    /// Gives the newest value of `key` another expiry, as a client of `process`. Returns false if
+    /// the key has no value, or if the table accepts no writes.
+    pub(crate) fn renew(
+        &mut self,
+        process: usize,
+        table: TableId,
+        key: &[u8],
+        expires: Option<Millis>,
+    ) -> bool {
+        let now = self.local(process);
+        let shown = self.procs[process].look(table, |t| t.visible(key, now).pop()).flatten();
+        let Some(shown) = shown else { return false };
+        let wrote = self.as_client(process, table, Some(shown.as_ref().owner()), |writer| {
+            let mut transaction = writer.begin();
+            transaction.set_expiry(key, expires.map(moment)).expect("the write is small");
+            let _ = writer.commit(transaction.finish(), Order::Table);
+        });
+        if wrote {
+            self.sight(Sight::Renewal);
+        }
+        wrote
+    }
+
+    /// Deletes the overtaken renewals in all open tables of `process` (rule 9).
+    pub(crate) fn delete_overtaken(&mut self, process: usize) {
+        for table in self.procs[process].writable.clone() {
+            let tables = self.procs[process].node.tables();
+            let done = tables.write(table, |writer| writer.delete_overtaken());
+            for sent in done.into_iter().flat_map(|(_, packets)| packets) {
+                self.sight(Sight::Overtaken);
+                self.send_ops(process, sent, Cause::Overtaken, None);
+            }
+        }
+    }
+
+    /// Queues a packet of ops for every peer that carries the table, and records the ops. Returns
+    /// their dots.
+    pub(crate) fn send_ops(
+        &mut self,
+        process: usize,
+        Sent { table, packet, ops, is_batch }: Sent,
+        cause: Cause,
+        asker: Option<Incarnation>,
+    ) -> Vec<Dot> {
+        let dots: Vec<Dot> = ops.iter().map(|done| done.dot).collect();
+        if is_batch && dots.len() > 1 {
+            self.sight(Sight::Batch);
+            // A process that knows no other node may forget the batch in the step that writes it,
+            // so record the first dot here.
+            self.procs[process].truth.entry(table).or_default().batches.insert(dots[0]);
+            let batch = Batch { dots: dots.clone(), awaited: None };
+            self.oracle.logs.entry(table).or_default().batches.push(batch);
+        }
+        let mut linked = Vec::new();
+        for (_, peer) in self.fan_out_of(process, table) {
+            let to = self.procs[peer].incarnation;
+            if self.procs[process].look(table, |t| t.is_awaited(to)) == Some(true) {
+                linked.extend(self.network.up(process, peer).map(|link| (peer, link)));
+            }
+            if !self.is_suspended(process, peer) {
+                let channel = Channel { from: process, to: peer, lane: Lane::Ops };
+                self.network.push(channel, Rc::clone(&packet));
+            }
+        }
+        for done in ops {
+            self.note_written(process, DoneWrite { cause, asker, ..done }, linked.clone());
+        }
+        dots
+    }
+
+    /// Records an op that was sent on the links `linked`.
+    fn note_written(&mut self, process: usize, done: DoneWrite, linked: Vec<(usize, u64)>) {
+        self.dirty.insert(process);
+        self.counts.ops += 1;
+        let me = self.procs[process].slot;
+        self.trace.say(self.now, &[me], || format!("writes {done:?}"));
+        let truth: &mut Truth = self.procs[process].truth.entry(done.table).or_default();
+        truth.applied.insert(done.dot);
+        // A process that knows no other node may drop a tombstone in the step that writes it, so
+        // record the dot here.
+        truth.live.insert(done.dot, done.value.is_some());
+        truth.waiting.push((done.dot.seq, linked));
+        let alone = truth.opened_alone && !truth.synced;
+        let op = Op {
+            dot: done.dot,
+            stamp: done.stamp,
+            mark: done.mark,
+            cause: done.cause,
+            owner: done.owner(),
+            knew: self.knew(process, done.table, &done.key, done.dot),
+            key: done.key,
+            value: done.value,
+            expires: done.expires,
+            replaces: done.replaces,
+            alone,
+            unmet: BTreeSet::new(),
+            held_by: BTreeSet::new(),
+        };
+        // Check before adding the op to the log, because the op is compared with all other ops of
+        // its key.
+        if let Err(violation) = check_write(self, process, done.table, &op) {
+            self.found.get_or_insert(violation);
+        }
+        self.oracle.logs.entry(done.table).or_default().add(op);
+    }
+
+    /// Returns the events of a key that a process has taken in, without those that are merely
+    /// hidden there.
+    fn knew(&self, process: usize, table: TableId, key: &[u8], own: Dot) -> Vec<Dot> {
+        let Some(log) = self.oracle.logs.get(&table) else { return Vec::new() };
+        let known = log.newest_first(key).map(|op| op.dot);
+        let known = known.filter(|dot| *dot != own && self.procs[process].has(table, *dot));
+        known.filter(|dot| !is_hidden(&self.procs[process], table, key, *dot)).collect()
+    }
+}
