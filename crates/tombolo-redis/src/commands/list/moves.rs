@@ -58,11 +58,15 @@ fn move_element(
         list.iter().for_each(|element| reply.bulk(element.value()));
         return Ok(Executed::Replied);
     }
-    drop(list);
-    let mut taken = Vec::new();
-    if at.list_mut(source)?.pop(from, 1, |element| taken = element.to_vec())? == 0 {
+    if list.is_empty() {
         return Ok(Executed::Nothing);
     }
+    drop(list);
+    // Refuse a wrong destination before the pop, because undoing a write is costly in a long
+    // script.
+    at.members(destination, List)?;
+    let mut taken = Vec::new();
+    at.list_mut(source)?.pop(from, 1, |element| taken = element.to_vec())?;
     at.list_mut(destination)?.push(to, [&taken[..]].into_iter())?;
     reply.bulk(&taken);
     Ok(Executed::Replied)
