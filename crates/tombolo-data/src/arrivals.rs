@@ -24,14 +24,14 @@ struct Watched {
 
 impl Arrivals {
     /// Adds a watcher of `key`. Returns the count to compare [`Arrivals::count`] with.
-    pub fn watch(&mut self, key: &[u8]) -> u64 {
+    pub(crate) fn watch(&mut self, key: &[u8]) -> u64 {
         let watched = self.watched.entry(key.into()).or_default();
         watched.watchers += 1;
         watched.arrivals
     }
 
     /// Removes a watcher of `key`.
-    pub fn unwatch(&mut self, key: &[u8]) {
+    pub(crate) fn unwatch(&mut self, key: &[u8]) {
         let watched = self.watched.get_mut(key).expect("the key has this watcher");
         watched.watchers -= 1;
         if watched.watchers == 0 {
@@ -40,7 +40,7 @@ impl Arrivals {
     }
 
     /// Number of arrivals under a key since it has had watchers.
-    pub fn count(&self, key: &[u8]) -> u64 {
+    pub(crate) fn count(&self, key: &[u8]) -> u64 {
         self.watched.get(key).map_or(0, |watched| watched.arrivals)
     }
 

@@ -8,12 +8,10 @@ use crate::error::TransactionError;
 use crate::operation::{AtomicOp, AtomicResult};
 use crate::reads::Reads;
 use crate::rules::Pressure;
-use crate::time::millis_at;
 use crate::transaction::{Draft, Transaction};
 use crate::writes::Kind;
 use serde::{Deserialize, Serialize};
-use std::time::SystemTime;
-use tombolo_core::{Millis, Refused};
+use tombolo_core::{Incarnation, Millis, Refused};
 
 /// A function that executes a call. It gets the argument, and returns the answer.
 pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
@@ -43,7 +41,7 @@ pub struct Call<'a> {
 /// A write of a proposal.
 #[derive(Serialize, Deserialize)]
 enum Proposed<'a> {
-    Put { record: &'a [u8], value: &'a [u8], expires: Option<u64> },
+    Put { record: &'a [u8], value: &'a [u8], expires: Option<u64>, owner: Option<u64> },
     Renew { record: &'a [u8], expires: Option<u64> },
     Delete { record: &'a [u8] },
 }
@@ -68,7 +66,10 @@ impl<'a> Call<'a> {
         let writes = draft.writes.iter().map(|(record, write)| {
             let expires = write.expires.map(|at| at.0);
             match write.kind {
-                Kind::Put => Proposed::Put { record, value: &write.value, expires },
+                Kind::Put(owner) => {
+                    let owner = owner.map(|owner| owner.0);
+                    Proposed::Put { record, value: &write.value, expires, owner }
+                }
                 Kind::Renew(..) => Proposed::Renew { record, expires },
                 Kind::Delete => Proposed::Delete { record },
             }
@@ -136,9 +137,12 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
     let writes: Vec<Proposed<'_>> = postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
     for write in writes {
         let done = match write {
-            Proposed::Put { record, value, expires } => {
-                transaction.write(record, Kind::Put, value, expires.map(Millis))
-            }
+            Proposed::Put { record, value, expires, owner } => transaction.write(
+                record,
+                Kind::Put(owner.map(Incarnation)),
+                value,
+                expires.map(Millis),
+            ),
             Proposed::Renew { record, expires } => transaction.renew(record, expires.map(Millis)),
             Proposed::Delete { record } => transaction.write(record, Kind::Delete, &[], None),
         };
@@ -146,23 +150,4 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
         done.or(Err(Refused::Memory))?;
     }
     Ok(Vec::new())
-}
-
-impl Transaction<'_> {
-    /// Writes a record of a backup: a string, or a part of a collection as it was stored.
-    ///
-    /// # Errors
-    ///
-    /// [`TransactionError`].
-    pub fn restore(
-        &mut self,
-        record: &[u8],
-        value: &[u8],
-        expires: Option<SystemTime>,
-    ) -> Result<(), TransactionError> {
-        if self.is_reserved(record) {
-            return self.write(record, Kind::Put, value, expires.map(millis_at));
-        }
-        self.put(record, value, expires)
-    }
 }

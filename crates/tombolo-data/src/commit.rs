@@ -221,13 +221,23 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             }
             return Ok(self.commit(transaction.finish(), Order::Table));
         }
-        let expires = rules.expiry(expires, self.now);
-        let put = move |value| Change::Put { value, expires, owner: None };
-        let changes = strings.clone().map(|(key, value)| (key, value.map_or(Change::Delete, put)));
+        let changes = changes_of(strings.clone(), rules.expiry(expires, self.now));
+        Ok(self.prepare(strings).map(|()| self.write(self.now, changes, false, None)))
+    }
+
+    /// Makes room for strings that [`Writer::put`] is about to write.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal`], if `put` would fail so.
+    #[inline]
+    pub fn prepare<'c>(
+        &mut self,
+        strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+    ) -> Result<(), Refusal> {
+        self.may_write(Order::Table)?;
         let is_spared = |key: &[u8]| strings.clone().any(|(written, _)| written == key);
-        let ready = self.may_write(Order::Table);
-        let ready = ready.and_then(|()| self.make_room(changes.clone(), &is_spared));
-        Ok(ready.map(|()| self.write(self.now, changes, false, None)))
+        self.make_room(changes_of(strings.clone(), None), &is_spared)
     }
 
     /// Writes changes to the core, and sends their ops. Returns the sequence number of the last.
@@ -387,6 +397,14 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             }
         }
     }
+}
+
+fn changes_of<'c>(
+    strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+    expires: Option<Millis>,
+) -> impl Changes<'c> {
+    let put = move |value| Change::Put { value, expires, owner: None };
+    strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
 }
 
 /// Returns the key of the collection to which a change adds a member or an increment.

@@ -2,6 +2,7 @@
 
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
+use crate::reads::Reads;
 use crate::rules::Order;
 use crate::subject::Subject;
 use crate::transaction::Draft;
@@ -28,11 +29,21 @@ impl<S: Store> Writer<'_, '_, S> {
     /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass an
     /// optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
-        self.table.early_result(request.id).or_else(|| {
-            let checked = call.condition.checked(self.table.me())?;
-            let is_spared = self.keyspace.recent.spares(call.condition.keys(), checked);
-            (!is_spared).then_some(Served::Reply(Reply::Refused(Refused::Changed)))
-        })
+        let changed = Served::Reply(Reply::Refused(Refused::Changed));
+        let early = self.table.early_result(request.id);
+        early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
+    }
+
+    /// Returns true if a write that the asker has not checked may concern a watched key.
+    fn may_have_arrivals(&self, condition: &Reads) -> bool {
+        let me = self.table.me();
+        // Only in an ordered table does the leader make all writes, and remember its latest ones.
+        let Some(checked) = condition.checked(me).filter(|_| self.keyspace.rules.is_ordered) else {
+            return false;
+        };
+        let is_unchecked = |(origin, seq)| origin != me && condition.checked(origin) < Some(seq);
+        self.table.seen().iter().any(is_unchecked)
+            || !self.keyspace.recent.spares(condition.keys(), checked)
     }
 
     /// Commits the transaction that has executed a request, and returns the request's result. `None`

@@ -4,7 +4,7 @@
 use crate::records::{Collection, Records};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tombolo_core::{EntryRef, Incarnation, Millis, fingerprint_of};
+use tombolo_core::{EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The fingerprints of what some keys held. They are equal on nodes that have the same writes.
@@ -14,7 +14,7 @@ pub struct Reads {
     /// True if two reads of one key differed. Such reads never hold.
     is_torn: bool,
     /// For watched keys: for each origin, the last write that the watcher's node has checked.
-    checked: Option<Vec<(u64, u64)>>,
+    checked: Option<BTreeMap<u64, u64>>,
 }
 
 /// The fingerprints of one key. `None` for what was not read, 0 for what was missing.
@@ -30,32 +30,38 @@ impl Reads {
     ///
     /// The lifetime of a collection is left out, because upkeep changes it. A client that changes it
     /// causes an [arrival](crate::Subject::arrival).
-    pub fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
+    pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
         let members = Some(of_members(records.collection(key, now).as_deref()));
         self.keys.entry(key.into()).or_insert(Seen { record, members, lifetime: None });
     }
 
-    /// Adds the keys of other reads. Of a key that both have, these reads count.
-    pub fn extend(&mut self, other: &Reads) {
-        for (key, seen) in &other.keys {
-            self.keys.entry(key.clone()).or_insert(*seen);
+    /// Requires also that nothing has arrived under the keys by a write that `checked` lacks.
+    pub(crate) fn checked_up_to(self, checked: &VersionVector) -> Reads {
+        Reads {
+            checked: Some(checked.iter().map(|(origin, seq)| (origin.0, seq)).collect()),
+            ..self
         }
     }
 
-    /// Requires also that the leader has put nothing under the keys since its write in `checked`.
-    ///
-    /// A key that came and went has the fingerprint that it had before. The watcher's node notices
-    /// that by the [arrivals](crate::Subject::arrival) among the writes that it has. So only the
-    /// later writes are left to the leader.
-    pub fn checked_up_to(&mut self, checked: impl Iterator<Item = (Incarnation, u64)>) {
-        self.checked = Some(checked.map(|(origin, seq)| (origin.0, seq)).collect());
+    /// Returns the condition that both these reads and `other` hold.
+    #[must_use]
+    pub fn and(mut self, other: Reads) -> Reads {
+        self.note_all(&other);
+        self.checked = match (self.checked, other.checked) {
+            (Some(one), Some(other)) => {
+                let least =
+                    |(origin, seq): (u64, u64)| Some((origin, seq.min(*other.get(&origin)?)));
+                Some(one.into_iter().filter_map(least).collect())
+            }
+            (one, other) => one.or(other),
+        };
+        self
     }
 
     /// The last write of `origin` that was checked for arrivals. `None` if arrivals do not matter.
     pub(crate) fn checked(&self, origin: Incarnation) -> Option<u64> {
-        let found = self.checked.as_ref()?.iter().find(|(known, _)| *known == origin.0);
-        Some(found.map_or(0, |(_, seq)| *seq))
+        Some(self.checked.as_ref()?.get(&origin.0).copied().unwrap_or(0))
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
@@ -93,7 +99,7 @@ impl Reads {
     }
 
     /// Returns true if every key holds at `now` what was read.
-    pub fn hold(&self, records: &dyn Records, now: Millis) -> bool {
+    pub(crate) fn hold(&self, records: &dyn Records, now: Millis) -> bool {
         let is_same = |(key, seen): (&Box<[u8]>, &Seen)| {
             let found = seen.members.and_then(|_| records.collection(key, now));
             seen.record.is_none_or(|record| record == stored_record(records, key, now))

@@ -50,7 +50,7 @@ impl Transaction<'_> {
         if self.is_reserved(key) {
             return Err(TransactionError::Reserved);
         }
-        self.write(key, Kind::Put, value, expires.map(millis_at))?;
+        self.write(key, Kind::Put(None), value, expires.map(millis_at))?;
         self.remove_members(key).map(drop)
     }
 

@@ -270,7 +270,7 @@ impl<'a> Transaction<'a> {
         if !self.takes_collections() {
             return Err(TransactionError::OnlyStrings);
         }
-        self.with_record(part, |this, record| this.write(record, Kind::Put, value, expires))
+        self.with_record(part, |this, record| this.write(record, Kind::Put(None), value, expires))
     }
 
     /// Deletes a record of a collection.

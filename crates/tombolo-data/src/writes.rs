@@ -27,7 +27,8 @@ pub(crate) struct Write {
 pub(crate) enum Kind {
     #[default]
     Delete,
-    Put,
+    /// A new value, with its owner if that is not the process which asked for the write.
+    Put(Option<Incarnation>),
     /// A new expiry for the value that the table has, with its owner and its original.
     Renew(Incarnation, Original),
 }
@@ -45,7 +46,7 @@ impl Write {
         let Write { ref value, expires, .. } = *self;
         match self.kind {
             Kind::Delete => Change::Delete,
-            Kind::Put => Change::Put { value, expires, owner },
+            Kind::Put(own) => Change::Put { value, expires, owner: own.or(owner) },
             Kind::Renew(owner, _) => Change::Renew { value, expires, owner },
         }
     }
@@ -55,7 +56,7 @@ impl Write {
     fn entry(&self, first: Stamp) -> Option<EntryRef<'_>> {
         let original = match self.kind {
             Kind::Delete => return None,
-            Kind::Put => None,
+            Kind::Put(_) => None,
             Kind::Renew(_, original) => Some(original),
         };
         let dot = Dot { origin: Incarnation(0), seq: 0 };
@@ -327,7 +328,7 @@ mod tests {
 
     fn put_in_attempt(writes: &mut Writes, value: u8) {
         let outer = writes.begin_attempt();
-        writes.set(b"k", false, Kind::Put, &[value], None);
+        writes.set(b"k", false, Kind::Put(None), &[value], None);
         writes.end_attempt(outer);
     }
 

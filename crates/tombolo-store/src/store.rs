@@ -105,12 +105,6 @@ impl ConcurrentStore {
         self.records.bytes.load(Ordering::Relaxed)
     }
 
-    /// The arrivals under watched keys.
-    #[inline]
-    pub fn arrivals(&mut self) -> &mut Arrivals {
-        &mut self.arrivals
-    }
-
     /// Does one step of a compaction, starting at `from` (0 at first): moves records to the pages
     /// that stay in use. Returns the start of the next step, or `None` at the end.
     pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
@@ -291,6 +285,13 @@ impl ConcurrentStore {
 
 /// The new records of some keys; `None` removes the key.
 type Changes = Vec<(Box<[u8]>, Option<Record>)>;
+
+impl AsMut<Arrivals> for ConcurrentStore {
+    #[inline]
+    fn as_mut(&mut self) -> &mut Arrivals {
+        &mut self.arrivals
+    }
+}
 
 impl Default for ConcurrentStore {
     /// An unordered store without a read handle, with a fixed seed for reproducible runs.

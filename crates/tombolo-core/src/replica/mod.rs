@@ -47,6 +47,8 @@ pub struct Replica<S> {
     expiring: Expiring,
     /// Number of expired values that this process has removed.
     expired: u64,
+    /// Number of times that a sync has advanced `seen`.
+    claims: u64,
     /// True if records, their owners or `seen` changed.
     stirred: bool,
     delta: Delta,
@@ -67,6 +69,7 @@ impl<S: Store> Replica<S> {
             keys: 0,
             expiring: Expiring::default(),
             expired: 0,
+            claims: 0,
             stirred: false,
             delta: Delta::default(),
         }
@@ -146,6 +149,17 @@ impl<S: Store> Replica<S> {
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
         self.stirred = true;
         self.origins.advance(origin, seq);
+    }
+
+    /// Advances `seen` of `origin` to `seq` at the end of a sync.
+    pub fn claim(&mut self, origin: Incarnation, seq: u64) {
+        self.claims += u64::from(seq > self.origins.seen(origin));
+        self.advance(origin, seq);
+    }
+
+    /// Number of times that [`Replica::claim`] has advanced `seen`.
+    pub fn claims(&self) -> u64 {
+        self.claims
     }
 
     /// Adds to the causal context that `dot`, which is not live here, was removed.

@@ -98,7 +98,7 @@ pub(super) fn claim<S: Store>(
     let me = replica.me();
     // Skip this node's own component: only local writes advance it.
     for (origin, seq) in seen.iter().filter(|(origin, _)| *origin != me) {
-        replica.advance(origin, seq);
+        replica.claim(origin, seq);
     }
     peers.join_all_arrivals(replica);
 }

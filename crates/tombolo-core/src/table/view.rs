@@ -62,6 +62,12 @@ impl<S: Store> Table<S> {
         self.content.replica().last_stamp()
     }
 
+    /// Number of times that a sync has advanced `seen`. A sync does not bring the writes that were
+    /// replaced or deleted before it.
+    pub fn claims(&self) -> u64 {
+        self.content.replica().claims()
+    }
+
     /// The causal context: `seen`, live dots and dots removed ahead, by origin.
     pub fn origins(&self) -> &Origins {
         self.content.replica().origins()

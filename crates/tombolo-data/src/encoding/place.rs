@@ -89,6 +89,7 @@ fn signed(bytes: [u8; 8]) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
 
     const ME: Incarnation = Incarnation(7);
     const OTHER: Incarnation = Incarnation(3);
@@ -106,7 +107,7 @@ mod tests {
             self.0.insert(name, element);
         }
 
-        fn text(&self) -> alloc::string::String {
+        fn text(&self) -> std::string::String {
             self.0.values().collect()
         }
     }
