@@ -4,6 +4,9 @@ use std::thread;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+/// Exit status after Ctrl-C, by the shells' convention.
+pub(super) const INTERRUPTED: u8 = 130;
+
 /// Flag that a signal asked the demo to stop, such as Ctrl-C.
 #[derive(Clone)]
 pub(super) struct Interrupt(Arc<AtomicBool>);
@@ -31,7 +34,7 @@ impl Interrupt {
                 next(&mut signals).await;
                 mark.0.store(true, Ordering::Relaxed);
                 next(&mut signals).await;
-                std::process::exit(i32::from(super::INTERRUPTED));
+                std::process::exit(i32::from(INTERRUPTED));
             });
         };
         thread::Builder::new().name("signals".to_owned()).spawn(listen).map_err(failed)?;

@@ -13,15 +13,13 @@ use std::time::{Duration, Instant};
 use crate::args::DemoArgs;
 use crate::text::{Tone, measured, print_error, print_line, wants_colours};
 use cluster::Cluster;
-use interrupt::Interrupt;
-use node::Plan;
+use interrupt::{INTERRUPTED, Interrupt};
+use node::{Plan, program};
 
 /// Time limit for the nodes to form a cluster.
 const WHOLE_WITHIN: Duration = Duration::from_secs(30);
 /// Interval for checking that the processes still run.
 const WATCH_EVERY: Duration = Duration::from_millis(200);
-/// Exit status after Ctrl-C, by the shells' convention.
-const INTERRUPTED: u8 = 130;
 
 /// Runs `tombolo demo`.
 pub fn run(args: &DemoArgs) -> ExitCode {
@@ -119,12 +117,6 @@ fn suggest_commands(cluster: &Cluster) {
         port(0),
         port(1)
     ));
-}
-
-/// The path by which this program was called. A build from source is not on the `PATH`, so that its
-/// bare name would not work in the commands that are suggested.
-fn program() -> String {
-    std::env::args().next().unwrap_or_else(|| "tombolo".to_owned())
 }
 
 /// Waits for Ctrl-C, or until no node is left. Reports nodes that end by themselves.

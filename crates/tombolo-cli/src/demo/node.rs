@@ -18,6 +18,12 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// Time limit for a write. Must be longer than the node's own wait for acknowledgements.
 const WRITE_PATIENCE: Duration = Duration::from_secs(10);
 
+/// The path by which this program was called. A build from source is not on the `PATH`, so that its
+/// bare name would not work in the commands that are suggested.
+pub(super) fn program() -> String {
+    std::env::args().next().unwrap_or_else(|| "tombolo".to_owned())
+}
+
 /// Name and addresses of one node.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -63,7 +69,7 @@ impl Plan {
 
     /// The command that starts this node by hand.
     pub(super) fn command_line(&self) -> String {
-        format!("{} {}", super::program(), self.arguments().join(" "))
+        format!("{} {}", program(), self.arguments().join(" "))
     }
 }
 

@@ -5,13 +5,12 @@ use crate::builder::start_error::StartError;
 use crate::callback::cleaning::Cleaning;
 use crate::callback::events::{Hook, run_hook};
 use crate::clock::{now, steady, unix_micros};
-use crate::engine::accept;
-use crate::engine::discovery;
-use crate::engine::driver::{self, Timers};
+use crate::engine::discovery::{self, Search};
+use crate::engine::driver;
 use crate::engine::handle::Handle;
 use crate::engine::memory;
 use crate::engine::registry::{Host, Registry};
-use crate::engine::{Engine, Parts};
+use crate::engine::{Engine, Orders, Parts, accept, dial};
 use crate::mesh::handshake::Local;
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
@@ -27,7 +26,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tombolo_core::{Limits, NodeId, Settings};
-use tombolo_discovery::Static;
+use tombolo_discovery::{Registration, Static};
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 
 impl NodeBuilder {
@@ -89,16 +88,15 @@ impl NodeBuilder {
         let detector = self.detector;
         let parts =
             Parts { local, common, registry, node, swim, throttle, detector, tasks, cleaning };
-        let (timers, due) = tokio::sync::mpsc::unbounded_channel();
-        let engine = Arc::new(Engine::new(parts, runtime.clone(), timers));
+        let (engine, orders) = Engine::new(parts, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
             load_snapshots(&engine, keeper, found).await?;
         }
         let pulse = Pulse::start(Arc::clone(&engine.mesh), detector).map_err(StartError::Thread)?;
         spawn_hooks(&engine, self.hooks);
-        spawn_tasks(&engine, listener, due, pulse);
-        discovery::spawn(&engine, backends);
+        spawn_tasks(&engine, listener, orders, pulse);
+        discovery::spawn(&search(&engine), backends);
         let ack = (self.ack, self.ack_timeout);
         Ok(Node { handle: Handle::new(engine, thread), ack, snapshots })
     }
@@ -173,6 +171,23 @@ fn next_process(name: String, found: Option<&Found>, started_after: u64) -> Node
     NodeId { name, started: before.saturating_add(1).max(unix_micros()) }
 }
 
+fn search(engine: &Arc<Engine>) -> Arc<Search> {
+    let Local { id, address, clusters, .. } = &engine.local;
+    let listener = Arc::clone(engine);
+    Arc::new(Search {
+        state: Arc::clone(&engine.discovery),
+        me: Registration {
+            name: id.name.clone(),
+            address: address.clone(),
+            clusters: clusters.clone(),
+        },
+        tasks: Arc::clone(&engine.tasks),
+        runtime: engine.runtime.clone(),
+        running: engine.running.clone(),
+        report: Box::new(move |event| listener.handle(event)),
+    })
+}
+
 fn spawn_hooks(engine: &Arc<Engine>, hooks: Vec<Hook>) {
     for hook in hooks {
         let events = engine.events.listen(engine.running.clone());
@@ -182,39 +197,29 @@ fn spawn_hooks(engine: &Arc<Engine>, hooks: Vec<Hook>) {
     }
 }
 
-fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, due: Timers, pulse: Pulse) {
+fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, pulse: Pulse) {
     let mesh = Arc::clone(&engine.mesh);
-    spawn(engine, accept::run(Arc::clone(engine), listener));
-    spawn(engine, async move { mesh.run_flusher().await });
-    spawn(engine, driver::run_swim_timers(Arc::clone(engine), due));
-    spawn(engine, driver::run_ticker(Arc::clone(engine), pulse));
-    spawn(engine, driver::run_syncs(Arc::clone(engine)));
-    spawn(engine, driver::run_upkeep(Arc::clone(engine)));
-    spawn(engine, memory::run(Arc::clone(engine)));
+    engine.spawn(accept::run(Arc::clone(engine), listener));
+    engine.spawn(async move { mesh.run_flusher().await });
+    engine.spawn(driver::run_swim_timers(Arc::clone(engine), orders.timers));
+    engine.spawn(dial::run(Arc::clone(engine), orders.addresses));
+    engine.spawn(driver::run_ticker(Arc::clone(engine), pulse));
+    engine.spawn(driver::run_syncs(Arc::clone(engine)));
+    engine.spawn(driver::run_upkeep(Arc::clone(engine)));
+    engine.spawn(memory::run(Arc::clone(engine)));
     #[cfg(feature = "tls")]
     if let Some(certificate) = engine.local.certificate.clone() {
         let running = engine.running.clone();
         let mesh = Arc::clone(&engine.mesh);
         // Only a handshake checks a certificate. So the peers must link again, if they still can.
         let relink = move || mesh.links().iter().for_each(|link| link.closed.cancel());
-        spawn(engine, async move { certificate.follow(running, relink).await });
+        engine.spawn(async move { certificate.follow(running, relink).await });
     }
     // Not started with `spawn`, which would drop this task on the cancellation that it waits for.
     let closing = Arc::clone(engine);
     engine.runtime.spawn(async move {
         closing.running.cancelled().await;
         closing.mesh.links().iter().for_each(|link| link.closed.cancel());
-    });
-}
-
-/// Runs a task until it ends or the node stops.
-fn spawn(engine: &Arc<Engine>, task: impl Future<Output = ()> + Send + 'static) {
-    let running = engine.running.clone();
-    engine.runtime.spawn(async move {
-        tokio::select! {
-            () = task => {}
-            () = running.cancelled() => {}
-        }
     });
 }
 
@@ -228,7 +233,7 @@ async fn load_snapshots(
     let into = Arc::clone(engine);
     let load = engine.runtime.spawn_blocking(move || loader.load(&into, found));
     load.await.map_err(|error| StartError::Thread(io::Error::other(error)))?;
-    spawn(engine, Arc::clone(keeper).run(Arc::clone(engine)));
+    engine.spawn(Arc::clone(keeper).run(Arc::clone(engine)));
     Ok(())
 }
 

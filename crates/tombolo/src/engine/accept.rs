@@ -149,12 +149,7 @@ fn admit(engine: &Arc<Engine>, hello: &Hello) -> Result<Vec<Member>, Refusal> {
     if id.name == engine.me.name && *id != engine.me {
         return Err(taken(engine.me.started, &engine.local.address, 0));
     }
-    if engine.cuts.lock().contains(&id.name) {
-        return Err(Refusal::Cut);
-    }
-    if engine.barred.has(&id.name) {
-        return Err(Refusal::Barred);
-    }
+    engine.gate.admit(&id.name)?;
     // Ask before locking the node, because `holds_back` takes that lock, too.
     let held_back = engine.holds_back(id);
     let node = engine.node.lock();

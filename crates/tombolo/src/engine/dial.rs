@@ -5,15 +5,15 @@ use crate::engine::names;
 use crate::mesh::handshake::{HandshakeError, Peer};
 use crate::mesh::link::{Connections, Link};
 use crate::mesh::security::{self, Connection};
-use std::collections::btree_map::Entry;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
-use tombolo_core::{Event, Incarnation, Member, Met, NodeId};
+use tombolo_core::{Event, Member, Met, NodeId};
 use tombolo_wire::hello::{Lane, Refusal};
 
 /// The time limit for the lookup of a name, and for a connection to each of its addresses.
@@ -23,31 +23,22 @@ const CONNECT: Duration = Duration::from_secs(3);
 /// hooks for it.
 const NAME_PAUSE: Duration = Duration::from_millis(250);
 
-/// Number of links that a node dials at a time, not counting addresses that accept no connection.
-///
-/// If many nodes start at once and each dials all others, the handshakes delay each other until
-/// they time out, and most pairs of nodes dial each other.
-pub(super) const HANDSHAKES: usize = 4;
-
-/// Time after which a handshake no longer counts for [`HANDSHAKES`]: the peer may be frozen.
+/// Time after which a handshake no longer counts as under way: the peer may be frozen.
 const STRAGGLING: Duration = Duration::from_secs(1);
 
 /// Result of an attempt: the node that answered, which may be this node itself, or the error.
 type Dialled = Result<NodeId, HandshakeError>;
 
-/// Tries once to link with the process that listens at `address`, and reports the result to the
-/// node machine.
-pub(crate) fn spawn(engine: &Arc<Engine>, address: String) {
-    let engine = Arc::clone(engine);
-    let runtime = engine.runtime.clone();
-    runtime.spawn(async move {
-        let dialled = tokio::select! {
-            dialled = dial_name(&engine, &address) => dialled,
-            () = engine.running.cancelled() => return,
-        };
-        engine.discovery.dialled(&address, &dialled);
-        engine.handle(Event::Dialled { address, met: met(dialled) });
-    });
+/// Tries once to link with each address that the node machine asks for, and reports the results.
+pub(crate) async fn run(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
+    while let Some(address) = addresses.recv().await {
+        let dialler = Arc::clone(&engine);
+        engine.spawn(async move {
+            let dialled = dial_name(&dialler, &address).await;
+            dialler.discovery.dialled(&address, &dialled);
+            dialler.handle(Event::Dialled { address, met: met(dialled) });
+        });
+    }
 }
 
 /// Dials all addresses of a name at the same time. Returns the most informative result. From best
@@ -165,16 +156,16 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<TcpStream, Hand
     Ok(stream)
 }
 
-/// Dials a link as soon as fewer than [`HANDSHAKES`] are under way.
+/// Dials a link as soon as few enough handshakes are under way.
 async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
     // Connect first, so that silent addresses never hold up the others.
     let first = connect(engine, address).await?;
-    let (first, permit) = match engine.handshakes.try_acquire() {
+    let (first, permit) = match engine.gate.handshakes.try_acquire() {
         Ok(permit) => (first, Some(permit)),
         Err(_) => {
             // The other side would close a connection that stays silent during the wait.
             drop(first);
-            let permit = engine.handshakes.acquire().await.ok();
+            let permit = engine.gate.handshakes.acquire().await.ok();
             if let Some(peer) = linked_at(engine, address) {
                 return Ok(peer);
             }
@@ -206,28 +197,25 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: TcpStream) 
     let members = |lane| move || Ok(engine.members_for(lane));
     let (data, peer) =
         security::dial(first, &engine.local, Lane::Data, number, members(Lane::Data)).await?;
-    if engine.mesh.link(peer.id.incarnation()).is_some() {
+    let is_linked = || engine.mesh.link(peer.id.incarnation()).is_some();
+    if is_linked() {
         // The peer is already linked under another address. Returning its id maps this address to
         // it, too.
         return Ok(peer.id);
     }
     // These refusals depend on the peer's name, which is known only after the first handshake.
-    if engine.cuts.lock().contains(&peer.id.name) {
-        return Err(Refusal::Cut.into());
-    }
-    if engine.barred.has(&peer.id.name) {
-        return Err(Refusal::Barred.into());
-    }
+    engine.gate.admit(&peer.id.name)?;
     if engine.holds_back(&peer.id) {
         return Err(Refusal::CleaningUp.into());
     }
-    let Some(turn) = Turn::take(engine, peer.id.incarnation()) else {
+    let Some(turn) = engine.gate.turn(peer.id.incarnation()) else {
         // Another task is making a link to the same process under another address.
         return Ok(peer.id);
     };
     let (control, second) =
         dial_lane(engine, address, Lane::Control, number, members(Lane::Control)).await?;
-    let last = dial_lane(engine, address, Lane::Topics, number, || turn.confirm()).await;
+    let confirm = || turn.confirm(is_linked).map(|()| engine.members_for(Lane::Topics));
+    let last = dial_lane(engine, address, Lane::Topics, number, confirm).await;
     let (topics, third) = match last {
         Err(error) if matches!(error.refusal(), Some(Refusal::AlreadyLinked)) => {
             return Ok(peer.id);
@@ -244,54 +232,6 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: TcpStream) 
     let (link, incoming) = Link::new(peer.id.clone(), me, connections, peer.outdated);
     engine.link_up(link, incoming, &peer.address, peer.members);
     Ok(peer.id)
-}
-
-/// State of a link that this node dialled and that is not up yet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stage {
-    /// Either side may still refuse the link.
-    Asked,
-    /// This node has agreed. The peer may have the link up already.
-    Confirmed,
-}
-
-/// Exclusive right to link with a process. Without it, two addresses of one process would be
-/// dialled at the same time, and their links would replace each other.
-struct Turn<'a> {
-    engine: &'a Engine,
-    peer: Incarnation,
-}
-
-impl<'a> Turn<'a> {
-    fn take(engine: &'a Engine, peer: Incarnation) -> Option<Turn<'a>> {
-        match engine.linking_with.lock().entry(peer) {
-            Entry::Occupied(_) => None,
-            Entry::Vacant(free) => {
-                free.insert(Stage::Asked);
-                Some(Turn { engine, peer })
-            }
-        }
-    }
-
-    /// Confirms the link, whose other lanes are connected, and returns the members to tell the
-    /// peer. If the peer has linked meanwhile, that link stays: writers may wait for its
-    /// acknowledgements.
-    fn confirm(&self) -> Result<Vec<Member>, Refusal> {
-        // Hold `linking`, so that no link comes up between the check and the confirmation.
-        let linking = self.engine.linking.lock();
-        if self.engine.mesh.link(self.peer).is_some() {
-            return Err(Refusal::AlreadyLinked);
-        }
-        self.engine.linking_with.lock().insert(self.peer, Stage::Confirmed);
-        drop(linking);
-        Ok(self.engine.members_for(Lane::Topics))
-    }
-}
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        self.engine.linking_with.lock().remove(&self.peer);
-    }
 }
 
 async fn dial_lane(

@@ -1,7 +1,7 @@
 //! Queries to the discovery back-ends, and the results of dialling the addresses that they found.
 
+use crate::callback::tasks::Tasks;
 use crate::clock::steady_moment;
-use crate::engine::Engine;
 use crate::engine::names::{self, Names};
 use crate::mesh::handshake::HandshakeError;
 use crate::model::discovery::{BackendStatus, DiscoveryPhase, Reach};
@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tombolo_core::{Event, NodeId};
 use tombolo_discovery::{Discovery, DiscoveryError, Found, Registration};
 use tombolo_wire::hello::Refusal;
@@ -47,6 +48,17 @@ pub(crate) struct DiscoveryState {
     /// again early.
     recheck: watch::Sender<u64>,
     reached: Mutex<BTreeMap<String, Reach>>,
+}
+
+/// Everything that the tasks of the discovery know of their node.
+pub(crate) struct Search {
+    pub(crate) state: Arc<DiscoveryState>,
+    pub(crate) me: Registration,
+    pub(crate) tasks: Arc<Tasks>,
+    pub(crate) runtime: tokio::runtime::Handle,
+    pub(crate) running: CancellationToken,
+    /// Hands an event to the node machine.
+    pub(crate) report: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 /// Combined answer of all back-ends.
@@ -150,7 +162,7 @@ impl DiscoveryState {
 
 /// Queries the back-ends for as long as the node runs, each at its own pace. They may block, fail
 /// or panic: the node keeps using the addresses that each found last.
-pub(crate) fn spawn(engine: &Arc<Engine>, backends: Vec<Box<dyn Discovery>>) {
+pub(crate) fn spawn(search: &Arc<Search>, backends: Vec<Box<dyn Discovery>>) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     for backend in &backends {
         // The status and the log tell back-ends apart by their names.
@@ -171,42 +183,31 @@ pub(crate) fn spawn(engine: &Arc<Engine>, backends: Vec<Box<dyn Discovery>>) {
             addresses: Vec::new(),
         };
         let state = State { status, answered: false, empty_answers: 0, problems: Vec::new() };
-        engine.discovery.backends.lock().push(state);
+        search.state.backends.lock().push(state);
     }
     // Report now: without back-ends, discovery is complete at once, and no answer would trigger a
     // report.
-    tell(engine);
+    tell(search);
     for (index, backend) in backends.into_iter().enumerate() {
-        let engine = Arc::clone(engine);
-        let running = engine.running.clone();
-        let runtime = engine.runtime.clone();
-        runtime.spawn(async move {
-            tokio::select! {
-                () = run(engine, index, backend) => {}
-                () = running.cancelled() => {}
-            }
-        });
+        let asking = run(Arc::clone(search), index, backend);
+        search.runtime.spawn(search.running.clone().run_until_cancelled_owned(asking));
     }
 }
 
 /// Result of a query. The inner error is the back-end's own, the outer one is its panic.
 type Asked = Result<Result<Found, DiscoveryError>, String>;
 
-async fn run(engine: Arc<Engine>, index: usize, mut backend: Box<dyn Discovery>) {
-    backend.register(&Registration {
-        name: engine.me.name.clone(),
-        address: engine.local.address.clone(),
-        clusters: engine.local.clusters.clone(),
-    });
-    let mut recheck = engine.discovery.recheck.subscribe();
+async fn run(search: Arc<Search>, index: usize, mut backend: Box<dyn Discovery>) {
+    backend.register(&search.me);
+    let mut recheck = search.state.recheck.subscribe();
     // `spawn` added a state for each back-end, and none is ever removed.
-    let name = engine.discovery.backends.lock()[index].status.name.clone();
+    let name = search.state.backends.lock()[index].status.name.clone();
     let mut backend = Some(backend);
     let mut ready = false;
     let mut panics = 0_u32;
     // Each query moves the back-end to a thread that may block, and gives it back.
     while let Some(asked) = backend.take() {
-        let answer = ask(&engine, index, &name, asked, ready).await;
+        let answer = ask(&search, index, &name, asked, ready).await;
         let Some((answer, is_ready, asked)) = answer else { return };
         backend = Some(asked);
         ready = is_ready;
@@ -214,10 +215,10 @@ async fn run(engine: Arc<Engine>, index: usize, mut backend: Box<dyn Discovery>)
         let pause = match &answer {
             // The pauses are 1, 2, 4, 8, 16 and 32 s. After a panic `panics` is at least 1.
             Err(_) => LONGEST.min(PACE.0 * (1 << (panics - 1).min(5))),
-            Ok(Ok(found)) if names_others(&engine, &found.addresses) => PACE.1,
+            Ok(Ok(found)) if names_others(&search, &found.addresses) => PACE.1,
             Ok(_) => PACE.0,
         };
-        note(&engine, index, answer, pause);
+        note(&search, index, answer, pause);
         let rechecked = async {
             // Nodes often come or go together, and one query is enough for all of them.
             tokio::time::sleep(SOON).await;
@@ -234,14 +235,14 @@ async fn run(engine: Arc<Engine>, index: usize, mut backend: Box<dyn Discovery>)
 
 /// Queries a back-end on a thread that may block. Returns `None` if the node's runtime ends.
 async fn ask(
-    engine: &Arc<Engine>,
+    search: &Arc<Search>,
     index: usize,
     name: &str,
     mut backend: Box<dyn Discovery>,
     ready: bool,
 ) -> Option<(Asked, bool, Box<dyn Discovery>)> {
-    engine.discovery.change(index, |state| state.status.asked = Some(steady_moment()));
-    let tasks = Arc::clone(&engine.tasks);
+    search.state.change(index, |state| state.status.asked = Some(steady_moment()));
+    let tasks = Arc::clone(&search.tasks);
     let what = format!("discovery by {name}");
     let mut asking = tokio::task::spawn_blocking(move || {
         let mut is_ready = ready;
@@ -258,11 +259,11 @@ async fn ask(
     // A blocking call cannot be cancelled. So a back-end that hangs is reported and waited for.
     loop {
         if let Ok(asked) = tokio::time::timeout(ANSWER, &mut asking).await {
-            engine.discovery.change(index, |state| state.status.asked = None);
+            search.state.change(index, |state| state.status.asked = None);
             let (ready, answer, backend) = asked.ok()?;
             return Some((answer, ready, backend));
         }
-        engine.discovery.change(index, |state| {
+        search.state.change(index, |state| {
             // Keep an earlier error, which is more informative. Otherwise the log would alternate
             // between the two messages while a slow back-end keeps failing.
             if state.status.error.is_none() {
@@ -270,19 +271,19 @@ async fn ask(
                 state.status.fail(error, steady_moment());
             }
         });
-        tell(engine);
+        tell(search);
     }
 }
 
 /// True if one of the addresses is not this node's own.
-fn names_others(engine: &Engine, addresses: &[String]) -> bool {
-    addresses.iter().any(|address| *address != engine.local.address)
+fn names_others(search: &Search, addresses: &[String]) -> bool {
+    addresses.iter().any(|address| *address != search.me.address)
 }
 
-fn note(engine: &Arc<Engine>, index: usize, answer: Asked, pause: Duration) {
-    engine.discovery.change(index, |state| {
+fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
+    search.state.change(index, |state| {
         if let Ok(Ok(found)) = &answer {
-            let others = names_others(engine, &found.addresses);
+            let others = names_others(search, &found.addresses);
             // An answer with problems does not prove that there is no other node, and this node
             // must not begin a second cluster (rule 1).
             let empty = !others && found.problems.is_empty();
@@ -309,33 +310,32 @@ fn note(engine: &Arc<Engine>, index: usize, answer: Asked, pause: Duration) {
             Some(error) => status.fail(error, steady_moment()),
             None => status.recover(),
         }
-        status.phase = match (&status.error, names_others(engine, &status.addresses)) {
+        status.phase = match (&status.error, names_others(search, &status.addresses)) {
             (Some(_), _) => DiscoveryPhase::Retrying,
             (None, false) => DiscoveryPhase::StartUp,
             (None, true) => DiscoveryPhase::Regular,
         };
     });
-    tell(engine);
+    tell(search);
 }
 
 /// Tells the node machine and the log if addresses or errors have changed.
-pub(crate) fn tell(engine: &Arc<Engine>) {
+pub(crate) fn tell(search: &Arc<Search>) {
     // The lock is held to the end: otherwise an older result of one caller could overwrite the
     // newer one of another.
-    let mut told = engine.discovery.told.lock();
-    let found = engine.discovery.discovered();
+    let mut told = search.state.told.lock();
+    let found = search.state.discovered();
     if let Some(error) = found.error.as_ref().filter(|error| told.error.as_ref() != Some(error)) {
         tracing::warn!("discovery: {error}");
     }
     told.error = found.error;
-    names::follow(engine, &found.addresses);
-    let (addresses, looked_up) =
-        engine.discovery.names.resolved(&found.addresses, &engine.local.address);
-    let complete = looked_up && engine.discovery.backends.lock().iter().all(|state| state.answered);
+    names::follow(search, &found.addresses);
+    let (addresses, looked_up) = search.state.names.resolved(&found.addresses, &search.me.address);
+    let complete = looked_up && search.state.backends.lock().iter().all(|state| state.answered);
     if complete != told.complete || addresses != told.addresses {
         tracing::debug!(?addresses, complete, "discovery");
         told.complete = complete;
         told.addresses.clone_from(&addresses);
-        engine.handle(Event::Discovered { addresses, complete });
+        (search.report)(Event::Discovered { addresses, complete });
     }
 }

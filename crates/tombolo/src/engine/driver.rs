@@ -1,7 +1,8 @@
 //! Tasks that drive a node: ticks, timers of the membership protocol, syncs and upkeep.
 
 use crate::clock::{after_epoch, now, steady, wall};
-use crate::engine::{Engine, rounds};
+use crate::engine::Engine;
+use crate::engine::rounds::{self, give_way};
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
@@ -93,11 +94,11 @@ fn watch_links(engine: &Arc<Engine>, paused: Duration) {
     }
 }
 
-/// Timers that the membership protocol has requested.
-pub(crate) type Timers = UnboundedReceiver<(Instant, Token)>;
-
 /// Gives the membership protocol its timers back, in the order in which they are due.
-pub(crate) async fn run_swim_timers(engine: Arc<Engine>, mut timers: Timers) {
+pub(crate) async fn run_swim_timers(
+    engine: Arc<Engine>,
+    mut timers: UnboundedReceiver<(Instant, Token)>,
+) {
     // Several timers may be due at one instant. The number tells them apart.
     let mut waiting: BTreeMap<(Instant, u64), Token> = BTreeMap::new();
     let mut count = 0;
@@ -190,14 +191,6 @@ pub(crate) async fn run_upkeep(engine: Arc<Engine>) {
             }
         }
     }
-}
-
-/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
-/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
-/// may take 10 ms.
-pub(crate) async fn give_way() {
-    std::thread::yield_now();
-    tokio::task::yield_now().await;
 }
 
 /// Does one step of the syncs for every peer. Returns false if nothing is left to do, or no link

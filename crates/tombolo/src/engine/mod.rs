@@ -1,24 +1,25 @@
 //! Driver of the node machine: hands it events and carries out its effects.
 
 pub(crate) mod accept;
-mod barred;
 pub(crate) mod calls;
-mod dial;
+pub(crate) mod dial;
 pub(crate) mod discovery;
 pub(crate) mod down_history;
 pub(crate) mod driver;
 mod dumps;
 pub(crate) mod freshness;
+mod gate;
 pub(crate) mod handle;
 mod input;
+mod links;
 pub(crate) mod memory;
-pub(crate) mod names;
+mod names;
 mod notice;
 mod reader;
 mod refusals;
 pub(crate) mod registry;
 mod requests;
-mod rounds;
+pub(crate) mod rounds;
 mod serving;
 mod strangers;
 mod trace;
@@ -27,17 +28,16 @@ use crate::callback::cleaning::Cleaning;
 use crate::callback::events::Events;
 use crate::callback::tasks::Tasks;
 use crate::clock::{self, moment, now, steady};
-use crate::engine::barred::Barred;
 use crate::engine::calls::Procedure;
 use crate::engine::discovery::DiscoveryState;
 use crate::engine::down_history::DownHistory;
+use crate::engine::gate::Gate;
 use crate::engine::input::LaneError;
 use crate::engine::refusals::Refusals;
 use crate::engine::registry::{Host, Registry};
 use crate::engine::requests::Requests;
 use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
-use crate::mesh::link::{Incoming, Link};
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::model::latencies::Latencies;
@@ -51,17 +51,15 @@ use crate::swim::{Output, Swim, SwimError, Token};
 use crate::topics::Topics;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Declaration, DeclareError, Effect, Event, Incarnation, Member, Message, Millis, Node, NodeId,
-    TableId,
+    Declaration, DeclareError, Effect, Event, Message, Millis, Node, NodeId, TableId,
 };
-use tombolo_wire::hello::Lane;
 
 /// Maximum number of refused tables that the status lists for each peer.
 const KEPT_TABLES: usize = 32;
@@ -86,8 +84,6 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedure: OnceLock<Procedure>,
-    /// Admits the handshakes that this node begins.
-    handshakes: tokio::sync::Semaphore,
     /// Time at which the procedure was first needed.
     first_call: OnceLock<tokio::time::Instant>,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
@@ -97,7 +93,7 @@ pub(crate) struct Engine {
     /// The tables of linked peers that cannot be created here, by peer.
     pub(crate) refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
     /// State of the discovery of other nodes.
-    pub(crate) discovery: DiscoveryState,
+    pub(crate) discovery: Arc<DiscoveryState>,
     /// User callbacks that are running: hooks, resolvers, discovery back-ends.
     pub(crate) tasks: Arc<Tasks>,
     /// Nodes that may not link again yet, because hooks of the program still clean up after them.
@@ -111,19 +107,14 @@ pub(crate) struct Engine {
     /// Wakes the ticker when the node machine has work to do.
     roused: Notify,
     swim_timers: UnboundedSender<(Instant, Token)>,
+    dials: UnboundedSender<String>,
     pub(crate) runtime: tokio::runtime::Handle,
     /// Notified when a table was dropped.
     pub(crate) dropped: Notify,
     /// Wakes the task that drives syncs, when a sync has work to do.
     pub(crate) pump: Notify,
-    /// Lock that serializes adding and removing links.
-    linking: Mutex<()>,
-    /// Processes that this node is dialling, each with the stage of its unfinished link.
-    linking_with: Mutex<BTreeMap<Incarnation, dial::Stage>>,
-    /// Names of the members that a drill cuts off from this node.
-    pub(crate) cuts: Mutex<BTreeSet<String>>,
-    /// Peers that are banned because they violated the protocol.
-    pub(crate) barred: Barred,
+    /// Admission of links.
+    pub(crate) gate: Gate,
     /// Links that were refused.
     pub(crate) refusals: Refusals,
     /// Times of the first and the last refusal of this node's name by a peer.
@@ -145,13 +136,19 @@ pub(crate) struct Parts {
     pub(crate) cleaning: Arc<Cleaning>,
 }
 
+/// Work that an engine hands to its tasks.
+pub(crate) struct Orders {
+    /// Timers that the membership protocol has requested.
+    pub(crate) timers: UnboundedReceiver<(Instant, Token)>,
+    /// Addresses to dial. The node machine asks for one attempt at a time for each.
+    pub(crate) addresses: UnboundedReceiver<String>,
+}
+
 impl Engine {
-    pub(crate) fn new(
-        parts: Parts,
-        runtime: tokio::runtime::Handle,
-        swim_timers: UnboundedSender<(Instant, Token)>,
-    ) -> Engine {
-        Engine {
+    pub(crate) fn new(parts: Parts, runtime: tokio::runtime::Handle) -> (Arc<Engine>, Orders) {
+        let (swim_timers, timers) = unbounded_channel();
+        let (dials, addresses) = unbounded_channel();
+        let engine = Engine {
             me: parts.local.id.clone(),
             local: parts.local,
             topics: Arc::new(Topics::new(Arc::clone(&parts.common.mesh))),
@@ -164,13 +161,12 @@ impl Engine {
             callers: parts.common.callers,
             requests: Requests::default(),
             procedure: OnceLock::new(),
-            handshakes: tokio::sync::Semaphore::new(dial::HANDSHAKES),
             first_call: OnceLock::new(),
             applied: Latencies::default(),
             events: parts.tasks.events.clone(),
             tasks: parts.tasks,
             cleaning: parts.cleaning,
-            discovery: DiscoveryState::default(),
+            discovery: Arc::default(),
             down_history: DownHistory::default(),
             refused_tables: Mutex::default(),
             throttle: parts.throttle,
@@ -178,22 +174,26 @@ impl Engine {
             freshness_read: AtomicU64::new(0),
             roused: Notify::new(),
             swim_timers,
+            dials,
             runtime,
             dropped: Notify::new(),
             pump: Notify::new(),
-            linking: Mutex::new(()),
-            linking_with: Mutex::default(),
-            cuts: Mutex::default(),
-            barred: Barred::default(),
+            gate: Gate::default(),
             refusals: Refusals::default(),
             name_refused: Mutex::new(None),
             running: parts.common.running,
             stopped: watch::Sender::new(None),
-        }
+        };
+        (Arc::new(engine), Orders { timers, addresses })
     }
 
     pub(crate) fn table(&self, id: TableId) -> Option<Arc<SharedTable>> {
         self.registry.table(id)
+    }
+
+    /// Runs a task until it ends or the node stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(self.running.clone().run_until_cancelled_owned(task));
     }
 
     /// Hands an event to the node machine, and carries out the effects in their order.
@@ -259,7 +259,8 @@ impl Engine {
                         sent = true;
                     }
                 }
-                Effect::Dial { address } => dial::spawn(self, address),
+                // Sending fails only after the end of the node.
+                Effect::Dial { address } => _ = self.dials.send(address),
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
@@ -331,61 +332,6 @@ impl Engine {
         self.topics.end();
     }
 
-    /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
-    /// data lane carries the full list.
-    pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
-        let node = self.node.lock();
-        match lane {
-            Lane::Data => node.members().to_tell(),
-            Lane::Control | Lane::Topics => vec![node.members().me().member.clone()],
-        }
-    }
-
-    /// Adds a link whose lanes are all connected.
-    ///
-    /// If two processes dial each other at once, the lower incarnation decides which link stays, so
-    /// that both ends choose the same. The lower process accepts no link beside one that it has
-    /// dialled and confirmed. The higher process gives up its own link in that case. Neither
-    /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
-    pub(crate) fn link_up(
-        self: &Arc<Self>,
-        link: Link,
-        incoming: Incoming,
-        address: &str,
-        members: Vec<Member>,
-    ) {
-        if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
-            return self.bar(&link.peer.name, "it claims to have started in the far future");
-        }
-        let turn = self.linking.lock();
-        let own = self.linking_with.lock().get(&link.incarnation).copied();
-        if own == Some(dial::Stage::Confirmed) && self.me.incarnation() < link.dialled_by {
-            return;
-        }
-        if let Some(old) = self.mesh.link(link.incarnation) {
-            if old.dialled_by < link.dialled_by {
-                return;
-            }
-            self.end_link(&old, "a newer connection takes its place");
-        }
-        // The handshake may have begun before a drill cut the link.
-        if self.running.is_cancelled() || self.cuts.lock().contains(&link.peer.name) {
-            return;
-        }
-        let link = Arc::new(link);
-        tracing::info!(peer = link.peer.name, address, "linked");
-        self.forget_name_refusal(Duration::ZERO);
-        // Add the link to the mesh first, because the effects of `Linked` send messages on it.
-        self.mesh.add(Arc::clone(&link));
-        self.handle(Event::Linked { peer: link.peer.clone(), members });
-        self.with_swim(|swim| swim.announce_to(&link.peer, address));
-        self.topics.linked(&link);
-        // Unlock only now. Otherwise a newer link could replace this one before `topics` knows it,
-        // and `topics` would keep the old link for ever.
-        drop(turn);
-        self.spawn_link(link, incoming);
-    }
-
     /// Forgets the refusals of this node's name, if the last one is at least `ago` old.
     pub(crate) fn forget_name_refusal(self: &Arc<Self>, ago: Duration) {
         let mut refused = self.name_refused.lock();
@@ -396,132 +342,10 @@ impl Engine {
         }
     }
 
-    fn spawn_link(self: &Arc<Self>, link: Arc<Link>, incoming: Incoming) {
-        let engine = Arc::clone(self);
-        let data = Arc::clone(&link);
-        self.runtime.spawn(async move {
-            // However this task ends, even by a panic, the other tasks of the link end with it.
-            let _closes = data.closed.clone().drop_guard();
-            let ended = tokio::select! {
-                // Check for closing first, so that a resulting read error is not reported as the
-                // cause.
-                biased;
-                () = data.closed.cancelled() => "the link was closed".to_owned(),
-                () = engine.running.cancelled() => "the node ends".to_owned(),
-                error = reader::run_data(&engine, &data, incoming.data) => {
-                    engine.judge_end(&data, &error)
-                }
-            };
-            engine.link_down(&data, &ended);
-        });
-        let engine = Arc::clone(self);
-        let asked = Arc::clone(&link);
-        self.runtime.spawn(async move {
-            let answers = engine.answer_dumps(&asked);
-            asked.closed.run_until_cancelled(answers).await;
-        });
-        let engine = Arc::clone(self);
-        self.runtime.spawn(async move {
-            let data = async {
-                while link.data.unblocked().await {
-                    engine.mesh.flush_data(&link);
-                    if !link.data.is_crowded() {
-                        engine.mesh.drained.notify_waiters();
-                    }
-                    if link.data.has_room() {
-                        engine.mesh.room.notify_one();
-                    }
-                }
-            };
-            let control = async {
-                while link.control.unblocked().await {
-                    link.flush_control()
-                }
-            };
-            let topics = async {
-                while link.topics.unblocked().await {
-                    link.flush_topics()
-                }
-            };
-            let _closes = link.closed.clone().drop_guard();
-            let ended = tokio::select! {
-                biased;
-                () = link.closed.cancelled() => "the link was closed".to_owned(),
-                () = engine.running.cancelled() => "the node ends".to_owned(),
-                error = reader::run_control(&engine, &link, incoming.control) => {
-                    engine.judge_end(&link, &error)
-                }
-                () = data => "writing failed".to_owned(),
-                error = reader::run_topics(&engine, &link, incoming.topics) => {
-                    engine.judge_end(&link, &error)
-                }
-                () = control => "writing failed".to_owned(),
-                () = topics => "writing failed".to_owned(),
-            };
-            engine.link_down(&link, &ended);
-        });
-    }
-
-    /// Bans the peer for a while if it caused the link to end. Returns the reason why the link
-    /// ended.
-    fn judge_end(&self, link: &Link, error: &LaneError) -> String {
-        let why = error.to_string();
-        if error.is_fault() {
-            self.bar(&link.peer.name, &why);
-        } else if matches!(error, LaneError::Forged(_)) {
-            self.refused(&link.peer.name, &why);
-        }
-        why
-    }
-
     /// Refuses new links of a peer for a while, and names it in the status and the log.
     fn bar(&self, peer: &str, why: &str) {
-        self.barred.add(peer);
+        self.gate.bar(peer);
         self.refused(peer, &format!("cut off for a minute: {why}"));
-    }
-
-    /// Ends a link, unless another has replaced it already.
-    pub(crate) fn link_down(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
-        let _turn = self.linking.lock();
-        let known = self.mesh.link(link.incarnation);
-        if known.is_some_and(|known| Arc::ptr_eq(&known, link)) {
-            self.end_link(link, why);
-        }
-    }
-
-    /// Ends the link with a peer, and refuses new ones.
-    pub(crate) fn cut(self: &Arc<Self>, peer: &str) {
-        let turn = self.linking.lock();
-        // Record the cut before closing the link, or the two nodes would link again at once.
-        self.cuts.lock().insert(peer.to_owned());
-        drop(turn);
-        if let Some(link) = self.mesh.named(peer) {
-            self.link_down(&link, "a drill cut it");
-        }
-    }
-
-    fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
-        let why = link.explain(why, self.detector.silence_timeout);
-        tracing::info!(peer = link.peer.name, why, "the link is down");
-        self.down_history.link_ended(&link.peer.name, &why, link.counters.fresh.load(Relaxed));
-        self.refused_tables.lock().remove(&link.peer.name);
-        self.mesh.remove(link);
-        link.closed.cancel();
-        // Dropping the link would not close its sockets: a table that is still read after the node
-        // has ended holds its links.
-        link.shut();
-        self.topics.unlinked(link);
-        // A newer process of this name may be linked already, and the membership protocol knows
-        // links by name.
-        if self.mesh.named(&link.peer.name).is_none() {
-            self.swim.lock().unlinked(&link.peer.name);
-        }
-        // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
-        // still needed to tell waiting writers which peers have their writes.
-        if !self.mesh.has_ended() {
-            let closed = link.data.is_closed() || link.control.is_closed();
-            self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
-        }
     }
 
     /// Runs a step of the membership protocol and carries out its outputs.

@@ -4,8 +4,7 @@
 //! So each name is looked up repeatedly, and each of its addresses is dialled as if discovery had
 //! given it.
 
-use crate::engine::Engine;
-use crate::engine::discovery::{self, EMPTY_ANSWERS};
+use crate::engine::discovery::{self, EMPTY_ANSWERS, Search};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -67,29 +66,28 @@ impl Names {
 
 /// Looks up each name among `given` for as long as discovery gives it. The node's own address needs
 /// no lookup.
-pub(crate) fn follow(engine: &Arc<Engine>, given: &[String]) {
+pub(super) fn follow(search: &Arc<Search>, given: &[String]) {
     let is_name = |address: &&String| {
-        **address != engine.local.address && address.parse::<SocketAddr>().is_err()
+        **address != search.me.address && address.parse::<SocketAddr>().is_err()
     };
-    let mut names = engine.discovery.names.0.lock();
+    let mut names = search.state.names.0.lock();
     // Removing a name also ends its `look_up` task.
     names.retain(|name, _| given.contains(name));
     for name in given.iter().filter(is_name) {
         if !names.contains_key(name) {
             let lookup = Lookup::default();
-            let lookups = look_up(Arc::clone(engine), name.clone(), Arc::clone(&lookup.task));
+            let lookups = look_up(Arc::clone(search), name.clone(), Arc::clone(&lookup.task));
             names.insert(name.clone(), lookup);
-            let running = engine.running.clone();
-            engine.runtime.spawn(async move { running.run_until_cancelled(lookups).await });
+            search.runtime.spawn(search.running.clone().run_until_cancelled_owned(lookups));
         }
     }
 }
 
-async fn look_up(engine: Arc<Engine>, name: String, task: Arc<()>) {
+async fn look_up(search: Arc<Search>, name: String, task: Arc<()>) {
     loop {
         let found = addresses(&name).await;
         let pause = {
-            let mut names = engine.discovery.names.0.lock();
+            let mut names = search.state.names.0.lock();
             // Stop if the name was removed, or was removed and added again with a new task.
             let lookup = names.get_mut(&name).filter(|lookup| Arc::ptr_eq(&lookup.task, &task));
             let Some(lookup) = lookup else { return };
@@ -102,7 +100,7 @@ async fn look_up(engine: Arc<Engine>, name: String, task: Arc<()>) {
             }
             if lookup.answers < EMPTY_ANSWERS { AGAIN.0 } else { AGAIN.1 }
         };
-        discovery::tell(&engine);
+        discovery::tell(&search);
         tokio::time::sleep(pause).await;
     }
 }
@@ -119,6 +117,35 @@ pub(crate) async fn addresses(name: &str) -> io::Result<Vec<SocketAddr>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Instant;
+    use tombolo_discovery::Registration;
+
+    #[tokio::test]
+    async fn a_name_that_comes_and_goes_is_looked_up_by_one_task() {
+        let search = &Arc::new(Search {
+            state: Arc::default(),
+            me: Registration { name: "n".into(), address: "n:1".into(), clusters: Vec::new() },
+            tasks: Arc::default(),
+            runtime: tokio::runtime::Handle::current(),
+            running: Default::default(),
+            report: Box::new(drop),
+        });
+        // Without a port a lookup fails at once, and is repeated after a second.
+        let name = ["nowhere".to_owned()];
+        for _ in 0..50 {
+            follow(search, &name);
+            while !search.state.names.resolved(&name, "").1 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            follow(search, &[]);
+        }
+        follow(search, &name);
+        let begun = Instant::now();
+        while search.runtime.metrics().num_alive_tasks() > 1 {
+            assert!(begun.elapsed() < Duration::from_secs(30), "all tasks go on");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
 
     #[test]
     fn a_name_stands_for_each_of_its_addresses() {

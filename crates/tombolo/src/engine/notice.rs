@@ -12,7 +12,8 @@ use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::AcqRel;
 use tombolo_core::{
-    DeclarationMismatch, EntryRef, Incarnation, Notice, Resolvable, Resolved, SyncReport, TableId,
+    DeclarationMismatch, DownCause, EntryRef, Incarnation, NodeId, Notice, Resolvable, Resolved,
+    SyncReport, TableId,
 };
 
 /// Largest number of keys whose siblings are resolved in one run.
@@ -101,7 +102,34 @@ impl Engine {
         }
     }
 
-    fn end_flood(&self, peer: &tombolo_core::NodeId) {
+    fn node_up(&self, node: NodeId) {
+        tracing::info!(node = node.name, "the node is up");
+        self.down_history.up(&node.name);
+        self.discovery.recheck();
+        self.events.tell(NodeEvent::NodeUp { node: node.name });
+    }
+
+    fn node_down(&self, node: NodeId, cause: DownCause) {
+        let reason = self.down_history.down(&node.name, cause);
+        tracing::info!(node = node.name, %reason, "the node is down");
+        // Start the hold-back before sending the event. A hook that returned first would not be
+        // counted, and the node would be held back until the time limit.
+        self.cleaning.begin(&node.name);
+        self.discovery.recheck();
+        let left = cause == DownCause::Left;
+        self.events.tell(NodeEvent::NodeDown { node: node.name, left });
+    }
+
+    /// Logs that a member is forgotten, and drops what is known of its last link and its syncs.
+    fn forgotten(&self, node: &str) {
+        tracing::info!(node, "the node is forgotten");
+        self.down_history.forget(node);
+        for table in self.registry.all() {
+            table.syncs.lock().remove(node);
+        }
+    }
+
+    fn end_flood(&self, peer: &NodeId) {
         self.bar(&peer.name, "it reports more members than a cluster can have");
         // The node is locked here, so the link's own tasks take it down.
         self.mesh.link(peer.incarnation()).iter().for_each(|link| link.closed.cancel());

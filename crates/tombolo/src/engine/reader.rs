@@ -2,8 +2,8 @@
 
 use crate::clock::millis;
 use crate::engine::Engine;
-use crate::engine::driver::give_way;
 use crate::engine::input::{Input, LaneError};
+use crate::engine::rounds::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::shared::SharedTable;
 use std::sync::Arc;

@@ -25,3 +25,11 @@ async fn multiple_of(period: Duration) {
     let periods = start.elapsed().as_millis() / period.as_millis() + 1;
     tokio::time::sleep_until((start + period * periods as u32).into()).await;
 }
+
+/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
+/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
+/// may take 10 ms.
+pub(crate) async fn give_way() {
+    std::thread::yield_now();
+    tokio::task::yield_now().await;
+}

@@ -126,7 +126,7 @@ impl Mesh {
 
     pub(crate) fn add(&self, link: Arc<Link>) {
         // No change is lost between load and store: links are added and removed under
-        // `Engine::linking`.
+        // `Gate::linking`.
         let mut links = self.links().as_ref().clone();
         links.push(link);
         self.links.store(Arc::new(links));
@@ -199,6 +199,37 @@ impl Mesh {
                 self.room.notify_one();
             }
             Flushed::Failed => link.closed.cancel(),
+        }
+    }
+
+    /// Continues the flushes of a link that its sockets have cut short. Returns when one of the
+    /// connections is broken.
+    pub(crate) async fn resume_flushes(&self, link: &Link) {
+        let data = async {
+            while link.data.unblocked().await {
+                self.flush_data(link);
+                if !link.data.is_crowded() {
+                    self.drained.notify_waiters();
+                }
+                if link.data.has_room() {
+                    self.room.notify_one();
+                }
+            }
+        };
+        let control = async {
+            while link.control.unblocked().await {
+                link.flush_control();
+            }
+        };
+        let topics = async {
+            while link.topics.unblocked().await {
+                link.flush_topics();
+            }
+        };
+        tokio::select! {
+            () = data => {}
+            () = control => {}
+            () = topics => {}
         }
     }
 

@@ -126,6 +126,6 @@ impl<'n> Admin<'n> {
 
     /// Allows links again with all members that [`Admin::cut`] has cut off.
     pub fn heal(self) {
-        self.node.engine().cuts.lock().clear();
+        self.node.engine().gate.heal();
     }
 }

@@ -1,12 +1,11 @@
 //! Nodes at moments that a program cannot choose.
 
 use super::Node;
-use crate::engine::names::follow;
 use crate::model::error::WriteError;
 use crate::snapshot::Keeper;
 use crate::table::RawTable;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tombolo_core::Declaration;
 
 async fn start() -> Node {
@@ -24,27 +23,6 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     let keeper = Arc::new(Keeper::open(dir.path().to_owned(), Duration::from_secs(1)).unwrap());
     keeper.finish(node.engine()).await;
     assert!(dir.path().join("tables.dropped").exists());
-}
-
-#[tokio::test]
-async fn a_name_that_comes_and_goes_is_looked_up_by_one_task() {
-    let node = start().await;
-    let engine = node.engine();
-    // Without a port a lookup fails at once, and is repeated after a second.
-    let name = ["nowhere".to_owned()];
-    for _ in 0..50 {
-        follow(engine, &name);
-        while !engine.discovery.names.resolved(&name, "").1 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        follow(engine, &[]);
-    }
-    follow(engine, &name);
-    let begun = Instant::now();
-    while engine.runtime.metrics().num_alive_tasks() >= 50 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "all tasks go on");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 #[tokio::test]

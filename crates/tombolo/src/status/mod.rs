@@ -99,7 +99,7 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
         members,
         tables,
         refusals: engine.refusals.all(),
-        cuts: engine.cuts.lock().iter().cloned().collect(),
+        cuts: engine.gate.cuts(),
         rehearsing,
         leader,
         clocks,

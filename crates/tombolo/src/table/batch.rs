@@ -50,7 +50,7 @@ pub enum Renamed {
 ///   MiB of keys and values in batches that share keys. All other members get whole batches.
 ///
 /// A batch has no limit but memory. It holds the table's lock on every node for as long as its
-/// writes take. It costs a few hundred bytes of memory for each key until every member has the batch.
+/// writes take. It costs a few hundred bytes for each key until every member has the batch.
 #[must_use = "nothing is written before `write`"]
 #[derive(Clone)]
 pub struct RawBatch {

@@ -3,7 +3,8 @@ use std::time::Instant;
 use tombolo::Status;
 use tombolo::status::{MemberState, MemberStatus};
 
-use super::{Op, Tour, are_equal, default_table, tell};
+use super::stage::{Tour, are_equal, default_table, tell};
+use super::story::Op;
 use crate::demo::cluster::is_whole;
 use crate::text::{grouped, measured};
 

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use super::split::TOLD;
-use super::{PATIENCE, Tour, are_equal, default_table, tell};
+use super::stage::{PATIENCE, Tour, are_equal, default_table, tell};
 use crate::demo::cluster::is_whole;
 use crate::text::{Grid, Tone, cell, grouped, measured, wants_colours};
 

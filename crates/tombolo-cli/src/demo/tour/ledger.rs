@@ -4,7 +4,7 @@ use tombolo::status::TableStatus;
 use tombolo_server::http::view::ConflictsView;
 
 use super::policies::{CASES, Case, KEY};
-use super::{Tour, tell};
+use super::stage::{Tour, tell};
 use crate::conflicts::render;
 use crate::text::{print_line, wants_colours};
 

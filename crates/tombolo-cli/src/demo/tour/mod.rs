@@ -6,25 +6,18 @@ mod ledger;
 mod policies;
 mod presence;
 mod split;
+mod stage;
 mod story;
 mod write;
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-
-use tombolo::Status;
-use tombolo::status::TableStatus;
+use std::time::Instant;
 
 use super::cluster::Cluster;
-use super::interrupt::Interrupt;
-use crate::client::{Api, Client, Reply};
-use crate::text::{Tone, grouped, measured, print_line, wants_colours};
-use story::{Op, Story};
-
-/// Time limit for every condition in the tour.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Commands per pipeline; see [`Client::pipeline`].
-const BATCH: usize = 500;
+use super::interrupt::{INTERRUPTED, Interrupt};
+use crate::text::{Tone, measured, print_line, wants_colours};
+use stage::Tour;
+use story::Story;
 
 type Step = fn(&mut Tour<'_>) -> Result<(), String>;
 
@@ -55,7 +48,7 @@ pub(super) fn play(cluster: &mut Cluster, interrupt: &Interrupt) -> ExitCode {
             print_line(format!("   the logs are in {}", tour.cluster.folder().display()));
             // A signal also makes the step fail, but gets a different exit status.
             return if interrupt.is_set() {
-                ExitCode::from(super::INTERRUPTED)
+                ExitCode::from(INTERRUPTED)
             } else {
                 ExitCode::FAILURE
             };
@@ -67,152 +60,4 @@ pub(super) fn play(cluster: &mut Cluster, interrupt: &Interrupt) -> ExitCode {
     print_line(format!("\n{}", Tone::Good.paint(&held, colours)));
     tour.cluster.end();
     ExitCode::SUCCESS
-}
-
-/// State shared by the steps.
-struct Tour<'a> {
-    cluster: &'a mut Cluster,
-    interrupt: &'a Interrupt,
-    began: Instant,
-    story: Story,
-}
-
-impl Tour<'_> {
-    fn count(&self) -> usize {
-        self.cluster.nodes().len()
-    }
-
-    fn name(&self, node: usize) -> &str {
-        &self.cluster.nodes()[node].plan.name
-    }
-
-    fn names(&self, nodes: std::ops::Range<usize>) -> String {
-        nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(" ")
-    }
-
-    /// The indexes of the nodes on each side of the split.
-    fn sides(&self) -> [std::ops::Range<usize>; 2] {
-        // With an odd number the right side is larger, as the case of `yield_island` expects.
-        let half = self.count() / 2;
-        [0..half, half..self.count()]
-    }
-
-    fn redis(&self, node: usize) -> Result<Client, String> {
-        self.cluster.nodes()[node].redis()
-    }
-
-    fn api(&self, node: usize) -> Api {
-        Api::new(&self.cluster.nodes()[node].plan.http)
-    }
-
-    /// Waits until `holds` is true for the statuses of all running nodes.
-    fn wait_until(
-        &mut self,
-        what: &str,
-        holds: impl Fn(&[Status]) -> bool,
-    ) -> Result<Duration, String> {
-        self.cluster.wait_until(what, PATIENCE, self.interrupt, holds)
-    }
-
-    /// Executes `op` on `key` at `node`, and records it in the story. Returns the time it took.
-    fn act(&mut self, node: usize, key: &str, op: Op) -> Result<Duration, String> {
-        let mut redis = self.redis(node)?;
-        let at = self.began.elapsed();
-        let began = Instant::now();
-        let reply = redis.call(&op.command(key));
-        let took = began.elapsed();
-        op.check(reply).map_err(|error| format!("{} {key} on {}: {error}", op, self.name(node)))?;
-        // Record the change only after success, because a refused command changed nothing.
-        self.story.note(at, node, key, op);
-        Ok(took)
-    }
-
-    /// Executes `op` on each of `keys` at `node`, in pipelines. Returns the time for all.
-    fn act_on_many(&mut self, node: usize, keys: &[String], op: &Op) -> Result<Duration, String> {
-        let mut redis = self.redis(node)?;
-        let mut took = Duration::ZERO;
-        for batch in keys.chunks(BATCH) {
-            let at = self.began.elapsed();
-            let commands: Vec<Vec<String>> = batch.iter().map(|key| op.command(key)).collect();
-            let began = Instant::now();
-            let replies = redis.pipeline(&commands);
-            // Stop the clock here, to exclude the time for checking the replies.
-            took += began.elapsed();
-            let replies = replies.map_err(|error| format!("on {}: {error}", self.name(node)))?;
-            for (key, reply) in batch.iter().zip(replies) {
-                let checked = op.check(Ok(reply));
-                checked.map_err(|error| format!("{op} {key} on {}: {error}", self.name(node)))?;
-                self.story.note(at, node, key, op.clone());
-            }
-        }
-        Ok(took)
-    }
-
-    /// Checks that every node holds exactly the records that the tour's history predicts. Returns
-    /// the number of values compared.
-    fn check_all_values(&self) -> Result<u64, String> {
-        let expected = self.story.expected();
-        let live = expected.values().filter(|value| value.is_some()).count();
-        let mut compared = 0;
-        for node in 0..self.count() {
-            let mut redis = self.redis(node)?;
-            let failed = |error| format!("on {}: {error}", self.name(node));
-            // A surplus record shows only in the count, because no GET asks for it.
-            let size = redis.call(&["DBSIZE"]).map_err(failed)?;
-            if size != Reply::Integer(live as i64) {
-                let name = self.name(node);
-                return Err(format!("{name} should have {live} records; DBSIZE says {size:?}"));
-            }
-            let all: Vec<(&str, Option<&str>)> = expected.iter().map(|(k, v)| (*k, *v)).collect();
-            for batch in all.chunks(BATCH) {
-                let commands: Vec<[&str; 2]> = batch.iter().map(|(key, _)| ["GET", key]).collect();
-                let replies = redis.pipeline(&commands).map_err(failed)?;
-                for ((key, value), reply) in batch.iter().zip(replies) {
-                    let right = Reply::Bulk(value.map(str::to_owned));
-                    if reply != right {
-                        let name = self.name(node);
-                        return Err(format!("GET {key} on {name}: {reply:?}, not {right:?}"));
-                    }
-                    compared += 1;
-                }
-            }
-        }
-        Ok(compared)
-    }
-
-    /// Checks that all nodes have equal tables, and prints a line about it.
-    fn tell_equal(&self) -> Result<(), String> {
-        let views = self.cluster.statuses()?;
-        let table = views.first().and_then(default_table).ok_or("there is no table")?;
-        if !are_equal(&views) {
-            return Err("the nodes are not equal any more".to_owned());
-        }
-        let compared = self.check_all_values()?;
-        tell(format!(
-            "equal on all nodes: {} records, fingerprint {:016x}; {} values are those of the story",
-            grouped(table.records as u64),
-            table.fingerprint,
-            grouped(compared)
-        ));
-        Ok(())
-    }
-}
-
-/// Prints an indented line of a step.
-fn tell(line: impl AsRef<str>) {
-    print_line(format!("   {}", line.as_ref()));
-}
-
-fn default_table(view: &Status) -> Option<&TableStatus> {
-    view.tables.iter().find(|table| table.name == "default")
-}
-
-/// True if all nodes have the same number of records and the same fingerprint.
-fn are_equal(views: &[Status]) -> bool {
-    // The fingerprint covers all values, so it and the record count are enough to compare tables.
-    let prints: Option<Vec<_>> = views
-        .iter()
-        .map(|view| default_table(view).map(|table| (table.records, table.fingerprint)))
-        .collect();
-    prints.is_some_and(|prints| prints.windows(2).all(|pair| pair[0] == pair[1]))
 }

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tombolo::Status;
 
-use super::{PATIENCE, Tour, split, tell};
+use super::split;
+use super::stage::{PATIENCE, Tour, tell};
 use crate::client::Reply;
 use crate::demo::cluster::is_whole;
 use crate::text::{Grid, Tone, cell, measured, print_line, wants_colours};

@@ -1,7 +1,7 @@
 use tombolo::Status;
 
 use super::policies::PRESENCE;
-use super::{Tour, tell};
+use super::stage::{Tour, tell};
 use crate::demo::cluster::is_whole;
 use crate::text::measured;
 use crate::verify::verify;

@@ -3,7 +3,9 @@ use std::time::{Duration, Instant};
 
 use tombolo::status::Verdict;
 
-use super::{Op, Tour, tell, write};
+use super::stage::{Tour, tell};
+use super::story::Op;
+use super::write;
 use crate::client::Reply;
 use crate::status::verdict_line;
 use crate::text::{grouped, measured, wants_colours};

@@ -1,6 +1,7 @@
 use std::time::Instant;
 
-use super::{Op, Tour, are_equal, tell};
+use super::stage::{Tour, are_equal, tell};
+use super::story::Op;
 use crate::client::Reply;
 use crate::text::{grouped, measured};
 

@@ -1,0 +1,187 @@
+//! Life of a link: coming up, its tasks, and its end.
+
+use crate::engine::input::LaneError;
+use crate::engine::{Engine, reader};
+use crate::mesh::link::{Incoming, Link};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tombolo_core::{Event, Member, MemberState, NodeId};
+use tombolo_wire::hello::Lane;
+
+impl Engine {
+    /// True if a process may not link yet, because the program still cleans up after it or after an
+    /// earlier process of its name.
+    pub(crate) fn holds_back(self: &Arc<Self>, id: &NodeId) -> bool {
+        if !self.cleaning.is_wanted() {
+            return false;
+        }
+        // A known process of this name without a link has ended, because its successor is here.
+        // Reporting it as down starts the clean-up that the successor must wait for.
+        let earlier = {
+            let node = self.node.lock();
+            let known = node.members().named(&id.name);
+            let known = known.filter(|known| known.state == MemberState::Up && !known.linked);
+            known.map(|known| known.member.clone()).filter(|member| id.supersedes(&member.id))
+        };
+        if let Some(Member { id, address, .. }) = earlier {
+            self.handle(Event::Heard { id, address, up: false });
+        }
+        self.cleaning.holds_back(&id.name)
+    }
+
+    /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
+    /// data lane carries the full list.
+    pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
+        let node = self.node.lock();
+        match lane {
+            Lane::Data => node.members().to_tell(),
+            Lane::Control | Lane::Topics => vec![node.members().me().member.clone()],
+        }
+    }
+
+    /// Adds a link whose lanes are all connected.
+    ///
+    /// If two processes dial each other at once, the lower incarnation decides which link stays, so
+    /// that both ends choose the same. The lower process accepts no link beside one that it has
+    /// dialled and confirmed. The higher process gives up its own link in that case. Neither
+    /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
+    pub(crate) fn link_up(
+        self: &Arc<Self>,
+        link: Link,
+        incoming: Incoming,
+        address: &str,
+        members: Vec<Member>,
+    ) {
+        if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
+            return self.bar(&link.peer.name, "it claims to have started in the far future");
+        }
+        let linking = self.gate.linking();
+        if linking.has_confirmed(link.incarnation) && self.me.incarnation() < link.dialled_by {
+            return;
+        }
+        if let Some(old) = self.mesh.link(link.incarnation) {
+            if old.dialled_by < link.dialled_by {
+                return;
+            }
+            self.end_link(&old, "a newer connection takes its place");
+        }
+        // The handshake may have begun before a drill cut the link.
+        if self.running.is_cancelled() || self.gate.is_cut(&link.peer.name) {
+            return;
+        }
+        let link = Arc::new(link);
+        tracing::info!(peer = link.peer.name, address, "linked");
+        self.forget_name_refusal(Duration::ZERO);
+        // Add the link to the mesh first, because the effects of `Linked` send messages on it.
+        self.mesh.add(Arc::clone(&link));
+        self.handle(Event::Linked { peer: link.peer.clone(), members });
+        self.with_swim(|swim| swim.announce_to(&link.peer, address));
+        self.topics.linked(&link);
+        // Unlock only now. Otherwise a newer link could replace this one before `topics` knows it,
+        // and `topics` would keep the old link for ever.
+        drop(linking);
+        self.spawn_link(&link, incoming);
+    }
+
+    fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: Incoming) {
+        // The data lane has its own task, so that applying ops delays no control message.
+        self.spawn_for(link, move |engine, link| async move {
+            engine.judge_end(&link, &reader::run_data(&engine, &link, incoming.data).await)
+        });
+        self.spawn_for(link, move |engine, link| async move {
+            let control = reader::run_control(&engine, &link, incoming.control);
+            let topics = reader::run_topics(&engine, &link, incoming.topics);
+            tokio::select! {
+                biased;
+                error = control => engine.judge_end(&link, &error),
+                () = engine.mesh.resume_flushes(&link) => "writing failed".to_owned(),
+                error = topics => engine.judge_end(&link, &error),
+            }
+        });
+        let engine = Arc::clone(self);
+        let asked = Arc::clone(link);
+        self.runtime.spawn(async move {
+            let answers = engine.answer_dumps(&asked);
+            asked.closed.run_until_cancelled(answers).await;
+        });
+    }
+
+    /// Runs a task for as long as the link is up. The link ends with the task, which returns why.
+    fn spawn_for<F: Future<Output = String> + Send + 'static>(
+        self: &Arc<Self>,
+        link: &Arc<Link>,
+        task: impl FnOnce(Arc<Engine>, Arc<Link>) -> F,
+    ) {
+        let task = task(Arc::clone(self), Arc::clone(link));
+        let engine = Arc::clone(self);
+        let link = Arc::clone(link);
+        self.runtime.spawn(async move {
+            // However this task ends, even by a panic, the other tasks of the link end with it.
+            let _closes = link.closed.clone().drop_guard();
+            let ended = tokio::select! {
+                // Check for closing first, so that a resulting read error is not reported as the
+                // cause.
+                biased;
+                () = link.closed.cancelled() => "the link was closed".to_owned(),
+                () = engine.running.cancelled() => "the node ends".to_owned(),
+                why = task => why,
+            };
+            engine.link_down(&link, &ended);
+        });
+    }
+
+    /// Bans the peer for a while if it caused the link to end. Returns the reason why the link
+    /// ended.
+    fn judge_end(&self, link: &Link, error: &LaneError) -> String {
+        let why = error.to_string();
+        if error.is_fault() {
+            self.bar(&link.peer.name, &why);
+        } else if matches!(error, LaneError::Forged(_)) {
+            self.refused(&link.peer.name, &why);
+        }
+        why
+    }
+
+    /// Ends a link, unless another has replaced it already.
+    pub(crate) fn link_down(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
+        let _linking = self.gate.linking();
+        let known = self.mesh.link(link.incarnation);
+        if known.is_some_and(|known| Arc::ptr_eq(&known, link)) {
+            self.end_link(link, why);
+        }
+    }
+
+    /// Ends the link with a peer, and refuses new ones.
+    pub(crate) fn cut(self: &Arc<Self>, peer: &str) {
+        // Record the cut before closing the link, or the two nodes would link again at once.
+        self.gate.cut(peer);
+        if let Some(link) = self.mesh.named(peer) {
+            self.link_down(&link, "a drill cut it");
+        }
+    }
+
+    fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
+        let why = link.explain(why, self.detector.silence_timeout);
+        tracing::info!(peer = link.peer.name, why, "the link is down");
+        self.down_history.link_ended(&link.peer.name, &why, link.counters.fresh.load(Relaxed));
+        self.refused_tables.lock().remove(&link.peer.name);
+        self.mesh.remove(link);
+        link.closed.cancel();
+        // Dropping the link would not close its sockets: a table that is still read after the node
+        // has ended holds its links.
+        link.shut();
+        self.topics.unlinked(link);
+        // A newer process of this name may be linked already, and the membership protocol knows
+        // links by name.
+        if self.mesh.named(&link.peer.name).is_none() {
+            self.swim.lock().unlinked(&link.peer.name);
+        }
+        // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
+        // still needed to tell waiting writers which peers have their writes.
+        if !self.mesh.has_ended() {
+            let closed = link.data.is_closed() || link.control.is_closed();
+            self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
+        }
+    }
+}
