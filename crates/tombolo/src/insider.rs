@@ -14,7 +14,7 @@ use tombolo_core::{
 use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
 use tombolo_wire::{encode_message, encode_op};
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
     let start = Instant::now();
     while !holds() {
         assert!(start.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
@@ -23,7 +23,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 }
 
 /// Starts two nodes that are linked.
-async fn pair() -> [Node; 2] {
+pub(crate) async fn pair() -> [Node; 2] {
     let start = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let a = start("a").start().await.unwrap();
     let b = start("b").join([a.status().address]).start().await.unwrap();

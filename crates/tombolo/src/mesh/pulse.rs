@@ -59,3 +59,34 @@ fn beat(mesh: &Mesh, detector: &Detector, stalled: Duration) {
         link.follow_excuse(detector.tcp_timeout());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::insider::until;
+    use crate::node::Node;
+
+    #[tokio::test]
+    async fn a_node_is_busy_during_a_long_step_but_not_for_ever() {
+        // With this interval the nodes' own threads do not beat during the test.
+        let rarely = Duration::from_secs(100);
+        let node = |name| {
+            let node = Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
+            node.ping_interval(rarely).silence_timeout(4 * rarely)
+        };
+        let a = node("a").start().await.unwrap();
+        let b = node("b").join([a.status().address]).start().await.unwrap();
+        until("they are linked", || a.engine().mesh.named("b").is_some()).await;
+        let mesh = &a.engine().mesh;
+        for stalled in [Duration::ZERO, LONGEST] {
+            beat(mesh, &a.engine().detector, stalled);
+            assert!(!mesh.excuse.holds(), "after {stalled:?}");
+        }
+        beat(mesh, &a.engine().detector, rarely);
+        until("the peer knows", || b.engine().mesh.excuse.holds()).await;
+        let deadline = tokio::time::Instant::now();
+        let wait = |deadline, limit| tokio::time::timeout(limit, mesh.overdue(deadline));
+        assert!(wait(deadline, Duration::from_millis(100)).await.is_err(), "the wait goes on");
+        assert!(wait(deadline - LONGEST, rarely).await.is_ok(), "but not for ever");
+    }
+}

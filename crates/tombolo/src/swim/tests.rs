@@ -349,3 +349,16 @@ fn bad_packets_are_errors_and_change_nothing() {
 fn id(name: &str) -> NodeId {
     NodeId { name: name.to_string(), started: 1 }
 }
+
+#[tokio::test]
+async fn a_busy_peer_is_not_declared_down() {
+    let [a, b] = crate::insider::pair().await;
+    let is_up = || a.engine().swim.lock().told.get("b").is_some_and(|told| told.up);
+    crate::insider::until("b is up", is_up).await;
+    let _busy = b.engine().node.lock();
+    // Twice the time in which a silent member is declared down.
+    for _ in 0..80 {
+        std::thread::sleep(Duration::from_millis(100));
+        assert!(is_up());
+    }
+}
