@@ -73,6 +73,36 @@ pub enum Edit {
     AddFloat(f64),
 }
 
+/// A caller's wish for an operation, from which its node makes a [`Request`].
+#[derive(Clone, PartialEq, Debug)]
+pub struct Asking {
+    /// The operation to execute.
+    pub operation: Operation,
+    /// As [`Request::copies`].
+    pub copies: Option<u32>,
+    /// Time limit in milliseconds of the wait for a leader, and of the leader's wait for
+    /// acknowledgements. The leader's work and its queue do not count.
+    pub timeout: u32,
+    /// As [`Request::after`].
+    pub after: u64,
+    /// True if the operation runs code that could end its leader, such as a script. No other leader
+    /// executes it after one has left it unanswered.
+    pub may_kill: bool,
+}
+
+/// The terms on which a leader takes a request that another leader has left unanswered. A leader
+/// that remembers the request answers it from memory in any case.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Handover {
+    /// No other leader can have executed the request.
+    None,
+    /// This earlier leader has ended. The request is executed if no other member could have its
+    /// write, and is uncertain otherwise.
+    Repeat(Incarnation),
+    /// The request is not executed, and is uncertain.
+    Recall,
+}
+
 /// A request to the leader of a table.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Request {
@@ -83,6 +113,10 @@ pub struct Request {
     /// Number of the attempt. A reply that nothing was done counts only for the latest attempt,
     /// because an earlier attempt may still be in flight.
     pub attempt: u32,
+    /// The terms for a request that an earlier leader may have executed.
+    pub handover: Handover,
+    /// Sequence number of the asker's own last write, which the leader must have first.
+    pub after: u64,
     /// The operation to execute.
     pub operation: Operation,
     /// Number of nodes that must have the write before the reply, the leader included. `None` means
@@ -257,7 +291,29 @@ pub enum Decision {
     Refused(Refused),
 }
 
+impl Operation {
+    /// Number of bytes that the operation takes in a message, roughly.
+    pub(crate) fn size(&self) -> usize {
+        match self {
+            Operation::Call(argument) => argument.len(),
+            Operation::Key(KeyOperation { key, edit, .. }) => match edit {
+                Edit::Put { value, .. } | Edit::Append(value) => key.len() + value.len(),
+                _ => key.len(),
+            },
+        }
+    }
+}
+
 impl Reply {
+    /// The write that the asker must have before it hands the reply to its caller. A reply that
+    /// reports missing acknowledgements promises no write, because the asker may be what is missing.
+    pub fn dot(&self) -> Option<Dot> {
+        match self {
+            Reply::Done(done) if done.missing.is_empty() => done.dot,
+            _ => None,
+        }
+    }
+
     /// Returns true if the operation made a write. Such a reply counts for every attempt of the
     /// request.
     pub fn is_done(&self) -> bool {

@@ -1,20 +1,37 @@
 //! The right of this node to execute atomic operations on a table (rule 12).
 
-use crate::atomic::{Reply, RequestId};
+use crate::atomic::{Handover, Reply, Request};
 use crate::clock::Dot;
 use crate::content::Content;
 use crate::executed::Execution;
+use crate::id::Incarnation;
 use crate::progress::Peers;
 use crate::replica::Written;
 use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
-/// The leases that the leader of a table holds. The node machine requests and grants them.
-#[derive(Default, Debug)]
-pub struct Lease {
-    /// True if this node leads the island, and holds the lease of every member.
-    held: bool,
+/// This node's part in the leadership of a table, as the node machine has decided it.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Duty {
+    /// True if this node leads its island and holds the leases, so that it executes requests.
+    pub serves: bool,
+    /// The members that may be running, and whose writes the leader may lack.
+    pub absent: Vec<Incarnation>,
+    /// The place of this node on the way of the leader's ops; `None` unless another node leads.
+    pub relay: Option<Relay>,
+}
+
+/// The way of the leader's ops through a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Relay {
+    /// The origin of the ops.
+    pub leader: Incarnation,
+    /// The peer from which they come: the leader, or a node that is nearer to it.
+    pub parent: Incarnation,
+    /// The peers to which they are passed on.
+    pub children: Vec<Incarnation>,
 }
 
 /// The result of a request at the leader.
@@ -59,25 +76,25 @@ pub enum Committed {
     Served(Served<'static>),
 }
 
-impl Lease {
-    /// Returns true if this node holds the lease of every member of its island.
-    pub fn is_held(&self) -> bool {
-        self.held
-    }
-
-    /// Sets the flag that this node holds the leases of all members of its island.
-    pub fn set_held(&mut self, held: bool) {
-        self.held = held;
+impl Duty {
+    /// Returns true if no other leader's execution of a request can turn up later.
+    fn may_execute(&self, handover: Handover) -> bool {
+        match handover {
+            Handover::None => true,
+            Handover::Repeat(ended) => self.absent.iter().all(|member| *member == ended),
+            Handover::Recall => false,
+        }
     }
 
     /// Returns the result of a request that was executed before, or must not be executed. `None` if
     /// the request is to be executed now.
-    pub fn early_result<S: Store>(
+    pub(crate) fn early_result<S: Store>(
         &self,
-        id: RequestId,
+        request: &Request,
         content: &Content<S>,
         peers: &Peers,
     ) -> Option<Served<'static>> {
+        let id = request.id;
         let asker = id.origin;
         let executed = content.executed();
         // Tables with `owner_down=hide` accept no write for a superseded process.
@@ -92,6 +109,10 @@ impl Lease {
             }
             return Some(Served::Known { dot: *dot, told: told.clone(), lost: *lost });
         }
-        None
+        if !self.may_execute(request.handover) {
+            return Some(Served::Reply(Reply::Uncertain));
+        }
+        let lacks_earlier = content.replica().origins().seen(asker) < request.after;
+        lacks_earlier.then_some(Served::Reply(Reply::Again))
     }
 }

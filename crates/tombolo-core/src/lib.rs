@@ -36,6 +36,7 @@ mod node;
 mod progress;
 mod renewals;
 mod replica;
+mod route;
 mod stability;
 mod store;
 mod sync;
@@ -55,7 +56,7 @@ pub use feed::{ChangeKind, KeyChange, TooOld};
 pub use fragment::{fragment_of, full_name, is_full_name, is_table_name};
 pub use id::{Incarnation, NodeId, TableId};
 
-pub use lease::{Committed, Served};
+pub use lease::{Committed, Duty, Relay, Served};
 pub use members::{
     DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members,
     latest_believed_start,
@@ -70,11 +71,12 @@ pub use node::{
 };
 
 pub use atomic::{
-    Decision, Done, Edit, Expect, Expiry, FLOAT, INTEGER, KeyOperation, Operation, Refused,
-    Remembered, Reply, Request, RequestId, RequestRef, Room, TOLD_BYTES,
+    Asking, Decision, Done, Edit, Expect, Expiry, FLOAT, Handover, INTEGER, KeyOperation,
+    Operation, Refused, Remembered, Reply, Request, RequestId, RequestRef, Room, TOLD_BYTES,
 };
 pub use progress::Progress;
 pub use replica::Written;
+pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, Store};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, Preview, SyncProgress, SyncReport,

@@ -419,6 +419,7 @@ impl Members {
         let mut succeeded = false;
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
             known.linked = false;
+            known.closed = closed;
             known.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
             if !known.heard && !known.member.left {
                 known.become_state(MemberState::Down, now);
@@ -500,6 +501,13 @@ impl Members {
             let refused = known.evidence == Evidence::Refused;
             known.member.left || refused && !self.reached().contains(&process)
         })
+    }
+
+    /// Returns true if a process has ended, and no cut can explain the signs of that. A firewall may
+    /// refuse connections, but the link that it cuts falls silent first.
+    pub(crate) fn has_stopped(&self, process: Incarnation) -> bool {
+        let was_heard = self.find(process).is_none_or(|known| known.closed || known.member.left);
+        was_heard && self.has_ended(process)
     }
 
     /// The processes that this node reaches by links, directly or through others.

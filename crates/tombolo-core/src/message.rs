@@ -24,19 +24,20 @@ use crate::declaration::{Declaration, Epochs};
 use crate::entry::{Entry, EntryRef};
 use crate::id::{Incarnation, TableId, mix};
 use crate::members::Member;
+use crate::route::Following;
 use crate::time::{Millis, Stamp};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// One op, borrowed from the buffer that it was read from (rule 2). Ops travel in batches, and
-/// only from their origin.
+/// One op, borrowed from the buffer that it was read from (rule 2). Ops come from their origin.
+/// Only those of a leader are passed on, to the nodes that have no link to it (rule 12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpRef<'a> {
     /// The key that was written.
     pub key: &'a [u8],
-    /// The event; its dot's origin is the sender.
+    /// The event.
     pub entry: EntryRef<'a>,
     /// The dots that the writer saw under the key and supersedes.
     pub replaces: &'a [Dot],
@@ -151,8 +152,18 @@ impl Message {
     /// Returns true if the message is queued in order with the ops of the data lane. Like ops, such
     /// a message is dropped when the queue overflows. Nothing is lost, because the asker retries.
     pub fn goes_with_ops(&self) -> bool {
-        use AtomicMessage::{Reply, Request};
-        matches!(self, Message::Atomic { body: Request(_) | Reply { .. }, .. })
+        matches!(self, Message::Atomic { body, .. } if body.is_request_or_reply())
+    }
+}
+
+impl AtomicMessage {
+    /// Returns true for a request or a reply, also if it is relayed.
+    pub(crate) fn is_request_or_reply(&self) -> bool {
+        match self {
+            AtomicMessage::Request(_) | AtomicMessage::Reply { .. } => true,
+            AtomicMessage::Relayed { body, .. } => body.is_request_or_reply(),
+            _ => false,
+        }
     }
 }
 
@@ -198,25 +209,28 @@ pub enum SyncBody {
 pub enum AtomicMessage {
     /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
-    /// The sender is the leader, and requests the receiver's lease.
-    RequestLease {
-        /// The sender's number for the lease.
-        lease: u64,
+    /// The sender's route to its leader, and its lease.
+    Following(Following),
+    /// A question to the leader: does it execute requests?
+    Probe {
+        /// The number of the asker's route.
+        serial: u64,
     },
-    /// The sender grants its lease to the receiver.
-    GrantLease {
-        /// The receiver's number for the lease.
-        lease: u64,
+    /// The answer to [`AtomicMessage::Probe`].
+    Echo {
+        /// The number that the probe had.
+        serial: u64,
+        /// True if the sender executes requests.
+        serves: bool,
     },
-    /// The sender has granted its lease to another node, or does not see the receiver as leader.
-    DenyLease {
-        /// The receiver's number for the lease.
-        lease: u64,
-    },
-    /// The sender releases the lease of the receiver.
-    ReleaseLease {
-        /// The sender's number for the lease.
-        lease: u64,
+    /// A probe, echo, request or reply between nodes that have no link, which peers pass on.
+    Relayed {
+        /// The nodes on the way, from the first sender to the last receiver.
+        path: Vec<Incarnation>,
+        /// The number of the asker's route; 0 on the way back.
+        serial: u64,
+        /// The message for the last receiver.
+        body: Box<AtomicMessage>,
     },
     /// An atomic request for the receiver to execute as leader.
     Request(Request),

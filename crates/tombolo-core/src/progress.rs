@@ -4,6 +4,7 @@ use crate::clock::Dot;
 use crate::id::Incarnation;
 use crate::replica::Replica;
 use crate::store::Store;
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 
 /// The linked peers of one table.
@@ -48,18 +49,19 @@ impl Peers {
         self.attached.iter().map(|(peer, progress)| (*peer, progress))
     }
 
-    /// Notes the arrival of the op `seq` from `peer`. Returns true if the op is new, and `None` if
-    /// the peer is not attached.
+    /// Notes the arrival of the op `dot` from `peer`, which is its origin or passes it on. Returns
+    /// true if the op is new, and `None` if the peer is not attached.
     pub fn on_op<S: Store>(
         &mut self,
         peer: Incarnation,
-        seq: u64,
+        dot: Dot,
         replica: &Replica<S>,
     ) -> Option<bool> {
-        let progress = self.attached.get_mut(&peer)?;
+        let progress = self.attached.get_mut(&peer)?.of_origin(peer, dot.origin);
         // Check before recording the op, because afterwards the op always counts as known.
-        let is_known = seq <= replica.origins().seen(peer) || progress.has_applied(seq);
-        progress.on_op(seq);
+        let is_known =
+            dot.seq <= replica.origins().seen(dot.origin) || progress.has_applied(dot.seq);
+        progress.on_op(dot.seq);
         Some(!is_known)
     }
 
@@ -77,17 +79,23 @@ impl Peers {
             return false;
         };
         let dropped = progress.on_attach(seq);
-        self.join_arrivals(peer, replica);
+        self.join_arrivals(peer, peer, replica);
         // A sync may have brought the dropped ops already.
         dropped && replica.origins().seen(peer) < seq
     }
 
-    /// Advances `seen` by the ops that arrived on the link to `peer`. Returns the peer's new
-    /// component of `seen`.
-    pub fn join_arrivals<S: Store>(&mut self, peer: Incarnation, replica: &mut Replica<S>) -> u64 {
-        let seen = replica.origins().seen(peer);
-        let reach = self.attached.get_mut(&peer).map_or(seen, |known| known.join_prefix(seen));
-        replica.advance(peer, reach);
+    /// Advances `seen` by the ops of `origin` that arrived on the link to `peer`. Returns the
+    /// origin's new component of `seen`.
+    pub fn join_arrivals<S: Store>(
+        &mut self,
+        peer: Incarnation,
+        origin: Incarnation,
+        replica: &mut Replica<S>,
+    ) -> u64 {
+        let seen = replica.origins().seen(origin);
+        let progress = self.attached.get_mut(&peer).map(|known| known.of_origin(peer, origin));
+        let reach = progress.map_or(seen, |progress| progress.join_prefix(seen));
+        replica.advance(origin, reach);
         reach
     }
 
@@ -97,6 +105,10 @@ impl Peers {
             // The sync may have filled the gap before ops that came in.
             let reach = progress.join_prefix(replica.origins().seen(*peer));
             replica.advance(*peer, reach);
+            if let Some((origin, relayed)) = progress.relayed.as_deref_mut() {
+                let reach = relayed.join_prefix(replica.origins().seen(*origin));
+                replica.advance(*origin, reach);
+            }
         }
     }
 
@@ -139,6 +151,8 @@ pub struct Progress {
     /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
     /// start.
     arrivals: Option<Arrivals>,
+    /// The leader whose ops the peer passed on last (rule 12), and those that arrived.
+    relayed: Option<Box<(Incarnation, Progress)>>,
 }
 
 /// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
@@ -158,7 +172,21 @@ impl Progress {
     /// ops.
     fn starting_at(self, base: u64) -> Progress {
         // A sync brings the older ops, so no writer waits for their acknowledgement.
-        Progress { base, acked: base, held: 0, mark: base, arrivals: self.arrivals }
+        Progress { base, acked: base, held: 0, mark: base, ..self }
+    }
+
+    /// The record of the ops of `origin` that arrive from `peer`, whose progress this is.
+    fn of_origin(&mut self, peer: Incarnation, origin: Incarnation) -> &mut Progress {
+        if origin == peer {
+            return self;
+        }
+        self.relayed.take_if(|relayed| relayed.0 != origin);
+        &mut self.relayed.get_or_insert_with(|| Box::new((origin, Progress::default()))).1
+    }
+
+    /// Returns true if the peer has passed on ops of `origin`, and of no other leader since.
+    pub(crate) fn relays(&self, origin: Incarnation) -> bool {
+        self.relayed.as_ref().is_some_and(|relayed| relayed.0 == origin)
     }
 
     /// Our last op that the peer has acknowledged, or that predates the link and needs no
@@ -212,7 +240,7 @@ impl Progress {
     /// Notes that the peer's op `seq` came in. Returns true if ops before it were dropped.
     fn on_op(&mut self, seq: u64) -> bool {
         let Some(arrivals) = &mut self.arrivals else {
-            // An op before `Attach` violates the protocol. Treating all earlier ops as dropped is
+            // No `Attach` precedes ops that are passed on. Treating all earlier ops as dropped is
             // always safe.
             self.arrivals = Some(Arrivals { from: seq, to: seq, unbroken: false, ack: 0 });
             return true;

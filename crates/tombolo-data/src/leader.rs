@@ -30,7 +30,7 @@ impl<S: Store> Writer<'_, '_, S> {
     /// optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
         let changed = Served::Reply(Reply::Refused(Refused::Changed));
-        let early = self.table.early_result(request.id);
+        let early = self.table.early_result(request);
         early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
     }
 
@@ -56,7 +56,7 @@ impl<S: Store> Writer<'_, '_, S> {
         answer: Result<Vec<u8>, Refused>,
     ) -> Option<Served> {
         // The leases may have been lost while the transaction ran without the lock.
-        if let Some(served) = self.table.early_result(request.id) {
+        if let Some(served) = self.table.early_result(request) {
             return Some(served);
         }
         let told: Arc<[u8]> = match answer {

@@ -7,8 +7,8 @@ use crate::violation::{Checked, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    AtomicMessage, Dot, Event, Incarnation, Kind, Message, Operation, Reply, Request, RequestId,
-    Served, TableId,
+    Asking, AtomicMessage, Dot, Event, Incarnation, Kind, Message, Operation, Reply, Request,
+    RequestId, Served, TableId,
 };
 use tombolo_data::{AtomicOp, Call, Edit, Expect, Expiry};
 
@@ -67,9 +67,10 @@ impl World {
         }
         let now = self.steady();
         let operation = Operation::Call(call.encode());
-        let (id, floor) = self.procs[process].node.next_request();
-        let request = Request { id, floor, attempt: 0, operation, copies: None, patience: 0 };
-        let effects = self.procs[process].node.request(now, table, request);
+        let after = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
+        let may_kill = call.is_long;
+        let asking = Asking { operation, copies: None, timeout: u32::MAX, after, may_kill };
+        let (id, effects) = self.procs[process].node.request(now, table, asking);
         self.sight(Sight::Request);
         let mut asked = RequestState {
             process,
@@ -141,7 +142,7 @@ impl World {
     ) {
         // The network has no link from a process to itself.
         if asker == self.procs[process].incarnation {
-            self.event(process, Event::Answered { id, attempt, reply });
+            self.event(process, Event::Answered { table, id, attempt, reply });
         } else {
             let body = AtomicMessage::Reply { id, attempt, reply };
             self.send(process, asker, &Message::Atomic { table, body });

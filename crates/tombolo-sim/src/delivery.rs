@@ -83,15 +83,24 @@ impl World {
         assert_eq!(used, bytes.len(), "one packet at a time");
         let mut found = Vec::new();
         frames(packet, |frame| found.push(frame)).expect("frames of ours");
-        let [body] = found[..] else { panic!("one frame a packet") };
+        let (origin, body) = match found[..] {
+            [body] => (from, body),
+            [announcement, body] => match decode_frame(announcement, from, &mut Vec::new()) {
+                Ok(Frame::Relayed { origin, frames: 1 }) => (origin, body),
+                other => panic!("{other:?} announces no frame"),
+            },
+            _ => panic!("one frame a packet"),
+        };
         let mut replaces = Vec::new();
-        match decode_frame(body, from, &mut replaces).expect("a frame of ours") {
+        match decode_frame(body, origin, &mut replaces).expect("a frame of ours") {
             Frame::Op { table, op } => {
                 self.arrive_ops(channel, table, &[op]);
+                self.pass_on(channel, table, origin, body);
                 Delivered::Op(table)
             }
             Frame::Batch { table, ops } => {
                 self.arrive_ops(channel, table, &ops);
+                self.pass_on(channel, table, origin, body);
                 Delivered::Op(table)
             }
             Frame::Message(message) => {
@@ -104,11 +113,24 @@ impl World {
             Frame::Ping { .. }
             | Frame::Pong { .. }
             | Frame::Busy
+            | Frame::Relayed { .. }
             | Frame::Taken { .. }
             | Frame::DumpAsk(_)
             | Frame::DumpPart(_)
             | Frame::Published { .. }
             | Frame::Subscribers(_) => Delivered::Message,
+        }
+    }
+
+    /// Passes a frame of ops on to the nodes that follow their origin through its receiver.
+    fn pass_on(&mut self, channel: Channel, table: TableId, origin: Incarnation, frame: &[u8]) {
+        let from = self.procs[channel.from].incarnation;
+        let children = self.procs[channel.to].look(table, |t| t.relays(origin, from).to_vec());
+        for child in children.unwrap_or_default() {
+            let onward = Channel { from: channel.to, to: self.by_incarnation[&child], ..channel };
+            if !self.is_suspended(onward.from, onward.to) {
+                self.network.push(onward, tombolo_wire::relayed_ops(origin, &[frame]).into());
+            }
         }
     }
 

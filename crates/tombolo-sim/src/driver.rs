@@ -152,7 +152,7 @@ impl World {
                 Effect::Serve { table, to, request } => {
                     self.procs[process].to_serve.push(ReceivedRequest::new(table, to, request));
                 }
-                Effect::Answered { id, reply } => self.answered(process, id, reply),
+                Effect::Answered { id, reply, .. } => self.answered(process, id, reply),
                 Effect::Notice(notice) => self.noticed(process, notice),
             }
         }

@@ -5,22 +5,28 @@ use crate::frame::MAX_RECORD;
 use crate::op::{Answered, read_answered, write_answered};
 use crate::parts::{LEAST_DOT, read_dot, read_name, read_option, write_dot, write_option};
 use crate::read::{Read, Reader};
+use crate::route::{read_following, read_path, write_following, write_path};
 use crate::write;
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, Done, Edit, Expect, Expiry, FLOAT, INTEGER, Incarnation, KeyOperation, Millis,
-    Operation, Refused, Remembered, Reply, Request, RequestId, RequestRef,
+    AtomicMessage, Done, Edit, Expect, Expiry, FLOAT, Handover, INTEGER, Incarnation, KeyOperation,
+    Millis, Operation, Refused, Remembered, Reply, Request, RequestId, RequestRef,
 };
 
 // Tags of the atomic messages.
 const READY: u8 = 1;
-const WANT: u8 = 2;
-const LEND: u8 = 3;
-const REFUSE: u8 = 4;
-const RETURN: u8 = 5;
+const FOLLOWING: u8 = 2;
+const PROBE: u8 = 3;
+const ECHO: u8 = 4;
+const RELAYED: u8 = 5;
 const REQUEST: u8 = 6;
 const REPLY: u8 = 7;
 const CALL: u8 = 8;
+
+// Tags of a request's handover.
+const FIRST_LEADER: u8 = 0;
+const REPEAT: u8 = 1;
+const RECALL: u8 = 2;
 
 // Tags of a request's conditions.
 const ANYTHING: u8 = 1;
@@ -59,17 +65,27 @@ const MEMORY: u8 = 13;
 const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
 
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
-    // The lease messages differ only in their tag.
-    let lease = |out: &mut Vec<u8>, kind: u8, lease: u64| {
-        out.push(kind);
-        write::varint(out, lease);
-    };
     match body {
         AtomicMessage::Ready => out.push(READY),
-        AtomicMessage::RequestLease { lease: number } => lease(out, WANT, *number),
-        AtomicMessage::GrantLease { lease: number } => lease(out, LEND, *number),
-        AtomicMessage::DenyLease { lease: number } => lease(out, REFUSE, *number),
-        AtomicMessage::ReleaseLease { lease: number } => lease(out, RETURN, *number),
+        AtomicMessage::Following(following) => {
+            out.push(FOLLOWING);
+            write_following(out, following);
+        }
+        AtomicMessage::Probe { serial } => {
+            out.push(PROBE);
+            write::varint(out, *serial);
+        }
+        AtomicMessage::Echo { serial, serves } => {
+            out.push(ECHO);
+            write::varint(out, *serial);
+            write::flag(out, *serves);
+        }
+        AtomicMessage::Relayed { path, serial, body } => {
+            out.push(RELAYED);
+            write_path(out, path);
+            write::varint(out, *serial);
+            write_atomic(out, body);
+        }
         AtomicMessage::Request(request) => {
             out.push(match request.operation {
                 Operation::Key(_) => REQUEST,
@@ -90,10 +106,25 @@ pub(crate) fn read_atomic(reader: &mut Reader<'_>) -> Read<AtomicMessage> {
     reader.rename("serial");
     match reader.u8("what")? {
         READY => Ok(AtomicMessage::Ready),
-        WANT => Ok(AtomicMessage::RequestLease { lease: reader.varint("lease")? }),
-        LEND => Ok(AtomicMessage::GrantLease { lease: reader.varint("lease")? }),
-        REFUSE => Ok(AtomicMessage::DenyLease { lease: reader.varint("lease")? }),
-        RETURN => Ok(AtomicMessage::ReleaseLease { lease: reader.varint("lease")? }),
+        FOLLOWING => read_following(reader).map(AtomicMessage::Following),
+        RELAYED => {
+            let path = read_path(reader)?;
+            let serial = reader.varint("route")?;
+            let what = reader.u8("what")?;
+            Ok(AtomicMessage::Relayed { path, serial, body: read_relayable(reader, what)?.into() })
+        }
+        what => read_relayable(reader, what),
+    }
+}
+
+/// Reads one of the messages that peers may pass on.
+fn read_relayable(reader: &mut Reader<'_>, what: u8) -> Read<AtomicMessage> {
+    match what {
+        PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
+        ECHO => {
+            let serial = reader.varint("route")?;
+            Ok(AtomicMessage::Echo { serial, serves: reader.flag("serves")? })
+        }
         // Rename the reader, so that errors name the request instead of the whole group of
         // messages.
         REQUEST => {
@@ -135,6 +166,15 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
     write_id(out, request.id);
     write::varint(out, request.floor);
     write::varint(out, request.attempt.into());
+    match request.handover {
+        Handover::None => out.push(FIRST_LEADER),
+        Handover::Repeat(ended) => {
+            out.push(REPEAT);
+            write::u64(out, ended.0);
+        }
+        Handover::Recall => out.push(RECALL),
+    }
+    write::varint(out, request.after);
     match &request.operation {
         Operation::Key(operation) => write_key_operation(out, operation),
         Operation::Call(argument) => write::bytes(out, argument),
@@ -150,10 +190,17 @@ fn read_request(
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
     let attempt = read_attempt(reader)?;
+    let handover = match reader.u8("handover")? {
+        FIRST_LEADER => Handover::None,
+        REPEAT => Handover::Repeat(Incarnation(reader.u64("earlier leader")?)),
+        RECALL => Handover::Recall,
+        other => return Err(reader.error("handover", Problem::Unknown(other.into()))),
+    };
+    let after = reader.varint("after")?;
     let operation = read_operation(reader)?;
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
     let patience = reader.u32("patience")?;
-    Ok(Request { id, floor, attempt, operation, copies, patience })
+    Ok(Request { id, floor, attempt, handover, after, operation, copies, patience })
 }
 
 fn write_key_operation(out: &mut Vec<u8>, operation: &KeyOperation) {

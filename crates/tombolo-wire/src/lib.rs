@@ -51,6 +51,7 @@ mod op;
 mod packet;
 mod parts;
 mod read;
+mod route;
 mod sync;
 mod topics;
 mod write;
@@ -68,4 +69,5 @@ pub use op::{decode_op, encode_op, op_key};
 pub use packet::{
     LARGE_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, packet_size, split_packet,
 };
+pub use route::relayed_ops;
 pub use topics::{Subscribers, encode_published, encode_subscribers};

@@ -12,6 +12,7 @@ use crate::parts::{
     write_vector,
 };
 use crate::read::{Read, Reader};
+use crate::route::RELAYED;
 use crate::sync::{read_body, write_body};
 use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers};
 use crate::{DecodeError, write};
@@ -56,6 +57,13 @@ pub enum Frame<'a> {
         table: TableId,
         /// The ops, with consecutive dots.
         ops: Vec<OpRef<'a>>,
+    },
+    /// Announces that the next frames of the packet are ops of a leader, which the peer passes on.
+    Relayed {
+        /// The leader, which is the origin of these ops.
+        origin: Incarnation,
+        /// Number of frames.
+        frames: u64,
     },
     /// A message for the core.
     Message(Message),
@@ -160,6 +168,11 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
         PING => Frame::Ping { sent: read_number(&mut reader, "ping", "sent")? },
         PONG => Frame::Pong { sent: read_number(&mut reader, "pong", "sent")? },
         BUSY => Frame::Busy,
+        RELAYED => {
+            reader.rename("relayed");
+            let origin = Incarnation(reader.u64("origin")?);
+            Frame::Relayed { origin, frames: reader.varint("frames")? }
+        }
         TAKEN => Frame::Taken { bytes: read_number(&mut reader, "taken", "bytes")? },
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,

@@ -90,10 +90,18 @@ impl fmt::Display for AtomicMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AtomicMessage::Ready => f.write_str("my copy is open"),
-            AtomicMessage::RequestLease { lease } => write!(f, "request lease {lease}"),
-            AtomicMessage::GrantLease { lease } => write!(f, "grant lease {lease}"),
-            AtomicMessage::DenyLease { lease } => write!(f, "deny lease {lease}"),
-            AtomicMessage::ReleaseLease { lease } => write!(f, "release lease {lease}"),
+            AtomicMessage::Following(following) => match &following.route {
+                Some(route) => {
+                    let lease = if following.lease { "with" } else { "without" };
+                    let links = route.path.len().saturating_sub(1);
+                    write!(f, "I follow {} over {links} links, {lease} my lease", route.leader.name)
+                }
+                None => f.write_str("I follow nobody"),
+            },
+            AtomicMessage::Probe { .. } => f.write_str("do you execute requests?"),
+            AtomicMessage::Echo { serves: true, .. } => f.write_str("I execute requests"),
+            AtomicMessage::Echo { serves: false, .. } => f.write_str("I execute no requests"),
+            AtomicMessage::Relayed { body, .. } => write!(f, "relayed: {body}"),
             AtomicMessage::Request(request) => write!(f, "request {}", request.id.number),
             AtomicMessage::Reply { id, attempt, .. } => {
                 write!(f, "reply to request {}, attempt {attempt}", id.number)

@@ -81,10 +81,8 @@ impl<T: Tables> Node<T> {
     /// Ends the turn of the `attended` tables, and puts those to rest for which a tick has nothing
     /// left to do.
     pub(super) fn let_rest(&mut self, attended: &[TableId]) {
-        // A leader that is asked first collects the leases of its peers.
-        let asked: BTreeSet<TableId> = self.pending.values().map(|pending| pending.table).collect();
         for id in attended {
-            if !asked.contains(id) && self.is_table_at_rest(*id) {
+            if self.is_table_at_rest(*id) {
                 self.attention.awake.remove(id);
             }
             self.attention.turn = id.0.wrapping_add(1);
@@ -104,16 +102,19 @@ impl<T: Tables> Node<T> {
     /// Returns true if only another event can make a tick do anything for a table.
     fn is_table_at_rest(&self, id: TableId) -> bool {
         let Some(state) = self.tables.get(&id) else { return true };
-        let leads = self.table_leader(id).is_some_and(|leader| *leader == self.settings.id);
         state.writable
             && state.parts.is_empty()
             && state.held.is_empty()
             && state.differs.is_empty()
             && state.peers.values().all(|synced| *synced)
-            && state.leadership.is_settled(leads)
+            && state.requests.is_empty()
             && self.host.with(id, |table| {
                 let waits = |peer: &_| {
-                    table.asking(*peer).is_some() || table.is_behind(*peer) || table.differs(*peer)
+                    // Routes change when a peer is trusted again.
+                    state.leadership.is_wanted() && !table.is_awaited(*peer)
+                        || table.asking(*peer).is_some()
+                        || table.is_behind(*peer)
+                        || table.differs(*peer)
                 };
                 !table.has_siblings() && !state.peers.keys().any(waits)
             })

@@ -68,16 +68,17 @@ impl<T: Tables> Node<T> {
             self.effects.push(Effect::Send { to: *to, message });
         }
         if self.tables.contains_key(&home) {
-            self.fragments(home).iter().for_each(|id| self.end_requests(*id));
             self.remove_table(home);
             self.effects.push(Effect::Notice(Notice::Dropped { table: name.clone() }));
         }
     }
 
-    /// Removes a table with all its fragments and their running syncs.
+    /// Removes a table with all its fragments and their running syncs, and ends their requests.
     pub(super) fn remove_table(&mut self, home: TableId) {
         for id in self.fragments(home).iter() {
-            self.tables.remove(id);
+            if let Some(state) = self.tables.remove(id) {
+                state.requests.end(&mut self.effects);
+            }
             self.answering.retain(|(_, table)| table != id);
             self.finishing.retain(|(_, table)| table != id);
             self.host.remove(*id);

@@ -6,7 +6,7 @@ use crate::declaration::{Declaration, DeclarationError, Epochs};
 use crate::error::DeclarationMismatch;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::members::{DownCause, Member};
-use crate::message::{AtomicMessage, Message};
+use crate::message::Message;
 use crate::sync::{ExclusiveWrite, SyncReport};
 use crate::time::Millis;
 use alloc::string::String;
@@ -78,8 +78,10 @@ pub enum Event {
         /// The peer.
         peer: Incarnation,
     },
-    /// This node, as leader of the table, has answered one of its own requests.
+    /// This node, as leader of the table, has answered one of its own requests, or a relayed one.
     Answered {
+        /// The table.
+        table: TableId,
         /// The id of the request.
         id: RequestId,
         /// The number of the attempt that is answered.
@@ -119,14 +121,14 @@ impl Event {
         }
     }
 
-    /// Returns true if the event is only the reply to an atomic request.
-    pub(super) fn is_answer(&self) -> bool {
+    /// Returns true if the event is only an atomic request or its reply.
+    pub(super) fn is_request_or_reply(&self) -> bool {
         let body = match self {
             Event::Answered { .. } => return true,
             Event::Received { message: Message::Atomic { body, .. }, .. } => body,
             _ => return false,
         };
-        matches!(body, AtomicMessage::Reply { .. })
+        body.is_request_or_reply()
     }
 }
 
@@ -194,13 +196,15 @@ pub enum Effect {
     Serve {
         /// The table.
         table: TableId,
-        /// The process that made the request, which may be this node.
+        /// The process to reply to: the asker, or this node if the request was relayed.
         to: Incarnation,
         /// The atomic request to execute.
         request: Request,
     },
-    /// A request of this node was answered.
+    /// A request of this node has ended. [`Reply::Again`] means that no leader took it in time.
     Answered {
+        /// The leader that may have executed the request.
+        asked: Option<Incarnation>,
         /// The id of the request.
         id: RequestId,
         /// The answer; never [`Reply::Again`].

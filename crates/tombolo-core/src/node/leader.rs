@@ -1,223 +1,104 @@
-//! The leader of each table, and the requests of this node (rule 12).
+//! The node's side of rule 12: connects each table's [`Leadership`] and [`Requests`] with the
+//! links, the members and the table itself.
 //!
-//! A table's leader is the lowest node among this one and its linked peers whose copy is open. Each
-//! node judges by its own links, so two nodes may both believe that they lead. *Leases* keep them
-//! from executing a request twice: every node grants one lease for each table to one leader at a
-//! time. A leader executes only while it holds the lease of every linked node, and has synced with
-//! each since it was granted. Leases are numbered, so that a late one is not taken for a newer one.
-//! No lease is granted before somebody requests an atomic operation.
+//! [`Leadership`]: super::leadership::Leadership
+//! [`Requests`]: super::requests::Requests
 
-use super::tables::TableState;
+use super::leadership::Surroundings;
+use super::requests::Witness;
 use super::{Effect, Node, Tables};
-use crate::atomic::{Reply, Request, RequestId};
-use crate::id::{Incarnation, NodeId, TableId};
-use crate::members::Known;
+use crate::atomic::{Asking, Reply, RequestId};
+use crate::clock::Dot;
+use crate::declaration::Consistency;
+use crate::id::{Incarnation, TableId};
+use crate::lease::{Duty, Relay};
+use crate::members::Members;
 use crate::message::{AtomicMessage, Message};
+use crate::route::Standing;
 use crate::sync::Aim;
 use crate::time::Millis;
-use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Milliseconds after which a request is sent again to a leader that was not ready for it.
-const AGAIN: u64 = 20;
+/// Milliseconds for which a leader waits for a silent sync with a peer whose links keep breaking.
+const STUCK: u64 = 1_000;
 
-/// Longest pause in milliseconds between two attempts. The pause doubles with each attempt.
-const LONGEST_PAUSE: u64 = 640;
-
-/// Milliseconds for which a request waits for a leader that was cut off, which may come back or
-/// turn out to have ended. A longer wait would delay later requests.
-const IN_DOUBT: u64 = 1_000;
-
-/// The leadership of one table, as this node knows it.
-#[derive(Default, Debug)]
-pub(super) struct Leadership {
-    /// The linked peers that have announced that their copy of the table is open.
-    ready: BTreeSet<Incarnation>,
-    /// The linked peers that know that our copy is open.
-    told: BTreeSet<Incarnation>,
-    /// The leader to which this node has granted its lease.
-    granted_to: Option<Holder>,
-    /// The leases of peers that this node holds or has requested.
-    held: BTreeMap<Incarnation, Lease>,
-    /// True if any client has requested an atomic operation since the node started.
-    wanted: bool,
-    /// True if the table may execute atomic operations here.
-    leads: bool,
-    /// Sequence number of this node's last write as the leader.
-    written: u64,
-    /// Earliest time of the next lease request, after one was denied.
-    again: Millis,
+/// The members and one table, as its requests see them.
+struct Facts<'a, T> {
+    host: &'a T,
+    table: TableId,
+    members: &'a Members,
 }
 
-/// The holder of this node's lease.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Holder {
-    ThisNode,
-    /// A peer that leads, and that peer's number for the lease.
-    Peer(Incarnation, u64),
-}
+impl<T: Tables> Witness for Facts<'_, T> {
+    fn has(&self, dot: Dot) -> bool {
+        self.host.with(self.table, |table| table.seen_of(dot.origin) >= dot.seq)
+    }
 
-/// The lease of a peer, as the leader sees it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Lease {
-    /// The leader has requested the lease.
-    Requested(u64),
-    /// The leader has the lease, but has not synced with the peer since it was granted.
-    Granted {
-        number: u64,
-        /// True if the sync after the grant has begun.
-        syncing: bool,
-    },
-    /// The leader has the lease, and all writes that the peer had at the time of the grant.
-    Synced(u64),
-}
-
-impl Lease {
-    fn number(self) -> u64 {
-        match self {
-            Lease::Requested(number) | Lease::Granted { number, .. } | Lease::Synced(number) => {
-                number
-            }
-        }
+    fn has_stopped(&self, process: Incarnation) -> bool {
+        self.members.has_stopped(process)
     }
 }
 
-impl Leadership {
-    /// Returns true if this node holds the leases that it needs, and no others.
-    pub(super) fn is_settled(&self, is_leader: bool) -> bool {
-        if is_leader { self.leads || !self.is_in_use() } else { self.held.is_empty() }
-    }
-
-    fn is_in_use(&self) -> bool {
-        self.wanted || self.granted_to.is_some() || !self.held.is_empty()
-    }
-
-    /// True if the linked peer said that its copy is open.
-    pub(super) fn is_ready(&self, peer: Incarnation) -> bool {
-        self.ready.contains(&peer)
-    }
-
-    pub(super) fn unlinked(&mut self, peer: Incarnation) {
-        self.ready.remove(&peer);
-        self.told.remove(&peer);
-        self.held.remove(&peer);
-        // Both ends forget a lease when the link breaks, so this node can grant its own to another
-        // leader.
-        if matches!(self.granted_to, Some(Holder::Peer(leader, _)) if leader == peer) {
-            self.granted_to = None;
-        }
-    }
-}
-
-/// A leader whose link broke before it answered a request.
-#[derive(Clone, Copy, Debug)]
-struct Lost {
-    leader: Incarnation,
-    since: Millis,
-}
-
-/// A request of this node that has no answer yet.
-#[derive(Debug)]
-pub(super) struct Pending {
-    pub(super) table: TableId,
-    request: Request,
-    /// The leader that was asked, if it may still answer.
-    asked: Option<Incarnation>,
-    /// Name of the last leader that was asked and may have executed the request.
-    doubt: Option<String>,
-    /// An earlier leader whose link broke before it answered this request.
-    unanswered: Option<Lost>,
-    /// Current retry backoff in milliseconds, after replies that the leader was not ready.
-    pause: u64,
-    /// Earliest time of the next attempt.
-    not_before: Millis,
+fn send(to: Incarnation, table: TableId, body: AtomicMessage) -> Effect {
+    Effect::Send { to, message: Message::Atomic { table, body } }
 }
 
 impl<T: Tables> Node<T> {
-    /// Returns the id for the next request of this node, and the number below which all its
-    /// requests are done.
-    pub fn next_request(&mut self) -> (RequestId, u64) {
+    /// Asks the leader of `table` to execute an operation. [`Effect::Answered`] follows once, unless
+    /// [`Node::give_up`] is called. By then this node has the write that the reply names.
+    pub fn request(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        asking: Asking,
+    ) -> (RequestId, Vec<Effect>) {
         self.last_request += 1;
-        let number = self.last_request;
-        // Leaders forget the requests below the floor, because nobody will ask for them again.
-        let floor = self.pending.keys().next().map_or(number, |first| *first);
-        (RequestId { origin: self.settings.id.incarnation(), number }, floor)
-    }
-
-    /// Sends an atomic request to the leader of `table`, and retries with each new leader until
-    /// [`Effect::Answered`] or [`Node::give_up`]. The request must have the id and the floor that
-    /// [`Node::next_request`] returned last.
-    pub fn request(&mut self, now: Millis, table: TableId, request: Request) -> Vec<Effect> {
-        let pending = Pending {
-            table,
-            request,
-            asked: None,
-            doubt: None,
-            unanswered: None,
-            pause: 0,
-            not_before: now,
+        let id = RequestId { origin: self.settings.id.incarnation(), number: self.last_request };
+        let Some(state) = self.tables.get_mut(&table) else {
+            return (id, alloc::vec![Effect::Answered { id, reply: Reply::Again, asked: None }]);
         };
-        let number = pending.request.id.number;
-        self.pending.insert(number, Box::new(pending));
-        self.wake(table);
-        self.ask_leader(now, number, table);
-        core::mem::take(&mut self.effects)
+        let was_idle = state.requests.is_empty();
+        state.requests.add(now, id, asking, &mut self.effects);
+        if !state.leadership.is_wanted() {
+            state.leadership.want();
+            self.drive_table(now, table);
+        }
+        if was_idle {
+            self.wake(table);
+        }
+        (id, core::mem::take(&mut self.effects))
     }
 
-    /// Starts collecting the leases of `table`, if this node is its leader. Without this call,
-    /// leases are collected only at the first request.
+    /// Makes the nodes choose a leader of `table`. Without this call, they do so for an `eventual`
+    /// table only at its first request.
     pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {
-        let leads = self.table_leader(table).is_some_and(|leader| *leader == self.settings.id);
-        if let Some(state) = self.tables.get_mut(&table).filter(|_| leads) {
-            state.leadership.wanted = true;
-            self.drive_leases(now, table);
+        if let Some(state) = self.tables.get_mut(&table).filter(|it| !it.leadership.is_wanted()) {
+            state.leadership.want();
+            self.wake(table);
+            self.drive_table(now, table);
         }
         core::mem::take(&mut self.effects)
     }
 
-    /// Number of requests issued since the oldest unanswered one, that one included.
-    pub fn open_requests(&self) -> u64 {
-        self.pending.keys().next().map_or(0, |first| self.last_request + 1 - first)
+    /// Makes this node lead before all nodes that have not called this, whatever their names.
+    pub fn prefer_as_leader(&mut self, now: Millis) -> Vec<Effect> {
+        self.is_preferred = true;
+        self.wake_all();
+        let concerned = self.take_concerned();
+        self.drive_leadership(now, &concerned);
+        core::mem::take(&mut self.effects)
     }
 
     /// Drops a request that no caller waits for any more. The request may have been executed, or
     /// may still be.
-    pub fn give_up(&mut self, id: RequestId) {
-        self.pending.remove(&id.number);
+    pub fn give_up(&mut self, table: TableId, id: RequestId) {
+        if let Some(state) = self.tables.get_mut(&table) {
+            state.requests.give_up(id);
+        }
     }
 
-    /// Ends the pending requests of a dropped table as uncertain, because they may have been
-    /// executed.
-    pub(super) fn end_requests(&mut self, table: TableId) {
-        let effects = &mut self.effects;
-        self.pending.retain(|_, pending| {
-            let stays = pending.table != table;
-            if !stays {
-                let id = pending.request.id;
-                effects.push(Effect::Answered { id, reply: Reply::Uncertain });
-            }
-            stays
-        });
-    }
-
-    /// Returns the name of the last node that received an unanswered request and may have executed
-    /// it.
-    pub fn asked(&self, id: RequestId) -> Option<&str> {
-        self.pending.get(&id.number)?.doubt.as_deref()
-    }
-
-    /// The node that leads the table on this node's island, as far as this node knows.
-    pub fn table_leader(&self, table: TableId) -> Option<&NodeId> {
-        let state = self.tables.get(&table)?;
-        // A peer whose table is held apart belongs to another island, with a leader of its own.
-        let ready = state.leadership.ready.iter().filter(|peer| state.peers.contains_key(*peer));
-        let peers = ready.filter_map(|peer| self.links.get(peer)).map(|link| &link.peer);
-        let peers = peers.filter(|peer| self.stays(peer));
-        peers.chain(state.writable.then_some(&self.settings.id)).min()
-    }
-
+    /// Handles a message of rule 12 from the peer `from`.
     pub(super) fn on_atomic(
         &mut self,
         now: Millis,
@@ -225,289 +106,208 @@ impl<T: Tables> Node<T> {
         table: TableId,
         body: AtomicMessage,
     ) {
-        let leader = self.table_leader(table).map(NodeId::incarnation);
         let Some(state) = self.tables.get_mut(&table) else { return };
-        let leadership = &mut state.leadership;
-        let mut send = |body| {
-            let message = Message::Atomic { table, body };
-            self.effects.push(Effect::Send { to: from, message });
-        };
         match body {
-            AtomicMessage::Ready => {
-                leadership.ready.insert(from);
+            AtomicMessage::Ready => state.leadership.on_ready(from),
+            AtomicMessage::Following(following) => state.leadership.on_following(from, following),
+            AtomicMessage::Probe { serial } => {
+                let serves = state.leadership.serves();
+                self.effects.push(send(from, table, AtomicMessage::Echo { serial, serves }));
             }
-            AtomicMessage::RequestLease { lease } => {
-                // During a split, two leaders may ask. This node grants its lease to one of them.
-                if leadership.granted_to.is_none() && leader == Some(from) {
-                    leadership.granted_to = Some(Holder::Peer(from, lease));
-                    send(AtomicMessage::GrantLease { lease });
-                } else {
-                    send(AtomicMessage::DenyLease { lease });
-                }
-            }
-            AtomicMessage::GrantLease { lease } => {
-                if leadership.held.get(&from) == Some(&Lease::Requested(lease)) {
-                    leadership.held.insert(from, Lease::Granted { number: lease, syncing: false });
-                } else {
-                    // The grant arrived after its request was abandoned, so release the lease at
-                    // once.
-                    send(AtomicMessage::ReleaseLease { lease });
-                }
-            }
-            AtomicMessage::DenyLease { lease } => {
-                if leadership.held.get(&from) == Some(&Lease::Requested(lease)) {
-                    leadership.held.remove(&from);
-                    // The peer may still see another leader, or wait for a lease to be released.
-                    leadership.again = now.plus(AGAIN);
-                }
-            }
-            AtomicMessage::ReleaseLease { lease } => {
-                if leadership.granted_to == Some(Holder::Peer(from, lease)) {
-                    leadership.granted_to = None;
-                }
-            }
+            AtomicMessage::Echo { serial, serves } => state.requests.on_echo(now, serial, serves),
+            // The table tells the asker to retry if this node does not serve.
             AtomicMessage::Request(request) => {
-                // From the first request on, the leader collects leases.
-                leadership.wanted = true;
-                // Forwarded even without leases: `Table::serve` then tells the asker to retry.
                 self.effects.push(Effect::Serve { table, to: from, request });
             }
-            AtomicMessage::Reply { id, attempt, reply } => self.on_reply(now, id, attempt, reply),
-        }
-    }
-
-    /// Handles the reply to a request of this node, from this node or another.
-    pub(super) fn on_reply(&mut self, now: Millis, id: RequestId, attempt: u32, reply: Reply) {
-        let Some(pending) = self.pending.get_mut(&id.number) else { return };
-        // An answer to an earlier attempt does not settle the last one, unless the operation was
-        // executed.
-        if attempt != pending.request.attempt && !reply.is_done() {
-            return;
-        }
-        if reply == Reply::Again {
-            pending.pause = (2 * pending.pause).clamp(AGAIN, LONGEST_PAUSE);
-            pending.asked = None;
-            pending.not_before = now.plus(pending.pause);
-            // This leader executed nothing, but an earlier leader that never answered may have
-            // executed the request.
-            pending.doubt = pending.doubt.take().filter(|_| pending.unanswered.is_some());
-            return;
-        }
-        self.pending.remove(&id.number);
-        self.effects.push(Effect::Answered { id, reply });
-    }
-
-    /// Notes that a sync of `table` with `peer` is complete.
-    pub(super) fn on_lease_synced(&mut self, peer: Incarnation, table: TableId) {
-        let Some(state) = self.tables.get_mut(&table) else { return };
-        if let Some(lease) = state.leadership.held.get_mut(&peer)
-            && let Lease::Granted { number, syncing: true } = *lease
-        {
-            *lease = Lease::Synced(number);
-        }
-    }
-
-    /// Takes the steps that follow from a change of leader or links: announces open copies,
-    /// requests and releases leases, and sends requests.
-    pub(super) fn drive_leadership(&mut self, now: Millis, concerned: &[TableId]) {
-        self.tell_ready(concerned);
-        for id in concerned {
-            if self.tables.get(id).is_some_and(|state| state.leadership.is_in_use()) {
-                self.drive_leases(now, *id);
+            AtomicMessage::Reply { id, attempt, reply } => {
+                self.on_reply(now, table, (id, attempt), reply);
             }
-        }
-        self.send_requests(now);
-    }
-
-    fn tell_ready(&mut self, concerned: &[TableId]) {
-        for table in concerned {
-            let Some(state) = self.tables.get_mut(table).filter(|state| state.writable) else {
-                continue;
-            };
-            let leadership = &mut state.leadership;
-            // Usually every peer has been told already.
-            if leadership.told.len() == state.peers.len() {
-                continue;
-            }
-            leadership.told.retain(|peer| state.peers.contains_key(peer));
-            for peer in state.peers.keys() {
-                if leadership.told.insert(*peer) {
-                    let message = Message::Atomic { table: *table, body: AtomicMessage::Ready };
-                    self.effects.push(Effect::Send { to: *peer, message });
+            AtomicMessage::Relayed { path, serial, body } => {
+                let me = self.settings.id.incarnation();
+                // This check also ends a message whose path has a circle.
+                let place = path.iter().position(|node| *node == me);
+                let Some(place) = place.filter(|at| path[..*at].last() == Some(&from)) else {
+                    return;
+                };
+                match path.get(place + 1).copied() {
+                    Some(next) => {
+                        let relayed = AtomicMessage::Relayed { path, serial, body };
+                        self.effects.push(send(next, table, relayed));
+                    }
+                    None => self.on_relayed(now, table, &path, serial, *body),
                 }
             }
         }
     }
 
-    fn drive_leases(&mut self, now: Millis, table: TableId) {
-        let leads = self.table_leader(table).is_some_and(|leader| *leader == self.settings.id);
+    /// Handles a message that has reached the end of its path.
+    fn on_relayed(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        path: &[Incarnation],
+        serial: u64,
+        body: AtomicMessage,
+    ) {
+        let Some(state) = self.tables.get_mut(&table) else { return };
+        match body {
+            AtomicMessage::Echo { .. } | AtomicMessage::Reply { .. } => {
+                self.on_atomic(now, path[0], table, body);
+            }
+            _ if !state.leadership.admit(path, serial) => {}
+            AtomicMessage::Probe { serial } => {
+                let serves = state.leadership.serves();
+                self.send_back(table, path[0], AtomicMessage::Echo { serial, serves });
+            }
+            // The reply comes back as `Event::Answered`, like that to a request of this node.
+            AtomicMessage::Request(request) => {
+                let to = self.settings.id.incarnation();
+                self.effects.push(Effect::Serve { table, to, request });
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends a message to a node whose requests are relayed.
+    fn send_back(&mut self, table: TableId, asker: Incarnation, body: AtomicMessage) {
+        let way = self.tables.get(&table).and_then(|state| state.leadership.way_back(asker));
+        if let Some(path @ [_, next, ..]) = way {
+            let body = AtomicMessage::Relayed { path: path.to_vec(), serial: 0, body: body.into() };
+            self.effects.push(send(*next, table, body));
+        }
+    }
+
+    /// Handles the reply to a request of this node, or to a request that was relayed to it.
+    pub(super) fn on_reply(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        (id, attempt): (RequestId, u32),
+        reply: Reply,
+    ) {
+        if id.origin != self.settings.id.incarnation() {
+            return self.send_back(table, id.origin, AtomicMessage::Reply { id, attempt, reply });
+        }
+        let Some(state) = self.tables.get_mut(&table) else { return };
+        let facts = Facts { host: &self.host, table, members: &self.members };
+        state.requests.on_reply(now, (id, attempt), reply, &facts, &mut self.effects);
+    }
+
+    /// Takes the steps that follow from time and from a change of links, routes or tables.
+    pub(super) fn drive_leadership(&mut self, now: Millis, concerned: &[TableId]) {
+        concerned.iter().for_each(|table| self.drive_table(now, *table));
+    }
+
+    fn drive_table(&mut self, now: Millis, table: TableId) {
+        let Some(state) = self.tables.get_mut(&table) else { return };
+        let peers: BTreeSet<Incarnation> = state.peers.keys().copied().collect();
+        if state.writable {
+            let untold = state.leadership.take_untold_ready(&peers);
+            self.effects.extend(untold.into_iter().map(|to| send(to, table, AtomicMessage::Ready)));
+        }
+        if state.declaration.consistency == Consistency::Ordered {
+            state.leadership.want();
+        }
+        if !state.leadership.is_wanted() {
+            return;
+        }
+        let doubted = self.paths.doubted();
+        self.choose_leader(now, table, &peers, &doubted);
+        self.sync_children(now, table, &peers);
+        self.settle_lease(now, table, &peers, &doubted);
+        let Some(state) = self.tables.get_mut(&table) else { return };
+        let following = state.leadership.following();
+        if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
+            state.requests.on_echo(now, following.serial, following.lease);
+        }
+        let facts = Facts { host: &self.host, table, members: &self.members };
+        state.requests.drive(now, &facts, &mut self.effects);
+    }
+
+    fn choose_leader(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        peers: &BTreeSet<Incarnation>,
+        doubted: &BTreeSet<Incarnation>,
+    ) {
+        let Some(state) = self.tables.get_mut(&table) else { return };
+        let standing = match self.is_preferred {
+            _ if self.members.me().member.left => Standing::Leaving,
+            true => Standing::Preferred,
+            false => Standing::Ordinary,
+        };
+        let standing = state.writable.then_some(standing);
+        let around = Surroundings { me: &self.settings.id, standing, peers, doubted };
+        if state.leadership.choose(&around) {
+            state.requests.reroute(now, state.leadership.following());
+        }
+    }
+
+    /// Begins a sync with each child whose lease has arrived.
+    fn sync_children(&mut self, now: Millis, table: TableId, peers: &BTreeSet<Incarnation>) {
+        for peer in peers.iter().copied() {
+            let Some(state) = self.tables.get_mut(&table) else { return };
+            // A sync that is under way may have begun before the lease was granted.
+            if state.leadership.needs_sync(peer)
+                && self.host.with(table, |table| table.asking(peer).is_none())
+            {
+                state.leadership.on_sync_begun(peer);
+                self.ask_for(now, peer, table, Aim::Join);
+            }
+        }
+    }
+
+    /// Grants or withdraws this node's lease, and tells the table and then the peers.
+    fn settle_lease(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        peers: &BTreeSet<Incarnation>,
+        doubted: &BTreeSet<Incarnation>,
+    ) {
         let Some(state) = self.tables.get_mut(&table) else { return };
         let leadership = &mut state.leadership;
-        if leads {
-            // A leader needs its own lease too, which another leader may still hold.
-            leadership.granted_to = leadership.granted_to.or(Some(Holder::ThisNode));
-        } else if leadership.granted_to == Some(Holder::ThisNode) {
-            leadership.granted_to = None;
-        }
-        let synced = |peer| matches!(leadership.held.get(peer), Some(Lease::Synced(_)));
-        let serves = leads
-            && leadership.granted_to == Some(Holder::ThisNode)
-            && state.peers.keys().all(synced);
-        if serves != leadership.leads {
-            leadership.leads = serves;
-            // Read the last write under the lock that ends the leadership, so that no write of the
-            // leader is missed.
-            leadership.written = self.host.with(table, |table| {
-                table.set_leads(serves);
-                table.last_written()
-            });
-        }
-        self.release_leases(leads, table);
-        if leads && !serves {
-            self.request_leases(now, table);
-        }
-    }
-
-    /// Releases the leases that this node must not hold any more. Each peer must first acknowledge
-    /// all writes that this node made as leader: messages overtake ops, and the next leader relies
-    /// on the writes that the peer has.
-    fn release_leases(&mut self, leads: bool, table: TableId) {
-        let Some(TableState { leadership, peers, .. }) = self.tables.get_mut(&table) else {
-            return;
-        };
-        let written = leadership.written;
-        leadership.held.retain(|peer, lease| {
-            if leads && peers.contains_key(peer) {
-                return true;
-            }
-            let behind = self.host.with(table, |table| {
-                table.contacts().any(|(to, contact)| to == *peer && contact.acked() < written)
-            });
-            if !behind {
-                let body = AtomicMessage::ReleaseLease { lease: lease.number() };
-                let message = Message::Atomic { table, body };
-                self.effects.push(Effect::Send { to: *peer, message });
-            }
-            behind
+        leadership.keep_askers(|asker| self.members.find(asker).is_some());
+        leadership.settle(peers, |peer| {
+            let heard = || self.host.with(table, |table| table.asking(peer));
+            doubted.contains(&peer) && heard().is_some_and(|heard| now.since(heard) >= STUCK)
         });
-    }
-
-    /// Requests the missing leases, and a sync after each that was granted.
-    fn request_leases(&mut self, now: Millis, table: TableId) {
-        let Some(TableState { leadership, peers, .. }) = self.tables.get_mut(&table) else {
-            return;
+        let is_absent = |member: &Incarnation| {
+            let is_here = leadership.holds_lease(*member) && leadership.is_ready(*member);
+            leadership.serves() && !is_here && !self.members.has_ended(*member)
         };
-        let mut syncs = Vec::new();
-        for peer in peers.keys() {
-            match leadership.held.get_mut(peer) {
-                None if now >= leadership.again => {
-                    self.last_lease += 1;
-                    let lease = self.last_lease;
-                    leadership.held.insert(*peer, Lease::Requested(lease));
-                    let message =
-                        Message::Atomic { table, body: AtomicMessage::RequestLease { lease } };
-                    self.effects.push(Effect::Send { to: *peer, message });
-                }
-                // A sync that is under way may have begun before the lease was granted.
-                Some(Lease::Granted { syncing, .. }) if !*syncing => {
-                    let open = self.host.with(table, |table| table.asking(*peer).is_some());
-                    if !open {
-                        *syncing = true;
-                        syncs.push(*peer);
-                    }
-                }
-                _ => {}
-            }
-        }
-        for peer in syncs {
-            self.ask_for(now, peer, table, Aim::Join);
-        }
-    }
-
-    /// Sends the requests that are due to the leaders of their tables.
-    fn send_requests(&mut self, now: Millis) {
-        let unasked = self.pending.values().filter(|pending| pending.asked.is_none());
-        let due = unasked.filter(|pending| now >= pending.not_before);
-        let due: Vec<(u64, TableId)> =
-            due.map(|pending| (pending.request.id.number, pending.table)).collect();
-        for (number, table) in due {
-            self.ask_leader(now, number, table);
-        }
-    }
-
-    /// Sends a request to the leader of the table, if there is one.
-    fn ask_leader(&mut self, now: Millis, number: u64, table: TableId) {
-        let Some(leader) = self.table_leader(table).map(NodeId::incarnation) else { return };
-        if self.is_in_doubt(now, number, leader) {
-            return;
-        }
-        let here = leader == self.settings.id.incarnation();
-        if here && !self.tables.get(&table).is_some_and(|state| state.leadership.leads) {
-            // Leases are collected only from the first request on. A node without peers can serve
-            // immediately.
-            if let Some(state) = self.tables.get_mut(&table).filter(|s| !s.leadership.wanted) {
-                state.leadership.wanted = true;
-                self.drive_leases(now, table);
-            }
-            if !self.tables.get(&table).is_some_and(|state| state.leadership.leads) {
-                return;
-            }
-        }
-        let name = match self.links.get(&leader) {
-            Some(link) => &link.peer.name,
-            None => &self.settings.id.name,
-        };
-        let Some(pending) = self.pending.get_mut(&number) else { return };
-        pending.doubt = Some(name.clone());
-        pending.asked = Some(leader);
-        // The reply repeats the attempt number, so that replies to earlier attempts can be
-        // recognised.
-        pending.request.attempt += 1;
-        let request = pending.request.clone();
-        self.effects.push(if here {
-            Effect::Serve { table, to: leader, request }
-        } else {
-            let message = Message::Atomic { table, body: AtomicMessage::Request(request) };
-            Effect::Send { to: leader, message }
+        let others = self.members.others().map(|known| known.member.id.incarnation());
+        let absent = others.filter(is_absent).collect();
+        let route = leadership.following().route.as_ref();
+        let relay = route.and_then(|route| {
+            let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer));
+            Some(Relay {
+                leader: route.path[0],
+                parent: route.parent()?,
+                children: children.collect(),
+            })
         });
+        let duty = Duty { serves: leadership.serves(), absent, relay };
+        // The table may be busy, so it is locked only for a change.
+        if state.duty != duty {
+            state.duty.clone_from(&duty);
+            self.host.with(table, |table| table.set_duty(duty));
+        }
+        for to in leadership.take_untold(peers) {
+            let following = AtomicMessage::Following(leadership.following().clone());
+            self.effects.push(send(to, table, following));
+        }
     }
 
-    /// Returns true if a request must not go to `leader`, because an earlier leader runs on another
-    /// island and may have executed it there: both executions would count after the join. After a
-    /// time limit the request ends as uncertain.
-    fn is_in_doubt(&mut self, now: Millis, number: u64, leader: Incarnation) -> bool {
-        let Some(pending) = self.pending.get(&number) else { return false };
-        let Some(lost) = pending.unanswered.filter(|lost| lost.leader != leader) else {
-            return false;
-        };
-        let state = self.tables.get(&pending.table);
-        // The two leaders must also be linked: only then can the new leader get the old leader's
-        // writes.
-        let meets = |known: &Known| known.member.linked_to.contains(&lost.leader);
-        let is_back = state.is_some_and(|state| state.peers.contains_key(&lost.leader))
-            && self.members.find(leader).is_some_and(meets);
-        if is_back || self.members.has_ended(lost.leader) {
-            return false;
-        }
-        if now.since(lost.since) >= IN_DOUBT {
-            let id = pending.request.id;
-            self.pending.remove(&number);
-            self.effects.push(Effect::Answered { id, reply: Reply::Uncertain });
-        }
-        true
-    }
-
-    /// Repeats the open requests that were sent to `peer`, because its link is gone or dropped
-    /// messages. With `table`, only those of that table. A request that was executed already is not
-    /// executed again, because the next leader knows its id.
-    pub(super) fn ask_again(&mut self, now: Millis, peer: Incarnation, table: Option<TableId>) {
-        let concerned = |pending: &&mut Box<Pending>| {
-            pending.asked == Some(peer) && table.is_none_or(|table| table == pending.table)
-        };
-        for pending in self.pending.values_mut().filter(concerned) {
-            pending.asked = None;
-            pending.not_before = now;
-            pending.unanswered = Some(Lost { leader: peer, since: now });
+    /// Makes the requests due again that were given to `peer`, because its link is gone or has
+    /// dropped messages. With `only`, those of that table.
+    pub(super) fn ask_again(&mut self, now: Millis, peer: Incarnation, only: Option<TableId>) {
+        // A table with requests is always awake.
+        for table in only.map_or_else(|| self.awake(), |table| alloc::vec![table]) {
+            if let Some(state) = self.tables.get_mut(&table) {
+                state.requests.interrupt(now, peer);
+            }
         }
     }
 }

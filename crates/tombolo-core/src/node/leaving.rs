@@ -17,6 +17,8 @@ impl<T: Tables> Node<T> {
     /// Announces that this node leaves: the peers stop waiting for it, and do not count it as down.
     pub fn leave(&mut self) -> Vec<Effect> {
         self.members.leave();
+        // The next tick hands the leadership over.
+        self.wake_all();
         self.tell_members();
         core::mem::take(&mut self.effects)
     }

@@ -14,10 +14,12 @@ mod hearsay;
 mod hold;
 mod join;
 mod leader;
+mod leadership;
 mod leaving;
 mod meeting;
 mod pause;
 mod reports;
+mod requests;
 mod restore;
 mod steady;
 mod sync;
@@ -38,7 +40,6 @@ use crate::members::{DownCause, Member, MemberState, Members};
 use crate::message::{JoinState, Message};
 use crate::table::Table;
 use crate::time::Millis;
-use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -46,7 +47,6 @@ use attention::Attention;
 use clocks::{Clocks, Probe};
 use dial::Dials;
 use gone::{itself, unheard};
-use leader::Pending;
 use steady::Paths;
 use tables::TableState;
 
@@ -158,10 +158,9 @@ pub struct Node<T> {
     states: BTreeMap<NodeId, MemberState>,
     /// The members that the tables were last told to wait for.
     awaited: BTreeSet<Incarnation>,
-    /// The requests of this node that have no answer yet, by their numbers.
-    pending: BTreeMap<u64, Box<Pending>>,
     last_request: u64,
-    last_lease: u64,
+    /// True if this node leads before those that are not preferred.
+    is_preferred: bool,
     effects: Vec<Effect>,
 }
 
@@ -193,17 +192,16 @@ impl<T: Tables> Node<T> {
             rehearsing: false,
             states: BTreeMap::new(),
             awaited: BTreeSet::new(),
-            pending: BTreeMap::new(),
             last_request: 0,
-            last_lease: 0,
+            is_preferred: false,
             effects: Vec::new(),
         }
     }
 
     /// The only way in: takes an event, returns what must happen outside, in this order.
     pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Effect> {
-        let is_answer = event.is_answer();
-        if let Some(table) = event.table().filter(|_| !is_answer) {
+        let is_routine = event.is_request_or_reply();
+        if let Some(table) = event.table().filter(|_| !is_routine) {
             self.wake(table);
         }
         match event {
@@ -225,7 +223,9 @@ impl<T: Tables> Node<T> {
             }
             Event::Arriving { from } => self.hear_syncs(now, from),
             Event::Resumed { peer } => self.ask_again(now, peer, None),
-            Event::Answered { id, attempt, reply } => self.on_reply(now, id, attempt, reply),
+            Event::Answered { table, id, attempt, reply } => {
+                self.on_reply(now, table, (id, attempt), reply);
+            }
             Event::NameTaken { taken } => self.name_taken = taken,
             Event::TimeRefused { address, ahead } => {
                 self.clocks.time.refused(ahead);
@@ -238,8 +238,8 @@ impl<T: Tables> Node<T> {
             }
             Event::Tick { wall } => self.on_tick(now, wall),
         }
-        // Answers come in hundreds, and nothing follows from them.
-        if !is_answer {
+        // Requests and replies come in thousands, and nothing else follows from them.
+        if !is_routine {
             // In this order, because each step may make the next one possible.
             self.dial(now);
             self.drive_join(now);
@@ -420,6 +420,8 @@ impl<T: Tables> Node<T> {
         if states == self.states {
             return;
         }
+        // A leader notes which members have ended.
+        self.wake_all();
         for (node, state) in &states {
             let before = self.states.get(node);
             if before == Some(state) {

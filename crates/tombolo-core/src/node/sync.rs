@@ -200,11 +200,10 @@ impl<T: Tables> Node<T> {
         // Count only a peer whose copy was open when its response began: otherwise the copy may
         // have been incomplete.
         state.filled_by_open |= state.open_at_begin.remove(&peer);
+        state.leadership.on_synced(peer);
         if first {
             self.on_filled(table);
         }
-        // A leader executes requests only after a sync with each peer that granted it a lease.
-        self.on_lease_synced(peer, table);
         self.effects.push(Effect::Notice(Notice::Synced { table, peer, report }));
         // Acknowledge again: the sync may have filled a gap before ops that arrived from the peer.
         if let Some(seq) = self.host.with(table, |machine| machine.ack_for(peer)) {

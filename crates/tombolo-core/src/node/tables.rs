@@ -1,13 +1,15 @@
 //! Declared tables: how they appear on every node, and when they begin to accept writes.
 
 use super::hold::Held;
-use super::leader::Leadership;
+use super::leadership::Leadership;
+use super::requests::Requests;
 use super::{Effect, Node, Notice};
 use crate::clock::VersionVector;
 use crate::declaration::{Declaration, DeclarationError, Epochs, OwnerDown};
 use crate::error::{DeclarationMismatch, DeclareError};
 use crate::fragment;
 use crate::id::{Incarnation, TableId};
+use crate::lease::Duty;
 use crate::message::{Dropped, Message};
 use crate::store::Store;
 use crate::sync::Aim;
@@ -102,6 +104,10 @@ pub(super) struct TableState {
     pub(super) differs: BTreeMap<Incarnation, (Millis, u64)>,
     /// The leadership of the table.
     pub(super) leadership: Leadership,
+    /// The duty that the table was given last.
+    pub(super) duty: Duty,
+    /// The requests of this node to the table's leader.
+    pub(super) requests: Requests,
 }
 
 impl TableState {
@@ -113,6 +119,8 @@ impl TableState {
         now: Millis,
     ) -> TableState {
         TableState {
+            requests: Requests::new(fragments[usize::from(fragment)]),
+            duty: Duty::default(),
             name,
             generation,
             fragment,

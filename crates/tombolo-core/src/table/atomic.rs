@@ -1,10 +1,11 @@
 //! Atomic operations on a table, executed by its leader (rule 12).
 
 use super::Table;
-use crate::atomic::{Decision, Done, KeyOperation, Reply, Request, RequestId, Room};
+use crate::atomic::{Decision, Done, KeyOperation, Reply, Request, Room};
 use crate::clock::Dot;
 use crate::entry::{Change, EntryRef};
-use crate::lease::{Committed, Served};
+use crate::id::Incarnation;
+use crate::lease::{Committed, Duty, Served};
 use crate::replica::Written;
 use crate::store::Store;
 use crate::time::Millis;
@@ -14,13 +15,20 @@ impl<S: Store> Table<S> {
     /// Returns true if this node may execute atomic operations: it leads the island of the table
     /// and holds every lease. In a paused table atomic operations wait, as all writes do.
     pub fn leads(&self) -> bool {
-        self.lease.is_held() && !self.paused
+        self.duty.serves && !self.paused
     }
 
-    /// Sets the flag that this node leads the table and holds every lease. The node machine calls
-    /// this.
-    pub fn set_leads(&mut self, leads: bool) {
-        self.lease.set_held(leads);
+    /// Sets this node's part in the leadership. The node machine calls this.
+    pub fn set_duty(&mut self, duty: Duty) {
+        self.duty = duty;
+    }
+
+    /// The peers to which the ops of `origin` must be passed on when they arrive from `from`.
+    pub fn relays(&self, origin: Incarnation, from: Incarnation) -> &[Incarnation] {
+        match &self.duty.relay {
+            Some(relay) if relay.leader == origin && relay.parent == from => &relay.children,
+            _ => &[],
+        }
     }
 
     /// Number of executed requests that are remembered.
@@ -30,12 +38,11 @@ impl<S: Store> Table<S> {
 
     /// Returns the result of a request that has an answer already, or must not be executed here.
     /// `None` if the request is to be executed here and now.
-    pub fn early_result(&self, id: RequestId) -> Option<Served<'static>> {
-        // The asker's earlier writes must have arrived before its request is executed.
-        if !self.leads() || id.origin != self.me() && !self.is_current(id.origin) {
+    pub fn early_result(&self, request: &Request) -> Option<Served<'static>> {
+        if !self.leads() {
             return Some(Served::Reply(Reply::Again));
         }
-        self.lease.early_result(id, &self.content, &self.peers)
+        self.duty.early_result(request, &self.content, &self.peers)
     }
 
     /// Remembers that the batch which begins with the write `first` has executed `request`, with this
@@ -57,7 +64,7 @@ impl<S: Store> Table<S> {
         room: Room,
         default_expires: Option<Millis>,
     ) -> Served<'_> {
-        if let Some(served) = self.early_result(request.id) {
+        if let Some(served) = self.early_result(request) {
             return served;
         }
         let KeyOperation { key, expect, edit, tell_previous } = operation;
@@ -96,7 +103,7 @@ impl<S: Store> Table<S> {
         answer: Option<&Arc<[u8]>>,
         mut wrote: impl FnMut(usize, &Written<'_>),
     ) -> Committed {
-        if let Some(served) = self.early_result(request.id) {
+        if let Some(served) = self.early_result(request) {
             return Committed::Served(served);
         }
         if reads.any(|(before, now)| before != now) {

@@ -140,7 +140,14 @@ impl<S: Store> Table<S> {
         self.stability.on_report(about, changes, fingerprint, replica, now);
         // Ops of a linked origin come by its own link, and a gap among them is noticed there.
         let is_unseen = |origin, seq| seq > replica.origins().seen(origin) && origin != me;
-        changes.iter().any(|(origin, seq)| is_unseen(origin, seq) && !self.is_attached(origin))
+        changes.iter().any(|(origin, seq)| is_unseen(origin, seq) && !self.gets_ops(origin))
+    }
+
+    /// Returns true if the ops of `origin` arrive here, from the origin or passed on by a peer.
+    fn gets_ops(&self, origin: Incarnation) -> bool {
+        let relay = self.duty.relay.as_ref().filter(|relay| relay.leader == origin);
+        let parent = relay.and_then(|relay| self.peers.get(relay.parent));
+        self.is_attached(origin) || parent.is_some_and(|parent| parent.relays(origin))
     }
 
     /// The `seen` and the fingerprint that `peer` reported last.

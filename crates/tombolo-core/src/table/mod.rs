@@ -19,7 +19,7 @@ use crate::declaration::{Declaration, Epochs};
 use crate::entry::Change;
 use crate::feed::Feed;
 use crate::id::Incarnation;
-use crate::lease::Lease;
+use crate::lease::Duty;
 use crate::message::OpRef;
 use crate::progress::Peers;
 use crate::replica::{Replica, Written};
@@ -77,7 +77,7 @@ pub struct Table<S> {
     content: Content<S>,
     peers: Peers,
     stability: Stability,
-    lease: Lease,
+    duty: Duty,
     syncs: Syncs,
     responses: Responses,
     upkeep: Upkeep,
@@ -100,7 +100,7 @@ impl<S: Store> Table<S> {
             content: Content::new(replica, conflicts, Feed::new(limits.feed_bytes)),
             peers: Peers::default(),
             stability: Stability::default(),
-            lease: Lease::default(),
+            duty: Duty::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),
             upkeep: Upkeep::default(),
@@ -163,25 +163,26 @@ impl<S: Store> Table<S> {
         self.content.batches_mut().remember(first, count, writes);
     }
 
-    /// Takes in an op of the linked peer `from` (rule 3).
+    /// Takes in an op from the linked peer `from`: its own (rule 3), or one of the leader that it
+    /// passes on (rule 12).
     #[inline]
     pub fn take_in(&mut self, from: Incarnation, op: &OpRef<'_>) -> Arrival {
         if self.paused {
             return Arrival::Paused;
         }
-        let seq = op.entry.dot.seq;
+        let dot = op.entry.dot;
         // Observe the stamp even if the op is ignored: later local writes must have higher stamps
         // (rule 2).
         self.content.replica_mut().observe(op.entry.stamp);
-        let Some(is_new) = self.peers.on_op(from, seq, self.content.replica()) else {
+        let Some(is_new) = self.peers.on_op(from, dot, self.content.replica()) else {
             // The peer is not attached here yet, so the op was not taken in. A sync brings it.
             return Arrival::Gap;
         };
         if is_new {
             self.content.merge_op(op);
         }
-        let reach = self.peers.join_arrivals(from, self.content.replica_mut());
-        if reach >= seq { Arrival::InOrder } else { Arrival::Gap }
+        let reach = self.peers.join_arrivals(from, dot.origin, self.content.replica_mut());
+        if reach >= dot.seq { Arrival::InOrder } else { Arrival::Gap }
     }
 
     /// Takes in a batch of the linked peer `from`: its ops, in the order of their dots (rule 3).

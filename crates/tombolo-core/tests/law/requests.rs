@@ -6,8 +6,8 @@ use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Op, Replica};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    Aim, Change, Committed, Edit, Expect, Expiry, Incarnation, KeyOperation, Millis, OpRef,
-    Operation, Request, RequestId, RequestRef, Room, Served,
+    Aim, Change, Committed, Duty, Edit, Expect, Expiry, Handover, Incarnation, KeyOperation,
+    Millis, OpRef, Operation, Request, RequestId, RequestRef, Room, Served,
 };
 
 const NOW: Millis = Millis(1_000);
@@ -19,7 +19,16 @@ fn put(value: &[u8]) -> Change<'_> {
 /// The first request of `asker`.
 fn request(asker: Incarnation, operation: Operation) -> Request {
     let id = RequestId { origin: asker, number: 1 };
-    Request { id, floor: 0, attempt: 1, operation, copies: None, patience: 0 }
+    Request {
+        id,
+        floor: 0,
+        attempt: 1,
+        handover: Handover::None,
+        after: 0,
+        operation,
+        copies: None,
+        patience: 0,
+    }
 }
 
 /// Has a leader write `k` for `asker`. Returns the op, unless the leader knows that this was done.
@@ -29,7 +38,7 @@ fn write_for(asker: Incarnation, leader: &mut Replica) -> Option<Op> {
         KeyOperation { key: b"k"[..].into(), expect: Expect::Anything, edit, tell_previous: false };
     let request = request(asker, Operation::Key(write.clone()));
     let room = Room { most: 1_000, may_grow: true };
-    leader.table.set_leads(true);
+    leader.table.set_duty(Duty { serves: true, ..Duty::default() });
     match leader.table.serve(NOW, &request, &write, None, room, None) {
         Served::Wrote { written, value, .. } => Some(Op::of(b"k", &written, value.as_deref())),
         Served::Known { .. } => None,
@@ -59,7 +68,7 @@ fn the_next_leader_does_not_execute_again_what_it_took_in() {
 #[test]
 fn a_call_writes_once_and_only_if_what_it_read_still_holds() {
     let mut leader = Replica::new(ORIGINS[0], &Setup::siblings());
-    leader.table.set_leads(true);
+    leader.table.set_duty(Duty { serves: true, ..Duty::default() });
     let call = request(ORIGINS[1], Operation::Call(b""[..].into()));
     let mut read = Vec::new();
     for value in [b"old", b"new"] {

@@ -8,6 +8,7 @@ mod dialogue;
 mod differences;
 mod fingerprints;
 mod fragments;
+mod leaders;
 mod memory;
 mod peers;
 mod rest;

@@ -2,9 +2,8 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    AtomicMessage, Begin, BeginRule, Change, Declaration, Edit, Effect, Epochs, Event, Expect,
-    JoinState, KeyOperation, Member, Message, Millis, Node, NodeId, Notice, Operation, Reply,
-    Request, Settings, SyncBody, TableId, Tables, Unready, VersionVector,
+    Begin, BeginRule, Change, Declaration, Effect, Epochs, Event, JoinState, Member, Message,
+    Millis, Node, NodeId, Notice, Settings, SyncBody, TableId, Tables, Unready, VersionVector,
 };
 
 fn third() -> NodeId {
@@ -12,7 +11,7 @@ fn third() -> NodeId {
 }
 
 /// A node that has begun a cluster.
-fn begun() -> Node<Memory> {
+pub(crate) fn begun() -> Node<Memory> {
     let begin = BeginRule { at_once: true, ..BeginRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Memory::default(), NOW);
@@ -20,24 +19,28 @@ fn begun() -> Node<Memory> {
     node
 }
 
-fn receives(node: &mut Node<Memory>, from: &NodeId, message: Message) -> Vec<Effect> {
+pub(crate) fn receives(node: &mut Node<Memory>, from: &NodeId, message: Message) -> Vec<Effect> {
     node.handle(NOW, Event::Received { from: from.incarnation(), message })
 }
 
 /// Links a peer that has the table `t` as well.
-fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
+pub(crate) fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
     let mut effects = node.handle(NOW, Event::Linked { peer: peer.clone(), members: Vec::new() });
+    effects.extend(declares(node, peer));
+    effects
+}
+
+pub(crate) fn declares(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
     let declare = Message::Declare {
         name: "t".into(),
         declaration: Declaration::default(),
         epochs: Epochs::default(),
     };
-    effects.extend(receives(node, peer, declare));
-    effects
+    receives(node, peer, declare)
 }
 
 /// Returns the messages to `to`.
-fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
+pub(crate) fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
     let told = effects.into_iter().filter_map(|effect| match effect {
         Effect::Send { to: whom, message } if whom == to.incarnation() => Some(message),
         _ => None,
@@ -46,14 +49,14 @@ fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
 }
 
 /// The session of the sync that `to` is asked for.
-fn session(effects: Vec<Effect>, to: &NodeId) -> Option<u64> {
+pub(crate) fn session(effects: Vec<Effect>, to: &NodeId) -> Option<u64> {
     told(effects, to).into_iter().find_map(|message| match message {
         Message::Sync { session, body: SyncBody::Ask(_), .. } => Some(session),
         _ => None,
     })
 }
 
-fn tick(node: &mut Node<Memory>, now: u64) -> Vec<Effect> {
+pub(crate) fn tick(node: &mut Node<Memory>, now: u64) -> Vec<Effect> {
     node.handle(Millis(now), Event::Tick { wall: Millis(now) })
 }
 
@@ -162,74 +165,6 @@ fn a_member_that_another_node_forgets_is_forgotten_here() {
     assert!(effects.contains(&Effect::Notice(notice)), "{effects:?}");
 }
 
-/// A message of a peer about the atomic operations on the table `t`.
-fn atomic(body: AtomicMessage) -> Message {
-    Message::Atomic { table: TableId::of("t"), body }
-}
-
-/// Links a peer whose copy of `t` is open. The leader is the lowest such node.
-fn links_open(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
-    let mut effects = links(node, peer);
-    effects.extend(receives(node, peer, atomic(AtomicMessage::Ready)));
-    effects
-}
-
-/// A node asks for an atomic operation on `t`.
-fn asks(node: &mut Node<Memory>) -> Vec<Effect> {
-    let (id, floor) = node.next_request();
-    let edit = Edit::Add(1);
-    let add =
-        KeyOperation { key: b"k"[..].into(), expect: Expect::Anything, edit, tell_previous: false };
-    let operation = Operation::Key(add);
-    let request = Request { id, floor, attempt: 0, operation, copies: None, patience: 9_999 };
-    node.request(NOW, TableId::of("t"), request)
-}
-
-/// The request that `leader` is sent.
-fn asked(effects: Vec<Effect>, leader: &NodeId) -> Option<Request> {
-    told(effects, leader).into_iter().find_map(|message| match message {
-        Message::Atomic { body: AtomicMessage::Request(request), .. } => Some(request),
-        _ => None,
-    })
-}
-
-#[test]
-fn a_request_waits_until_the_next_leader_has_met_the_one_that_may_have_executed_it() {
-    let mut node = begun();
-    let [first, next] = ["b", "a"].map(|name| NodeId { name: name.into(), started: 1 });
-    links_open(&mut node, &first);
-    assert!(asked(asks(&mut node), &first).is_some());
-
-    node.handle(NOW, Event::Unlinked { peer: first.clone(), closed: false });
-    let mut effects = links_open(&mut node, &next);
-    effects.extend(links(&mut node, &first));
-    assert_eq!(asked(effects, &next), None);
-    let met = Member {
-        linked_to: vec![first.incarnation()],
-        links_version: 1,
-        ..node.members().named("a").unwrap().member.clone()
-    };
-    assert!(asked(receives(&mut node, &next, Message::Members(vec![met])), &next).is_some());
-}
-
-/// The earlier attempt did nothing, and the last one may still be executed.
-#[test]
-fn a_late_answer_to_an_earlier_attempt_does_not_end_a_request() {
-    let mut node = begun();
-    let leader = NodeId { name: "a".into(), started: 1 };
-    links_open(&mut node, &leader);
-    let first = asked(asks(&mut node), &leader).unwrap();
-    node.handle(NOW, Event::Unlinked { peer: leader.clone(), closed: false });
-    let last = asked(links_open(&mut node, &leader), &leader).unwrap();
-    let mut is_answered_by = |attempt| {
-        let answer = AtomicMessage::Reply { id: last.id, attempt, reply: Reply::Unmet(None) };
-        let effects = receives(&mut node, &leader, atomic(answer));
-        effects.iter().any(|effect| matches!(effect, Effect::Answered { .. }))
-    };
-    assert!(!is_answered_by(first.attempt));
-    assert!(is_answered_by(last.attempt));
-}
-
 #[test]
 fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
     let mut node = begun();
@@ -255,48 +190,6 @@ fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
     let about = peer().incarnation();
     receives(&mut node, &peer(), Message::Report { table, about, seen, fingerprint: 0 });
     assert!(!has_unshared(&node));
-}
-
-#[test]
-fn a_node_gives_its_lease_to_one_leader_at_a_time() {
-    let mut node = begun();
-    let [first, next] = ["b", "a"].map(|name| NodeId { name: name.into(), started: 1 });
-    let is_granted = |node: &mut Node<Memory>, leader: &NodeId| {
-        let effects = receives(node, leader, atomic(AtomicMessage::RequestLease { lease: 1 }));
-        told(effects, leader).contains(&atomic(AtomicMessage::GrantLease { lease: 1 }))
-    };
-    links_open(&mut node, &first);
-    assert!(is_granted(&mut node, &first));
-    links_open(&mut node, &next);
-    assert!(!is_granted(&mut node, &next), "the other leader may still execute something");
-    receives(&mut node, &first, atomic(AtomicMessage::ReleaseLease { lease: 1 }));
-    assert!(is_granted(&mut node, &next));
-}
-
-/// The peer may have writes of an earlier leader, which an earlier sync has not brought.
-#[test]
-fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
-    let mut node = begun();
-    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
-    let leads = |node: &Node<Memory>| node.tables().with(table, |table| table.leads());
-    let answer = |node: &mut Node<Memory>, effects| {
-        let session = session(effects, &peer()).expect("the node asks for a sync");
-        let done = SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() };
-        for body in [SyncBody::Begin(Begin::default()), done] {
-            receives(node, &peer(), Message::Sync { table, session, body });
-        }
-        while node.finish_some(NOW).is_some() {}
-    };
-    let mut effects = links_open(&mut node, &peer());
-    effects.extend(receives(&mut node, &peer(), Message::Join(JoinState::Joined)));
-    effects.extend(tick(&mut node, NOW.0));
-    answer(&mut node, effects);
-    let request = atomic(AtomicMessage::RequestLease { lease: 1 });
-    assert!(told(node.collect_leases(NOW, table), &peer()).contains(&request));
-    let effects = receives(&mut node, &peer(), atomic(AtomicMessage::GrantLease { lease: 1 }));
-    assert!(!leads(&node));
-    answer(&mut node, effects);
-    assert!(leads(&node));
 }
 
 /// Rule 1: such a process may have a part of a table.

@@ -153,6 +153,8 @@ pub async fn run(
 ) -> Result<(), CreateError> {
     // Every node registers the procedure for calls, because any node may become the leader.
     node.set_procedure(command::procedure);
+    // A Rust program in the same cluster cannot execute commands.
+    node.admin().prefer_as_leader();
     // Do not wait for the table's first sync: clients get LOADING until it completes.
     let table = databases::open(&node, DEFAULT_TABLE, settings.consistency, Duration::ZERO).await?;
     let port = listener.local_addr().map_or(0, |address| address.port());

@@ -43,6 +43,7 @@ pub fn decode_frames(frame: &[u8]) {
         Ok(Frame::Ping { .. } | Frame::Pong { .. } | Frame::Taken { .. }) => {
             assert_eq!(frame.len(), 9)
         }
+        Ok(Frame::Relayed { .. }) => assert!(frame.len() >= 10),
         Ok(Frame::Busy) => assert_eq!(frame.len(), 1),
         Ok(Frame::DumpAsk(ask)) => {
             encode_dump_ask(&mut again, &ask);

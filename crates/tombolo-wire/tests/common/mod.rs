@@ -8,10 +8,10 @@ use std::sync::Arc;
 use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Consistency, DIGEST_PARTS,
     Declaration, Done, Dot, DotSet, Dropped, Edit, Entry, Epochs, Evict, Expect, Expiry, FLOAT,
-    INTEGER, Incarnation, JoinState, KeyOperation, Kind, LATEST_START, LiveSet, Mark, Member,
-    Merge, Message, Millis, NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose,
-    Refused, Remembered, Reply, Request, RequestId, RequestRef, Rest, Stamp, SyncBody, TableId,
-    VersionVector,
+    Following, Handover, INTEGER, Incarnation, JoinState, KeyOperation, Kind, LATEST_START,
+    LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Operation, Original, OwnerDown,
+    Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef, Rest, Route,
+    Stamp, Standing, SyncBody, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
@@ -83,11 +83,24 @@ fn request() -> impl Strategy<Value = Request> {
         prop::num::f64::NORMAL.prop_map(Edit::AddFloat),
     ];
     let rest = (any::<bool>(), option::of(any::<u32>()), any::<u32>(), any::<u32>());
-    (request_id(), number(), bytes(), expect, edit, rest).prop_map(
-        |(id, floor, key, expect, edit, (tell_previous, copies, patience, attempt))| {
+    let handover = prop_oneof![
+        Just(Handover::None),
+        any::<u64>().prop_map(|ended| Handover::Repeat(Incarnation(ended))),
+        Just(Handover::Recall),
+    ];
+    (request_id(), number(), (handover, number()), bytes(), expect, edit, rest).prop_map(
+        |(
+            id,
+            floor,
+            (handover, after),
+            key,
+            expect,
+            edit,
+            (tell_previous, copies, patience, attempt),
+        )| {
             let operation =
                 Operation::Key(KeyOperation { key: key.into(), expect, edit, tell_previous });
-            Request { id, floor, attempt, operation, copies, patience }
+            Request { id, floor, attempt, handover, after, operation, copies, patience }
         },
     )
 }
@@ -123,13 +136,41 @@ fn reply() -> impl Strategy<Value = Reply> {
     ]
 }
 
+fn path() -> impl Strategy<Value = Vec<Incarnation>> {
+    vec(any::<u64>().prop_map(Incarnation), 0..4)
+}
+
+fn following() -> impl Strategy<Value = Following> {
+    let standings = [Standing::Preferred, Standing::Ordinary, Standing::Leaving];
+    let route = (r"\PC{0,20}", 0..1u64 << 50, 0..3usize, number(), path(), any::<u32>()).prop_map(
+        move |(name, started, standing, term, path, cost)| {
+            let leader = NodeId { name, started };
+            Route { leader, standing: standings[standing], term, path, cost }
+        },
+    );
+    (option::of(route), number(), any::<bool>()).prop_map(|(route, serial, lease)| Following {
+        route,
+        serial,
+        lease,
+    })
+}
+
 fn atomic_message() -> impl Strategy<Value = AtomicMessage> {
     prop_oneof![
         Just(AtomicMessage::Ready),
-        number().prop_map(|lease| AtomicMessage::RequestLease { lease }),
-        number().prop_map(|lease| AtomicMessage::GrantLease { lease }),
-        number().prop_map(|lease| AtomicMessage::DenyLease { lease }),
-        number().prop_map(|lease| AtomicMessage::ReleaseLease { lease }),
+        following().prop_map(AtomicMessage::Following),
+        (path(), number(), relayable()).prop_map(|(path, serial, body)| {
+            AtomicMessage::Relayed { path, serial, body: body.into() }
+        }),
+        relayable(),
+    ]
+}
+
+fn relayable() -> impl Strategy<Value = AtomicMessage> {
+    prop_oneof![
+        number().prop_map(|serial| AtomicMessage::Probe { serial }),
+        (number(), any::<bool>())
+            .prop_map(|(serial, serves)| AtomicMessage::Echo { serial, serves }),
         request().prop_map(AtomicMessage::Request),
         call().prop_map(AtomicMessage::Request),
         (request_id(), any::<u32>(), reply())

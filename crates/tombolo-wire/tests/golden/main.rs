@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
     Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Declaration, Done, Dot, DotSet,
-    Dropped, Edit, Entry, EntryRef, Epochs, Evict, Expect, Expiry, Incarnation, JoinState,
-    KeyOperation, Kind, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Operation,
-    Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request, RequestId, RequestRef,
-    Rest, Stamp, SyncBody, TableId, VersionVector, Versioned,
+    Dropped, Edit, Entry, EntryRef, Epochs, Evict, Expect, Expiry, Following, Handover,
+    Incarnation, JoinState, KeyOperation, Kind, LiveSet, Mark, Member, Merge, Message, Millis,
+    NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply,
+    Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
+    Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
@@ -473,11 +474,30 @@ fn serial(body: AtomicMessage) -> Message {
 #[test]
 fn lease_messages() {
     check(serial(AtomicMessage::Ready), "0a000000 0d a100000000000000 01");
-    let lease = 300;
-    check(serial(AtomicMessage::RequestLease { lease }), "0c000000 0d a100000000000000 02 ac02");
-    check(serial(AtomicMessage::GrantLease { lease }), "0c000000 0d a100000000000000 03 ac02");
-    check(serial(AtomicMessage::DenyLease { lease }), "0c000000 0d a100000000000000 04 ac02");
-    check(serial(AtomicMessage::ReleaseLease { lease }), "0c000000 0d a100000000000000 05 ac02");
+    let leader = NodeId { name: "a".into(), started: 1 };
+    let route = Route { leader, standing: Standing::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
+    check(
+        serial(AtomicMessage::Following(Following { route: Some(route), serial: 5, lease: true })),
+        "26000000 0d a100000000000000 02 01 01 61 0100000000000000 02 03 01 5200000000000000 \
+         04000000 05 01",
+    );
+    let probe = AtomicMessage::Probe { serial: 300 };
+    check(serial(probe.clone()), "0c000000 0d a100000000000000 03 ac02");
+    let echo = AtomicMessage::Echo { serial: 300, serves: true };
+    check(serial(echo), "0d000000 0d a100000000000000 04 ac02 01");
+    check(
+        serial(AtomicMessage::Relayed { path: vec![OTHER], serial: 5, body: probe.into() }),
+        "17000000 0d a100000000000000 05 01 5200000000000000 05 03 ac02",
+    );
+}
+
+#[test]
+fn relayed_ops_follow_their_announcement() {
+    let packet = tombolo_wire::relayed_ops(OTHER, &[b"op"]);
+    let frames = &packet[tombolo_wire::PACKET_HEAD..];
+    assert_bytes(frames, "0a000000 18 5200000000000000 01 02000000 6f70");
+    let announced = Frame::Relayed { origin: OTHER, frames: 1 };
+    assert_eq!(decode_frame(&frames[4..14], SENDER, &mut Vec::new()), Ok(announced));
 }
 
 #[test]
@@ -487,6 +507,8 @@ fn atomic_request_and_reply() {
         id,
         floor: 3,
         attempt: 2,
+        handover: Handover::Recall,
+        after: 7,
         operation: Operation::Key(KeyOperation {
             key: b"key".as_slice().into(),
             expect: Expect::Value(b"old".as_slice().into()),
@@ -500,12 +522,12 @@ fn atomic_request_and_reply() {
     let call = Request { operation, ..request.clone() };
     check(
         serial(AtomicMessage::Request(call)),
-        "27000000 0d a100000000000000 08 5200000000000000 04 03 02 08 617267756d656e74 \
+        "29000000 0d a100000000000000 08 5200000000000000 04 03 02 02 07 08 617267756d656e74 \
          01 02000000 05000000",
     );
     check(
         serial(AtomicMessage::Request(request)),
-        "30000000 0d a100000000000000 06 5200000000000000 04 03 02 03 6b6579 04 03 6f6c64 \
+        "32000000 0d a100000000000000 06 5200000000000000 04 03 02 02 07 03 6b6579 04 03 6f6c64 \
          01 03 6e6577 03 ac02 01 01 02000000 05000000",
     );
     let done = Done {

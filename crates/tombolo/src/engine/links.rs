@@ -180,7 +180,8 @@ impl Engine {
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
         // still needed to tell waiting writers which peers have their writes.
         if !self.mesh.has_ended() {
-            let closed = link.data.is_closed() || link.control.is_closed();
+            let closed =
+                link.data.is_closed() || link.control.is_closed() || link.topics.is_closed();
             self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
         }
     }

@@ -35,7 +35,6 @@ use crate::engine::gate::Gate;
 use crate::engine::input::LaneError;
 use crate::engine::refusals::Refusals;
 use crate::engine::registry::{Host, Registry};
-use crate::engine::requests::Requests;
 use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
 use crate::mesh::throttle::Throttle;
@@ -58,7 +57,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Declaration, DeclareError, Effect, Event, Message, Millis, Node, NodeId, TableId,
+    Declaration, DeclareError, Effect, Event, Message, Millis, Node, NodeId, RequestId, TableId,
 };
 
 /// Maximum number of refused tables that the status lists for each peer.
@@ -80,8 +79,8 @@ pub(crate) struct Engine {
     pub(crate) events: Events,
     /// Callers that wait for the replies of leaders.
     pub(crate) callers: Arc<Callers>,
-    /// Atomic operations that this node sent to leaders, and those that it executes for others.
-    pub(crate) requests: Requests,
+    /// Requests that this node has executed as the leader, and will answer.
+    serving: Mutex<foldhash::HashSet<RequestId>>,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedure: OnceLock<Procedure>,
     /// Time at which the procedure was first needed.
@@ -159,7 +158,7 @@ impl Engine {
             node: Mutex::new(parts.node),
             swim: Mutex::new(parts.swim),
             callers: parts.common.callers,
-            requests: Requests::default(),
+            serving: Mutex::default(),
             procedure: OnceLock::new(),
             first_call: OnceLock::new(),
             applied: Latencies::default(),
@@ -282,7 +281,7 @@ impl Engine {
                     }
                 }
                 Effect::Serve { table, to, request } => self.serve(table, to, request),
-                Effect::Answered { id, reply } => self.callers.answer(id, reply),
+                Effect::Answered { id, reply, asked } => self.callers.answer(id, (reply, asked)),
                 Effect::Notice(notice) => self.notice(notice),
             }
         }
@@ -328,6 +327,7 @@ impl Engine {
         // peers all writes would seem acknowledged.
         self.mesh.end();
         self.running.cancel();
+        self.callers.end();
         self.registry.all().iter().for_each(|table| table.release_all());
         self.topics.end();
     }

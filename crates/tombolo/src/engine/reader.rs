@@ -5,11 +5,15 @@ use crate::engine::Engine;
 use crate::engine::input::{Input, LaneError};
 use crate::engine::rounds::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
+use crate::mesh::packets::Packet;
 use crate::shared::SharedTable;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
-use tombolo_core::{Arrival, AtomicMessage, Dot, Event, Message, Millis, OpRef, SyncBody, TableId};
+use tombolo_core::{
+    Arrival, AtomicMessage, Dot, Event, Incarnation, Message, Millis, OpRef, SyncBody, TableId,
+};
 use tombolo_wire::{Frame, LENGTH_BYTES};
 
 /// Largest number of ops that are applied under one hold of a table's lock.
@@ -84,22 +88,30 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
     let mut touched: Vec<Arc<SharedTable>> = Vec::new();
     let mut answers = false;
     let mut rest = &frames[..];
+    // The leader whose ops the peer passes on, and the number of their frames that are left.
+    let mut relayed = (link.incarnation, 0);
     while let Some(first) = rest.first() {
+        let (origin, most) = if relayed.1 > 0 { relayed } else { (link.incarnation, u64::MAX) };
         let table_of = |frame: &[u8]| tombolo_wire::op_key(frame).map(|(table, _)| table);
         let same = |table: TableId| {
-            let ops = rest.iter().take(BATCH);
+            let ops = rest.iter().take(most.min(BATCH as u64) as usize);
             ops.take_while(|frame| table_of(frame) == Some(table)).count()
         };
         let count = table_of(first).map_or(0, same);
         // A frame that is not an op is processed on its own.
         let (ops, after) = rest.split_at(count.max(1));
         rest = after;
+        relayed.1 = relayed.1.saturating_sub(ops.len() as u64);
         let taken = if count > 0 {
-            take_in_ops(engine, link, ops)?
+            take_in_ops(engine, link, origin, ops)?
         } else {
             let mut replaces = Vec::new();
-            match decode(link, first, &mut replaces)? {
+            match tombolo_wire::decode_frame(first, origin, &mut replaces)? {
                 Frame::Batch { table, ops } => take_in_batch(engine, link, table, &ops),
+                Frame::Relayed { origin, frames } if origin != engine.me.incarnation() => {
+                    relayed = (origin, frames);
+                    continue;
+                }
                 Frame::Ping { sent } => {
                     link.say_fresh(sent);
                     answers = true;
@@ -116,6 +128,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
             }
         };
         let Some(table) = taken else { continue };
+        pass_on(engine, &table, (origin, link.incarnation), ops);
         if !touched.iter().any(|known| Arc::ptr_eq(known, &table)) {
             touched.push(table);
         }
@@ -135,10 +148,29 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
     Ok(consumed)
 }
 
+/// Passes ops that came from a peer on to the nodes that follow their origin through this one.
+fn pass_on(
+    engine: &Engine,
+    table: &SharedTable,
+    (origin, from): (Incarnation, Incarnation),
+    frames: &[&[u8]],
+) {
+    let children = table.peek(|machine| machine.relays(origin, from).to_vec());
+    if children.is_empty() {
+        return;
+    }
+    let packet = Packet::from(Cow::Owned(tombolo_wire::relayed_ops(origin, frames)));
+    for link in children.into_iter().filter_map(|child| engine.mesh.link(child)) {
+        link.data.push_ops(&packet, frames.len() as u64);
+    }
+    engine.mesh.schedule_flush();
+}
+
 /// Takes in ops of one table under one hold of its lock.
 fn take_in_ops(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
+    origin: Incarnation,
     frames: &[&[u8]],
 ) -> Result<Option<Arc<SharedTable>>, LaneError> {
     let Some((id, _)) = tombolo_wire::op_key(frames[0]) else { return Ok(None) };
@@ -153,7 +185,7 @@ fn take_in_ops(
     let arrival = table.take_in(from, |take| -> Result<(), LaneError> {
         let mut replaces: Vec<Dot> = Vec::new();
         for frame in frames {
-            let (_, op) = tombolo_wire::decode_op(frame, from, &mut replaces)?;
+            let (_, op) = tombolo_wire::decode_op(frame, origin, &mut replaces)?;
             take(&op);
         }
         Ok(())
@@ -210,7 +242,7 @@ fn on_frame(
     match decoded {
         // The data lane handles ops and batches earlier, and no node sends them on the control
         // lane.
-        Frame::Op { .. } | Frame::Batch { .. } => {}
+        Frame::Op { .. } | Frame::Batch { .. } | Frame::Relayed { .. } => {}
         // Publish/subscribe frames belong on the lane for topics.
         Frame::Published { .. } | Frame::Subscribers(_) => {}
         Frame::Ping { sent } => link.pong(sent),

@@ -55,12 +55,15 @@ impl Engine {
         };
         // An earlier attempt of the same request is being answered already. Its reply serves the
         // caller too.
-        if !self.requests.begin_to_serve(id) {
+        if !self.serving.lock().insert(id) {
             return;
         }
         self.mesh.schedule_flush();
         let until = Instant::now() + Duration::from_millis(patience.into());
         let carried = Carried { asker, id, attempt, receipt, told, lost, until };
+        if copies.is_some_and(|copies| copies <= 1) {
+            return self.answer(table, &carried, self.besides(id.origin, &[]), &[]);
+        }
         let engine = Arc::clone(self);
         let table = Arc::clone(table);
         // Requests that wait for every peer share one task, because one acknowledgement covers
@@ -80,10 +83,7 @@ impl Engine {
         } else {
             carried
         };
-        let ack = copies.map_or(Ack::All, |copies| match copies {
-            0 | 1 => Ack::Local,
-            copies => Ack::Count(copies as usize),
-        });
+        let ack = copies.map_or(Ack::All, |copies| Ack::Count(copies as usize));
         self.runtime.spawn(async move { engine.answer_one(&table, apart, ack).await });
     }
 
@@ -104,8 +104,8 @@ impl Engine {
                 (Err(AckTimeout { by, missing, .. }), _) => (by.into(), missing),
             };
             // Consecutive requests mostly come from one node, so they share one list of names.
-            for some in served.chunk_by(|one, next| one.asker == next.asker) {
-                let by = self.besides(some[0].asker, &by);
+            for some in served.chunk_by(|one, next| one.id.origin == next.id.origin) {
+                let by = self.besides(some[0].id.origin, &by);
                 for carried in some {
                     self.answer(table, carried, Arc::clone(&by), &missing);
                 }
@@ -120,10 +120,10 @@ impl Engine {
         let left = carried.until.saturating_duration_since(Instant::now());
         match acknowledged(table, carried.receipt, ack, left).await {
             Ok(acked) => {
-                self.answer(table, &carried, self.besides(carried.asker, &acked.by), &[]);
+                self.answer(table, &carried, self.besides(carried.id.origin, &acked.by), &[]);
             }
             Err(AckTimeout { by, missing, .. }) => {
-                self.answer(table, &carried, self.besides(carried.asker, &by), &missing);
+                self.answer(table, &carried, self.besides(carried.id.origin, &by), &missing);
             }
         }
     }
@@ -146,7 +146,7 @@ impl Engine {
         missing: &[String],
     ) {
         let Carried { asker, id, attempt, receipt, ref told, lost, .. } = *carried;
-        self.requests.end_to_serve(id);
+        self.serving.lock().remove(&id);
         let dot = Some(receipt.dot());
         let told = told.clone();
         let done = Done { dot, told, lost, by, missing: missing.to_vec() };
@@ -163,7 +163,7 @@ impl Engine {
         if asker == self.me.incarnation() {
             // Use another task, because the caller may hold the node's lock, which `handle` takes.
             let engine = Arc::clone(self);
-            let event = Event::Answered { id, attempt, reply };
+            let event = Event::Answered { table, id, attempt, reply };
             self.runtime.spawn(async move { engine.handle(event) });
         } else if let Some(link) = self.mesh.link(asker) {
             let body = AtomicMessage::Reply { id, attempt, reply };

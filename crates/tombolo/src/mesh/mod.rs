@@ -8,7 +8,7 @@ pub(crate) mod in_flight;
 pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod noise;
-mod packets;
+pub(crate) mod packets;
 pub(crate) mod pulse;
 pub(crate) mod security;
 mod slowest;

@@ -2,6 +2,7 @@
 
 use super::{Node, check_fields};
 use crate::model::latencies::Latencies;
+use std::convert::Infallible;
 use tombolo_core::{AlterError, Declaration, DropError, ForgetError, HoldError};
 
 /// Administrative operations, from [`Node::admin`]. They alter and drop tables, decide how tables
@@ -40,6 +41,14 @@ impl<'n> Admin<'n> {
             return Err(AlterError::Collections(name.to_owned()));
         }
         self.node.engine().command(|node, _| node.alter(name, declaration))
+    }
+
+    /// Makes this node lead its tables before every node that has not called this, whatever their
+    /// names. Call it on the nodes that have procedures which others lack. It lasts until the node
+    /// ends.
+    pub fn prefer_as_leader(self) {
+        let prefer = |node: &mut tombolo_core::Node<_>, now| Ok(node.prefer_as_leader(now));
+        let Ok::<_, Infallible>(()) = self.node.engine().command(prefer);
     }
 
     /// Drops a table with all its records, on every node. A node that is down drops it when it

@@ -89,7 +89,7 @@ impl SharedTable {
         run: impl Fn(&mut Transaction) -> Result<Arc<[u8]>, Refused>,
     ) -> Served {
         // A repeated request gets its first result, and does not run the procedure again.
-        if let Some(served) = self.peek(|table| table.early_result(request.id)) {
+        if let Some(served) = self.peek(|table| table.early_result(request)) {
             return served.into();
         }
         let commit =
@@ -195,7 +195,7 @@ impl SharedTable {
         operation: &KeyOperation,
     ) -> Served {
         let mut machine = self.machine.lock();
-        if let Some(served) = machine.table.early_result(request.id) {
+        if let Some(served) = machine.table.early_result(request) {
             return served.into();
         }
         let until = Instant::now() + LONGEST_HOLD;

@@ -58,9 +58,9 @@ impl RawTable {
         ack: Ack,
         deadline: Instant,
     ) -> Result<(Acked, AtomicResult), AtomicError> {
-        let request = self.engine().request(part.id, operation, ack, deadline).await;
-        let Some(request) = request else { return Err(AtomicError::NoLeader) };
-        let (reply, asked) = request.reply(deadline).await;
+        let may_kill = matches!(operation, Operation::Call(_));
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let (reply, asked) = self.engine().request(part, operation, may_kill, ack, timeout).await;
         // A dropped table has no leader, and asking again would not help.
         if part.is_withdrawn() {
             return Err(WriteError::Withdrawn.into());

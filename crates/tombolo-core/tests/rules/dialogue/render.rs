@@ -3,8 +3,8 @@
 use super::process::{Op, Process};
 use std::collections::BTreeMap;
 use tombolo_core::{
-    Ask, AtomicMessage, Chunk, Conflict, Dot, DotSet, Dots, DownCause, Entry, Incarnation, LiveSet,
-    Member, Message, Millis, NodeId, Notice, Preview, Purpose, Stamp, Store, SyncBody, TableId,
+    Ask, Chunk, Conflict, Dot, DotSet, Dots, DownCause, Entry, Incarnation, LiveSet, Member,
+    Message, Millis, NodeId, Notice, Preview, Purpose, Stamp, Store, SyncBody, TableId,
     VersionVector,
 };
 
@@ -154,7 +154,7 @@ impl Names {
                 self.table(*table)
             ),
             Message::Atomic { table, body } => {
-                format!("serial {}: {}", self.table(*table), serial(body))
+                format!("serial {}: {}", self.table(*table), body.to_string())
             }
             Message::Join(state) => format!("join: I am {state:?}").to_lowercase(),
             Message::Members(members) => {
@@ -352,21 +352,5 @@ impl Names {
             let store = table.store();
             store.walk_all(&mut |key, entry| see(key, &entry.to_entry()));
         });
-    }
-}
-
-fn serial(body: &AtomicMessage) -> String {
-    match body {
-        AtomicMessage::Ready => "my copy is open".to_string(),
-        AtomicMessage::RequestLease { lease } => format!("lend me your lease, as number {lease}"),
-        AtomicMessage::GrantLease { lease } => format!("I lend you my lease, as number {lease}"),
-        AtomicMessage::DenyLease { lease } => {
-            format!("I do not lend you my lease as number {lease}")
-        }
-        AtomicMessage::ReleaseLease { lease } => {
-            format!("I give back your lease of number {lease}")
-        }
-        AtomicMessage::Request(request) => format!("request {}", request.id.number),
-        AtomicMessage::Reply { id, .. } => format!("reply to request {}", id.number),
     }
 }

@@ -1,0 +1,297 @@
+//! The choice of a table's leader, and the leases that let the leader execute requests (rule 12).
+//!
+//! Every node announces its route to the best leader that it knows, and chooses among the routes of
+//! its peers. So nodes that are connected at all form one tree, whose root is the leader. Leases
+//! climb that tree. A node grants its lease to its parent when all its peers follow the same
+//! leader, and it has synced with each child since the child's lease arrived. The leader executes
+//! on the same condition. So an earlier leader has stopped by then, and its writes have arrived.
+
+use crate::id::{Incarnation, NodeId};
+use crate::route::{Following, Route, Standing};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::cmp::Ordering;
+
+/// Cost of a link that keeps breaking: more than that of any detour over steady links.
+const DOUBTED_COST: u32 = 1 << 16;
+
+/// The facts about a node that its choice of a leader depends on.
+pub(super) struct Surroundings<'a> {
+    pub(super) me: &'a NodeId,
+    /// `None` while this node's copy of the table is not open, so that it cannot lead.
+    pub(super) standing: Option<Standing>,
+    /// The linked peers that replicate the table.
+    pub(super) peers: &'a BTreeSet<Incarnation>,
+    /// The peers whose links keep breaking.
+    pub(super) doubted: &'a BTreeSet<Incarnation>,
+}
+
+/// The leadership of one table, as this node knows it.
+#[derive(Default, Debug)]
+pub(super) struct Leadership {
+    /// The linked peers that have announced that their copy of the table is open.
+    ready: BTreeSet<Incarnation>,
+    /// The linked peers that know that this node's copy is open.
+    told_ready: BTreeSet<Incarnation>,
+    /// True once some node needs a leader. Until then no routes are announced.
+    is_wanted: bool,
+    mine: Following,
+    /// True if this node has granted its lease before, in the leader's current term.
+    had_granted: bool,
+    /// The linked peers that know `mine`.
+    told: BTreeSet<Incarnation>,
+    /// The last announcement of each linked peer.
+    heard: BTreeMap<Incarnation, Heard>,
+    /// The newest route of each node, as far as this node has seen it.
+    askers: BTreeMap<Incarnation, Asker>,
+}
+
+#[derive(Debug)]
+struct Heard {
+    following: Following,
+    sync: LeaseSync,
+}
+
+/// The sync that must follow the lease of a child.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LeaseSync {
+    Due,
+    Running,
+    Done,
+}
+
+#[derive(Default, Debug)]
+struct Asker {
+    /// The highest [`Following::serial`] of the node.
+    serial: u64,
+    /// The path from this node back to the asker of the last relayed request.
+    way_back: Vec<Incarnation>,
+}
+
+impl Leadership {
+    /// Makes this node take part in the choice of a leader. Its announcement does so for the peers.
+    pub(super) fn want(&mut self) {
+        self.is_wanted = true;
+    }
+
+    pub(super) fn is_wanted(&self) -> bool {
+        self.is_wanted
+    }
+
+    /// This node's choice, as its peers are told.
+    pub(super) fn following(&self) -> &Following {
+        &self.mine
+    }
+
+    /// Returns true if this node leads, and may execute requests.
+    pub(super) fn serves(&self) -> bool {
+        self.mine.lease && self.leads()
+    }
+
+    fn leads(&self) -> bool {
+        self.mine.route.as_ref().is_some_and(|route| route.parent().is_none())
+    }
+
+    /// Returns true if the linked peer said that its copy is open.
+    pub(super) fn is_ready(&self, peer: Incarnation) -> bool {
+        self.ready.contains(&peer)
+    }
+
+    pub(super) fn on_ready(&mut self, peer: Incarnation) {
+        self.ready.insert(peer);
+    }
+
+    /// Takes in the announcement of a linked peer.
+    pub(super) fn on_following(&mut self, peer: Incarnation, mut following: Following) {
+        self.want();
+        following.route.take_if(|route| {
+            route.path.first() != Some(&route.leader.incarnation())
+                || route.path.last() != Some(&peer)
+        });
+        let asker = self.askers.entry(peer).or_default();
+        asker.serial = asker.serial.max(following.serial);
+        self.heard.insert(peer, Heard { following, sync: LeaseSync::Due });
+    }
+
+    /// Forgets a peer whose link is gone, and with it the peer's route and lease.
+    pub(super) fn unlinked(&mut self, peer: Incarnation) {
+        self.ready.remove(&peer);
+        self.told_ready.remove(&peer);
+        self.told.remove(&peer);
+        self.heard.remove(&peer);
+    }
+
+    /// Forgets the routes of processes that are not members any more.
+    pub(super) fn keep_askers(&mut self, is_member: impl Fn(Incarnation) -> bool) {
+        self.askers.retain(|asker, _| is_member(*asker));
+    }
+
+    /// Chooses the best route. Returns true if it has changed.
+    pub(super) fn choose(&mut self, around: &Surroundings<'_>) -> bool {
+        // A peer that is held apart for a time writes meanwhile, so its lease needs a new sync.
+        for (_, heard) in self.heard.iter_mut().filter(|(peer, _)| !around.peers.contains(peer)) {
+            heard.sync = LeaseSync::Due;
+        }
+        let offers = around.peers.iter().filter_map(|peer| self.through(*peer, around));
+        let best = offers.chain(self.own_route(around)).min_by(by_preference);
+        if best == self.mine.route {
+            return false;
+        }
+        let is_same_term = best.as_ref().is_some_and(|best| self.follows_as(best));
+        if !is_same_term {
+            self.had_granted = false;
+            self.heard.values_mut().for_each(|heard| heard.sync = LeaseSync::Due);
+        }
+        self.mine = Following { route: best, serial: self.mine.serial + 1, lease: false };
+        self.told.clear();
+        true
+    }
+
+    /// The route of this node as the leader: the present one, or that of a new term.
+    fn own_route(&self, around: &Surroundings<'_>) -> Option<Route> {
+        let standing = around.standing?;
+        let present = self.mine.route.as_ref().filter(|it| self.leads() && it.standing == standing);
+        let term = present.map_or(self.mine.serial + 1, |route| route.term);
+        let path = vec![around.me.incarnation()];
+        Some(Route { leader: around.me.clone(), standing, term, path, cost: 0 })
+    }
+
+    /// The route that leads through `peer`, if it can be used.
+    fn through(&self, peer: Incarnation, around: &Surroundings<'_>) -> Option<Route> {
+        let me = around.me.incarnation();
+        // A copy that is being filled cannot sync with children.
+        let offer = self.route_of(peer).filter(|_| self.is_ready(peer))?;
+        // The word of a node on the path is newer than the offer. Without this check, nodes would
+        // try every path to a leader that has ended.
+        let is_outdated = |node: &Incarnation| {
+            let says = self.heard.get(node).filter(|_| around.peers.contains(node));
+            says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
+        };
+        if offer.path.contains(&me) || offer.path.iter().any(is_outdated) {
+            return None;
+        }
+        let link = if around.doubted.contains(&peer) { DOUBTED_COST } else { 1 };
+        let mut route = offer.clone();
+        route.path.push(me);
+        route.cost = route.cost.saturating_add(link);
+        Some(route)
+    }
+
+    fn route_of(&self, peer: Incarnation) -> Option<&Route> {
+        self.heard.get(&peer)?.following.route.as_ref()
+    }
+
+    /// Returns true if this node follows the same term of the same leader as `route`.
+    fn follows_as(&self, route: &Route) -> bool {
+        self.mine.route.as_ref().is_some_and(|mine| mine.agrees(route))
+    }
+
+    /// Returns true if `peer` follows this node's leader through this node.
+    pub(super) fn is_child(&self, peer: Incarnation) -> bool {
+        let me = self.mine.route.as_ref().and_then(|mine| mine.path.last().copied());
+        self.route_of(peer).is_some_and(|route| self.follows_as(route) && route.parent() == me)
+    }
+
+    /// Returns true if this node holds the lease of `peer`, and has synced with the peer since.
+    pub(super) fn holds_lease(&self, peer: Incarnation) -> bool {
+        self.lease_sync(peer) == Some(LeaseSync::Done)
+    }
+
+    /// Returns true if `peer` has granted its lease, and the sync that must follow has not begun.
+    pub(super) fn needs_sync(&self, peer: Incarnation) -> bool {
+        self.lease_sync(peer) == Some(LeaseSync::Due)
+    }
+
+    fn lease_sync(&self, peer: Incarnation) -> Option<LeaseSync> {
+        let heard = self.heard.get(&peer)?;
+        (heard.following.lease && self.is_child(peer)).then_some(heard.sync)
+    }
+
+    /// Notes that the sync which [`Leadership::needs_sync`] called for begins.
+    pub(super) fn on_sync_begun(&mut self, peer: Incarnation) {
+        assert!(self.needs_sync(peer), "a sync counts only if it begins after the lease");
+        self.heard.entry(peer).and_modify(|heard| heard.sync = LeaseSync::Running);
+    }
+
+    /// Notes that a sync with `peer` is complete.
+    pub(super) fn on_synced(&mut self, peer: Incarnation) {
+        if let Some(heard) = self.heard.get_mut(&peer).filter(|it| it.sync == LeaseSync::Running) {
+            heard.sync = LeaseSync::Done;
+        }
+    }
+
+    /// Grants or withdraws this node's lease. `is_stuck` is true for a peer whose link keeps
+    /// breaking and brings no sync.
+    pub(super) fn settle(
+        &mut self,
+        peers: &BTreeSet<Incarnation>,
+        is_stuck: impl Fn(Incarnation) -> bool,
+    ) {
+        let consents = |peer: Incarnation| {
+            if self.is_child(peer) {
+                return self.holds_lease(peer) || self.had_granted && is_stuck(peer);
+            }
+            // The leader waits for every peer. Others do not hold it up for a peer that is being
+            // filled, nor for a new link.
+            match self.route_of(peer) {
+                Some(route) if self.follows_as(route) => true,
+                _ if self.leads() => false,
+                Some(_) => !self.is_ready(peer),
+                None => self.had_granted || !self.is_ready(peer),
+            }
+        };
+        let lease = self.mine.route.is_some() && peers.iter().copied().all(consents);
+        self.had_granted |= lease;
+        if lease != self.mine.lease {
+            self.mine.lease = lease;
+            self.told.clear();
+        }
+    }
+
+    /// Returns the peers that must be told that this node's copy is open.
+    pub(super) fn take_untold_ready(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
+        take_untold(&mut self.told_ready, peers)
+    }
+
+    /// Returns the peers that must be sent [`Leadership::following`].
+    pub(super) fn take_untold(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
+        take_untold(&mut self.told, peers)
+    }
+
+    /// Returns true if a message that `path` has relayed to this node is to be answered, and notes
+    /// the way back. An attempt on an older route must not be executed: a later attempt may have
+    /// told the asker that nothing was done.
+    pub(super) fn admit(&mut self, path: &[Incarnation], serial: u64) -> bool {
+        let Some(origin) = path.first().copied().filter(|it| !self.is_child(*it)) else {
+            return false;
+        };
+        let asker = self.askers.entry(origin).or_default();
+        if serial < asker.serial {
+            return false;
+        }
+        asker.serial = serial;
+        asker.way_back.clear();
+        asker.way_back.extend(path.iter().rev());
+        true
+    }
+
+    /// The path from this node to an asker whose requests are relayed.
+    pub(super) fn way_back(&self, asker: Incarnation) -> Option<&[Incarnation]> {
+        self.askers.get(&asker).map(|asker| &asker.way_back[..]).filter(|way| !way.is_empty())
+    }
+}
+
+/// The order of routes, the best first.
+fn by_preference(one: &Route, other: &Route) -> Ordering {
+    let leaders = (one.standing, &one.leader).cmp(&(other.standing, &other.leader));
+    leaders.then((one.cost, one.parent()).cmp(&(other.cost, other.parent())))
+}
+
+fn take_untold(
+    told: &mut BTreeSet<Incarnation>,
+    peers: &BTreeSet<Incarnation>,
+) -> Vec<Incarnation> {
+    told.retain(|peer| peers.contains(peer));
+    peers.iter().copied().filter(|peer| told.insert(*peer)).collect()
+}

@@ -1,0 +1,257 @@
+//! Leases and requests of one node, message by message (rule 12).
+
+use crate::memory::{Memory, NOW, me, peer};
+use crate::peers::{begun, declares, links, receives, session, tick, told};
+use tombolo_core::{
+    Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, Handover,
+    JoinState, Member, Message, Met, Node, NodeId, Operation, Refused, Reply, Request, Route,
+    Standing, SyncBody, TableId, Tables,
+};
+
+fn named(name: &str) -> NodeId {
+    NodeId { name: name.into(), started: 1 }
+}
+
+fn table() -> TableId {
+    TableId::of("t")
+}
+
+fn atomic(body: AtomicMessage) -> Message {
+    Message::Atomic { table: table(), body }
+}
+
+/// The announcement of the last node of `path`, which follows the first.
+fn follows(path: &[&NodeId], lease: bool) -> Message {
+    let route = Route {
+        leader: path[0].clone(),
+        standing: Standing::Ordinary,
+        term: 1,
+        path: path.iter().map(|node| node.incarnation()).collect(),
+        cost: path.len() as u32 - 1,
+    };
+    atomic(AtomicMessage::Following(Following { route: Some(route), serial: 1, lease }))
+}
+
+fn bodies(effects: Vec<Effect>, to: &NodeId) -> Vec<AtomicMessage> {
+    let bodies = told(effects, to).into_iter().filter_map(|message| match message {
+        Message::Atomic { body, .. } => Some(body),
+        _ => None,
+    });
+    bodies.collect()
+}
+
+/// Links a peer with an open copy, which says that it leads. The peer answers a probe.
+fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
+    let address = format!("{}:1", leader.name);
+    let member = Member { id: leader.clone(), address, ..node.members().me().member.clone() };
+    let members = vec![Member { linked_to: Vec::new(), ..member }];
+    node.handle(NOW, Event::Linked { peer: leader.clone(), members });
+    declares(node, leader);
+    receives(node, leader, atomic(AtomicMessage::Ready));
+    let effects = receives(node, leader, follows(&[leader], true));
+    echoes(node, leader, effects)
+}
+
+/// Has `leader` answer the probe among `effects`, if there is one.
+fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
+    let probe = bodies(effects.clone(), leader).into_iter().find_map(|body| match body {
+        AtomicMessage::Probe { serial } => Some(AtomicMessage::Echo { serial, serves: true }),
+        _ => None,
+    });
+    probe.map_or(effects, |echo| receives(node, leader, atomic(echo)))
+}
+
+fn asks(node: &mut Node<Memory>, may_kill: bool) -> Vec<Effect> {
+    let operation = Operation::Call(b"call"[..].into());
+    let asking = Asking { operation, copies: None, timeout: 5_000, after: 0, may_kill };
+    node.request(NOW, table(), asking).1
+}
+
+/// The request that `leader` is sent.
+fn asked(effects: Vec<Effect>, leader: &NodeId) -> Option<Request> {
+    bodies(effects, leader).into_iter().find_map(|body| match body {
+        AtomicMessage::Request(request) => Some(request),
+        _ => None,
+    })
+}
+
+fn answer(effects: Vec<Effect>) -> Option<Reply> {
+    effects.into_iter().find_map(|effect| match effect {
+        Effect::Answered { reply, .. } => Some(reply),
+        _ => None,
+    })
+}
+
+/// A node whose request is at `leader`.
+fn waiting_for(leader: &NodeId, may_kill: bool) -> (Node<Memory>, Request) {
+    let mut node = begun();
+    links_leader(&mut node, leader);
+    let effects = asks(&mut node, may_kill);
+    let request = asked(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
+    assert_eq!(request.handover, Handover::None);
+    (node, request)
+}
+
+/// The link to `peer` ends, and its port refuses connections.
+fn refuses(node: &mut Node<Memory>, peer: &NodeId, closed: bool) {
+    node.handle(NOW, Event::Unlinked { peer: peer.clone(), closed });
+    node.handle(NOW, Event::Dialled { address: format!("{}:1", peer.name), met: Met::Closed });
+}
+
+/// Links `leader`, and returns the terms on which it is asked at once.
+fn handed_to(node: &mut Node<Memory>, leader: &NodeId) -> Option<Handover> {
+    asked(links_leader(node, leader), leader).map(|request| request.handover)
+}
+
+#[test]
+fn a_request_outlives_one_leader_at_most() {
+    let [first, second, third] = ["a", "b", "c"].map(named);
+    let (mut node, _) = waiting_for(&first, false);
+    refuses(&mut node, &first, true);
+    assert_eq!(handed_to(&mut node, &second), Some(Handover::Repeat(first.incarnation())));
+    refuses(&mut node, &second, true);
+    assert_eq!(handed_to(&mut node, &third), Some(Handover::Recall));
+}
+
+#[test]
+fn a_request_that_may_have_killed_its_leader_is_not_executed_by_the_next() {
+    let [first, second] = ["a", "b"].map(named);
+    let (mut node, _) = waiting_for(&first, true);
+    refuses(&mut node, &first, true);
+    assert_eq!(handed_to(&mut node, &second), Some(Handover::Recall));
+}
+
+/// A firewall may refuse connections to a leader that runs.
+#[test]
+fn a_request_whose_leader_fell_silent_is_not_executed_by_the_next() {
+    let [first, second] = ["a", "b"].map(named);
+    let (mut node, _) = waiting_for(&first, false);
+    refuses(&mut node, &first, false);
+    assert_eq!(handed_to(&mut node, &second), None, "the leader may come back");
+    let effects = tick(&mut node, NOW.0 + 1_000);
+    assert_eq!(asked(effects, &second).map(|it| it.handover), Some(Handover::Recall));
+}
+
+/// The earlier attempt did nothing, and the last one may still be executed.
+#[test]
+fn a_late_answer_to_an_earlier_attempt_does_not_end_a_request() {
+    let leader = named("a");
+    let (mut node, first) = waiting_for(&leader, false);
+    node.handle(NOW, Event::Unlinked { peer: leader.clone(), closed: false });
+    let last = asked(links_leader(&mut node, &leader), &leader).unwrap();
+    let mut is_answered_by = |attempt| {
+        let reply = Reply::Refused(Refused::Memory);
+        let reply = AtomicMessage::Reply { id: last.id, attempt, reply };
+        answer(receives(&mut node, &leader, atomic(reply))).is_some()
+    };
+    assert!(!is_answered_by(first.attempt));
+    assert!(is_answered_by(last.attempt));
+}
+
+#[test]
+fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_answers() {
+    let leader = named("a");
+    let (mut node, _) = waiting_for(&leader, false);
+    let probe = tick(&mut node, NOW.0 + 1_000);
+    assert_eq!(asked(asks(&mut node, false), &leader), None);
+    assert_eq!(answer(tick(&mut node, NOW.0 + 60_000)), None);
+    assert!(asked(echoes(&mut node, &leader, probe), &leader).is_some());
+    assert_eq!(answer(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
+}
+
+#[test]
+fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
+    let mut node = begun();
+    links(&mut node, &peer());
+    asks(&mut node, false);
+    assert_eq!(answer(tick(&mut node, NOW.0 + 4_999)), None);
+    assert_eq!(answer(tick(&mut node, NOW.0 + 5_000)), Some(Reply::Again));
+}
+
+#[test]
+fn a_reply_waits_for_the_write_that_it_names() {
+    let leader = named("a");
+    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader, false);
+    let dot = Some(Dot { origin: leader.incarnation(), seq: 1 });
+    let reply = Reply::Done(Done { dot, ..Done::nothing() });
+    let message = atomic(AtomicMessage::Reply { id, attempt, reply: reply.clone() });
+    assert_eq!(answer(receives(&mut node, &leader, message)), None);
+    assert_eq!(answer(tick(&mut node, NOW.0 + 10_000)), None);
+    receives(&mut node, &leader, Message::Join(JoinState::Joined));
+    let seen = [(leader.incarnation(), 1)].into_iter().collect();
+    let effects = tick(&mut node, NOW.0 + 20_000);
+    let effects = syncs(&mut node, &leader, effects, Begin { seen, ..Begin::default() });
+    assert_eq!(answer(effects), Some(reply));
+}
+
+#[test]
+fn thousands_of_requests_wait_behind_a_window() {
+    let leader = named("a");
+    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader, false);
+    let sent = (0..5_000).filter_map(|_| asked(asks(&mut node, false), &leader)).count();
+    assert_eq!(sent, 1_023);
+    let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::nothing()) };
+    let next = asked(receives(&mut node, &leader, atomic(reply)), &leader).unwrap();
+    assert_eq!((next.floor, next.id.number), (id.number + 1, id.number + 1_024));
+}
+
+#[test]
+fn a_node_grants_its_lease_only_when_the_earlier_leader_has_stopped() {
+    let mut node = begun();
+    let [first, next] = ["b", "a"].map(named);
+    let is_granted = |effects, leader| {
+        let is_lease = |body| matches!(body, AtomicMessage::Following(it) if it.lease);
+        bodies(effects, leader).into_iter().any(is_lease)
+    };
+    assert!(is_granted(links_leader(&mut node, &first), &first));
+    let effects = links_leader(&mut node, &next);
+    assert!(!is_granted(effects, &next), "the other leader may still execute something");
+    assert!(is_granted(receives(&mut node, &first, follows(&[&next, &first], false)), &next));
+}
+
+/// Has `peer` answer the sync that `effects` ask for.
+fn syncs(
+    node: &mut Node<Memory>,
+    peer: &NodeId,
+    effects: Vec<Effect>,
+    begin: Begin,
+) -> Vec<Effect> {
+    let session = session(effects, peer).expect("the node asks for a sync");
+    let done = SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() };
+    for body in [SyncBody::Begin(begin), done] {
+        receives(node, peer, Message::Sync { table: table(), session, body });
+    }
+    std::iter::from_fn(|| node.finish_some(NOW)).flatten().collect()
+}
+
+/// The peer may have writes of an earlier leader, which an earlier sync has not brought.
+#[test]
+fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
+    let mut node = begun();
+    node.create(NOW, "t", Declaration::default()).unwrap();
+    let leads = |node: &Node<Memory>| node.tables().with(table(), |table| table.leads());
+    let mut effects = links(&mut node, &peer());
+    effects.extend(receives(&mut node, &peer(), Message::Join(JoinState::Joined)));
+    effects.extend(tick(&mut node, NOW.0));
+    syncs(&mut node, &peer(), effects, Begin::default());
+    node.collect_leases(NOW, table());
+    let effects = receives(&mut node, &peer(), follows(&[&me(), &peer()], true));
+    assert!(!leads(&node));
+    syncs(&mut node, &peer(), effects, Begin::default());
+    assert!(leads(&node));
+}
+
+/// The later attempt may have told the asker that nothing was done.
+#[test]
+fn a_relayed_request_is_dropped_once_its_asker_has_a_newer_route() {
+    let (_, request) = waiting_for(&named("a"), false);
+    let mut node = begun();
+    links(&mut node, &peer());
+    let mut is_served = |serial| {
+        let path = [&named("z"), &peer(), &me()].map(NodeId::incarnation).to_vec();
+        let body = AtomicMessage::Request(request.clone()).into();
+        let relayed = atomic(AtomicMessage::Relayed { path, serial, body });
+        receives(&mut node, &peer(), relayed).iter().any(|it| matches!(it, Effect::Serve { .. }))
+    };
+    assert_eq!([2, 1, 2].map(&mut is_served), [true, false, true]);
+}

@@ -1,0 +1,80 @@
+//! Encoding of the routes to a leader, and of the ops that travel along them.
+
+use crate::error::Problem;
+use crate::frame::{framed, length_of};
+use crate::packet::packet;
+use crate::parts::{read_name, read_option, read_start, write_node, write_option};
+use crate::read::{Read, Reader};
+use crate::write;
+use tombolo_core::{Following, Incarnation, NodeId, Route, Standing};
+
+/// Frame kind of the announcement of relayed ops.
+pub(crate) const RELAYED: u8 = 24;
+
+const PREFERRED: u8 = 1;
+const ORDINARY: u8 = 2;
+const LEAVING: u8 = 3;
+
+/// Returns the packet that passes on ops of the leader `origin`. `frames` are as they arrived: single
+/// ops, or one batch.
+pub fn relayed_ops(origin: Incarnation, frames: &[&[u8]]) -> Vec<u8> {
+    let mut out = Vec::new();
+    packet(&mut out, |out| {
+        framed(out, RELAYED, |out| {
+            write::u64(out, origin.0);
+            write::count(out, frames.len());
+        });
+        for frame in frames {
+            out.extend_from_slice(&length_of(frame.len()));
+            out.extend_from_slice(frame);
+        }
+    });
+    out
+}
+
+pub(crate) fn write_following(out: &mut Vec<u8>, following: &Following) {
+    write_option(out, following.route.as_ref(), write_route);
+    write::varint(out, following.serial);
+    write::flag(out, following.lease);
+}
+
+pub(crate) fn read_following(reader: &mut Reader<'_>) -> Read<Following> {
+    let route = read_option(reader, "route", read_route)?;
+    let serial = reader.varint("route")?;
+    Ok(Following { route, serial, lease: reader.flag("lease")? })
+}
+
+fn write_route(out: &mut Vec<u8>, route: &Route) {
+    write_node(out, &route.leader);
+    out.push(match route.standing {
+        Standing::Preferred => PREFERRED,
+        Standing::Ordinary => ORDINARY,
+        Standing::Leaving => LEAVING,
+    });
+    write::varint(out, route.term);
+    write_path(out, &route.path);
+    write::u32(out, route.cost);
+}
+
+fn read_route(reader: &mut Reader<'_>) -> Read<Route> {
+    let name = read_name(reader, "leader's name")?;
+    let leader = NodeId { name, started: read_start(reader, "leader's start")? };
+    let standing = match reader.u8("standing")? {
+        PREFERRED => Standing::Preferred,
+        ORDINARY => Standing::Ordinary,
+        LEAVING => Standing::Leaving,
+        other => return Err(reader.error("standing", Problem::Unknown(other.into()))),
+    };
+    let term = reader.varint("term")?;
+    let path = read_path(reader)?;
+    Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
+}
+
+pub(crate) fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
+    write::count(out, path.len());
+    path.iter().for_each(|node| write::u64(out, node.0));
+}
+
+pub(crate) fn read_path(reader: &mut Reader<'_>) -> Read<Vec<Incarnation>> {
+    reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
+}
