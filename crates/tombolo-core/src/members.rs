@@ -39,6 +39,11 @@ pub struct Member {
 }
 
 impl Member {
+    /// A member that is known by its name and address only.
+    pub(crate) fn unheard(id: NodeId, address: String) -> Member {
+        Member { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
+    }
+
     /// Returns true while the member is forgotten. A live member refutes this as soon as it finds
     /// out.
     pub fn is_forgotten(&self) -> bool {

@@ -5,9 +5,8 @@
 //! anything in it. A tick looks only at tables that are awake. Any other event looks only at the
 //! tables that it concerns.
 
-use super::{Node, Tables};
 use crate::id::TableId;
-use crate::members::{Known, MemberState};
+use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
@@ -16,7 +15,7 @@ use alloc::vec::Vec;
 const ATTENDED: usize = 512;
 
 /// The tables that need attention.
-#[derive(Default, Debug)]
+#[derive(Debug)]
 pub(super) struct Attention {
     /// The tables that ticks look at.
     awake: BTreeSet<TableId>,
@@ -24,99 +23,68 @@ pub(super) struct Attention {
     concerned: BTreeSet<TableId>,
     /// The id from which on tables have their turn, if more are awake than a tick looks at.
     turn: u64,
+    /// Time of the last round: a tick that also sends reports, and lets tables rest.
+    last_round: Millis,
 }
 
-impl<T: Tables> Node<T> {
-    /// Notes that something happened to a table, which may concern all its fragments.
-    pub(super) fn wake(&mut self, id: TableId) {
-        for fragment in self.fragments(id).iter() {
-            self.attention.awake.insert(*fragment);
-            self.attention.concerned.insert(*fragment);
-        }
+impl Attention {
+    pub(super) fn new(now: Millis) -> Attention {
+        Attention { awake: BTreeSet::new(), concerned: BTreeSet::new(), turn: 0, last_round: now }
     }
 
-    /// Notes that something happened that concerns all tables.
-    pub(super) fn wake_all(&mut self) {
-        self.attention.awake = self.tables.keys().copied().collect();
-        self.attention.concerned.clone_from(&self.attention.awake);
+    /// Notes that something happened to these tables.
+    pub(super) fn wake(&mut self, tables: &[TableId]) {
+        self.awake.extend(tables);
+        self.concerned.extend(tables);
     }
 
-    /// Wakes the tables that were written since the last call.
-    pub(super) fn wake_stirred(&mut self) {
-        for id in self.host.take_stirred() {
-            self.wake(id);
-        }
+    /// Notes that something happened that concerns `all` tables.
+    pub(super) fn wake_all(&mut self, all: impl Iterator<Item = TableId>) {
+        self.awake = all.collect();
+        self.concerned.clone_from(&self.awake);
     }
 
-    /// Wakes all tables. Returns those that were at rest. The simulator checks that a tick then
-    /// finds nothing to do for them.
-    pub fn wake_resting(&mut self) -> Vec<TableId> {
-        self.wake_stirred();
-        let awake = &self.attention.awake;
-        let resting = self.tables.keys().filter(|id| !awake.contains(id)).copied().collect();
-        self.wake_all();
-        resting
+    pub(super) fn remove(&mut self, id: TableId) {
+        self.awake.remove(&id);
+        self.concerned.remove(&id);
     }
 
-    /// The tables that are awake.
-    pub(super) fn awake(&self) -> Vec<TableId> {
-        self.attention.awake.iter().copied().collect()
+    pub(super) fn awake(&self) -> &BTreeSet<TableId> {
+        &self.awake
     }
 
     /// Returns the tables that are awake and have their turn, for a tick.
     pub(super) fn attend(&mut self) -> Vec<TableId> {
-        let Attention { awake, concerned, turn } = &mut self.attention;
-        let first = TableId(if awake.len() > ATTENDED { *turn } else { 0 });
-        let in_turn = awake.range(first..).chain(awake.range(..first));
+        let first = TableId(if self.awake.len() > ATTENDED { self.turn } else { 0 });
+        let in_turn = self.awake.range(first..).chain(self.awake.range(..first));
         let attended: Vec<TableId> = in_turn.take(ATTENDED).copied().collect();
-        concerned.extend(&attended);
+        self.concerned.extend(&attended);
         attended
     }
 
     /// Takes the tables that something happened to since the last call.
     pub(super) fn take_concerned(&mut self) -> Vec<TableId> {
-        core::mem::take(&mut self.attention.concerned).into_iter().collect()
+        core::mem::take(&mut self.concerned).into_iter().collect()
     }
 
-    /// Ends the turn of the `attended` tables, and puts those to rest for which a tick has nothing
-    /// left to do.
-    pub(super) fn let_rest(&mut self, attended: &[TableId]) {
-        for id in attended {
-            if self.is_table_at_rest(*id) {
-                self.attention.awake.remove(id);
-            }
-            self.attention.turn = id.0.wrapping_add(1);
+    /// Begins a round if the last one is `interval` milliseconds old. Returns true if it did.
+    pub(super) fn begin_round(&mut self, now: Millis, interval: u64) -> bool {
+        let is_due = now.since(self.last_round) >= interval;
+        if is_due {
+            self.last_round = now;
         }
+        is_due
     }
 
-    /// Returns true if ticks may come at longer intervals: the tables are at rest, and each member
-    /// is linked or is known to be gone.
-    pub fn is_at_rest(&self) -> bool {
-        let missed = |known: &Known| known.state == MemberState::Up && !known.linked;
-        self.joined
-            && self.attention.awake.is_empty()
-            && !self.members.others().any(missed)
-            && self.dials.is_patient()
+    pub(super) fn last_round(&self) -> Millis {
+        self.last_round
     }
 
-    /// Returns true if only another event can make a tick do anything for a table.
-    fn is_table_at_rest(&self, id: TableId) -> bool {
-        let Some(state) = self.tables.get(&id) else { return true };
-        state.writable
-            && state.parts.is_empty()
-            && state.held.is_empty()
-            && state.differs.is_empty()
-            && state.peers.values().all(|synced| *synced)
-            && state.requests.is_empty()
-            && self.host.with(id, |table| {
-                let waits = |peer: &_| {
-                    // Routes change when a peer is trusted again.
-                    state.leadership.is_wanted() && !table.is_awaited(*peer)
-                        || table.asking(*peer).is_some()
-                        || table.is_behind(*peer)
-                        || table.differs(*peer)
-                };
-                !table.has_siblings() && !state.peers.keys().any(waits)
-            })
+    /// Ends the turn of a table. It `rests` if a tick has nothing left to do for it.
+    pub(super) fn end_turn(&mut self, id: TableId, rests: bool) {
+        if rests {
+            self.awake.remove(&id);
+        }
+        self.turn = id.0.wrapping_add(1);
     }
 }

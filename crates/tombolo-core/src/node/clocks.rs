@@ -8,13 +8,14 @@
 //! returns to probing all of them as soon as a table is written, an answer is late, or a clock is
 //! wrong. A writer therefore never waits longer for a dead peer than in a small cluster.
 
-use super::{Effect, Node, Notice, Tables};
+use super::event::{Effects, Notice};
+use super::links::Links;
+use super::settings::Settings;
 use crate::clock::ClusterClock;
 use crate::id::{Incarnation, NodeId};
 use crate::message::Message;
-use crate::table::Sweep;
 use crate::time::Millis;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// Number of peers that an idle node probes in one interval, if it probes them in turn. It is
@@ -26,23 +27,21 @@ const FEW_PEERS: usize = 2 * PROBES as usize;
 
 /// The last question for the clock of one peer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe {
+struct Probe {
     sent: Millis,
     /// Time of the oldest question that the peer has not answered.
     unanswered: Option<Millis>,
 }
 
-impl Probe {
-    /// Creates the state of a link that came up at `now`.
-    pub(super) fn new(now: Millis) -> Probe {
-        Probe { sent: now, unanswered: None }
-    }
-}
-
-/// The cluster time, and the clocks that were reported as wrong.
+/// The cluster time, the probes that measure it, and the clocks that were reported as wrong.
 #[derive(Debug)]
 pub(super) struct Clocks {
-    pub(super) time: ClusterClock,
+    me: NodeId,
+    /// Milliseconds between two probes of a peer.
+    interval: u64,
+    time: ClusterClock,
+    /// One for each link.
+    probes: BTreeMap<Incarnation, Probe>,
     last_judged: Millis,
     /// The last of the [`PROBES`] parts of an interval in which a peer had its turn.
     last_turn: u64,
@@ -51,124 +50,154 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    pub(super) fn new(max_drift: u64, now: Millis) -> Clocks {
-        let time = ClusterClock::new(max_drift);
-        Clocks { time, last_judged: now, last_turn: 0, wrong: BTreeSet::new() }
+    pub(super) fn new(settings: &Settings, now: Millis) -> Clocks {
+        Clocks {
+            me: settings.id.clone(),
+            interval: settings.clock_interval,
+            time: ClusterClock::new(settings.max_drift),
+            probes: BTreeMap::new(),
+            last_judged: now,
+            last_turn: 0,
+            wrong: BTreeSet::new(),
+        }
     }
-}
 
-impl<T: Tables> Node<T> {
-    /// The time that the node goes by, and the clocks that it is derived from.
-    pub fn clock(&self) -> &ClusterClock {
-        &self.clocks.time
+    pub(super) fn time(&self) -> &ClusterClock {
+        &self.time
     }
 
-    /// The wall clocks of this node and the linked ones: how far each is ahead of the cluster time,
-    /// in milliseconds.
-    pub fn clock_errors(&self) -> Vec<(NodeId, i64)> {
-        let peer = |peer: &Incarnation| self.links.get(peer).map(|link| link.peer.clone());
-        let peers = self.clock().errors().filter_map(|(id, error)| Some((peer(&id)?, error)));
-        let own = (self.settings.id.clone(), self.clock().own_error());
-        core::iter::once(own).chain(peers).collect()
+    /// Milliseconds by which this node's wall clock and each linked one are ahead.
+    pub(super) fn errors(&self, links: &Links) -> Vec<(NodeId, i64)> {
+        let peer = |peer| links.get(peer).map(|link| link.peer.clone());
+        let peers = self.time.errors().filter_map(|(id, error)| Some((peer(id)?, error)));
+        core::iter::once((self.me.clone(), self.time.own_error())).chain(peers).collect()
+    }
+
+    pub(super) fn linked(&mut self, now: Millis, peer: Incarnation, effects: &mut Effects) {
+        self.probes.insert(peer, Probe { sent: now, unanswered: None });
+        self.time.linked(peer);
+        self.ask(now, peer, effects);
+    }
+
+    pub(super) fn unlinked(&mut self, peer: Incarnation) {
+        self.probes.remove(&peer);
+        self.time.unlinked(peer);
+    }
+
+    /// Forgets the clocks of processes that are neither linked nor among `members`.
+    pub(super) fn keep(&mut self, members: &BTreeSet<Incarnation>) {
+        self.time.keep(members);
+    }
+
+    /// Notes that the process at `address` refused to link, because its time is `ahead`.
+    pub(super) fn on_refused(&mut self, now: Millis, address: &str, ahead: i64, has_joined: bool) {
+        self.time.refused(ahead);
+        // A process that has joined takes the other's time into account. Otherwise a process that
+        // began a cluster alone, with a wrong clock, would keep the others from joining.
+        if has_joined {
+            self.time.count(address, ahead, now);
+        }
     }
 
     /// Takes in a reading of the wall clock, probes the peers that are due, and reports wrong
     /// clocks.
-    pub(super) fn tend_clocks(&mut self, now: Millis, wall: Millis) {
-        self.clocks.time.tick(now, wall);
-        for peer in self.take_due_probes(now) {
-            self.ask_clock(now, peer);
+    pub(super) fn tick(
+        &mut self,
+        now: Millis,
+        wall: Millis,
+        is_at_rest: bool,
+        links: &Links,
+        effects: &mut Effects,
+    ) {
+        assert_eq!(self.probes.len(), links.len(), "every link is probed");
+        self.time.tick(now, wall);
+        for peer in self.take_due_probes(now, is_at_rest) {
+            self.ask(now, peer, effects);
         }
-        if now.since(self.clocks.last_judged) >= self.settings.clock_interval {
-            self.clocks.last_judged = now;
-            self.name_wrong_clocks();
+        if now.since(self.last_judged) >= self.interval {
+            self.last_judged = now;
+            self.name_wrong_clocks(links, effects);
         }
     }
 
     /// Returns the peers to probe now.
-    fn take_due_probes(&mut self, now: Millis) -> Vec<Incarnation> {
-        let interval = self.settings.clock_interval;
-        let due = self.links.iter().filter(|(_, link)| now.since(link.probe.sent) >= interval);
-        if !self.probes_in_turn(now) {
+    fn take_due_probes(&mut self, now: Millis, is_at_rest: bool) -> Vec<Incarnation> {
+        let due = self.probes.iter().filter(|(_, probe)| now.since(probe.sent) >= self.interval);
+        if !(is_at_rest && self.trusts_many_peers(now)) {
             return due.map(|(peer, _)| *peer).collect();
         }
-        let turn = now.0 / (interval / PROBES).max(1);
-        if core::mem::replace(&mut self.clocks.last_turn, turn) == turn {
+        let turn = now.0 / (self.interval / PROBES).max(1);
+        if core::mem::replace(&mut self.last_turn, turn) == turn {
             return Vec::new();
         }
         // After a round of probes to all, the times are equal. Each node then begins behind its own
         // id, or all nodes would probe the same peer.
-        let me = self.settings.id.incarnation();
-        let next = due.min_by_key(|(peer, link)| (link.probe.sent, peer.0.wrapping_sub(me.0)));
+        let me = self.me.incarnation();
+        let next = due.min_by_key(|(peer, probe)| (probe.sent, peer.0.wrapping_sub(me.0)));
         next.map(|(peer, _)| *peer).into_iter().collect()
     }
 
     /// Returns true if the node has many peers, and no reason to doubt any of them.
-    fn probes_in_turn(&self, now: Millis) -> bool {
-        let is_late = |sent: Millis| 2 * now.since(sent) >= self.settings.clock_interval;
-        self.links.len() > FEW_PEERS
-            && self.is_at_rest()
-            && self.clocks.wrong.is_empty()
+    fn trusts_many_peers(&self, now: Millis) -> bool {
+        let is_late = |sent: Millis| 2 * now.since(sent) >= self.interval;
+        self.probes.len() > FEW_PEERS
+            && self.wrong.is_empty()
             // One silent peer may be the first sign of a split.
-            && !self.links.values().any(|link| link.probe.unanswered.is_some_and(is_late))
+            && !self.probes.values().any(|probe| probe.unanswered.is_some_and(is_late))
     }
 
-    /// The expired values that may be removed. A process that knows other nodes and the clock of
-    /// none of them leaves theirs where they are: it may have begun from a snapshot on a machine
-    /// whose clock is wrong.
-    pub fn may_sweep(&self, now: Millis) -> Sweep {
-        if self.clock().is_compared() {
-            return Sweep::All;
-        }
-        if !self.members.awaited().is_empty() {
-            return Sweep::Nothing;
-        }
-        // Nodes that said goodbye may be about to start again, when all were stopped in order.
-        let may_return = now.since(self.born) < self.settings.forget_after;
-        if self.members.had_others() && may_return { Sweep::Own } else { Sweep::All }
+    fn probe(&mut self, peer: Incarnation) -> &mut Probe {
+        self.probes.get_mut(&peer).expect("the peer is linked")
     }
 
-    pub(super) fn ask_clock(&mut self, now: Millis, to: Incarnation) {
-        let Some(link) = self.links.get_mut(&to) else { return };
-        link.probe.sent = now;
-        link.probe.unanswered.get_or_insert(now);
-        self.effects.push(Effect::Send { to, message: Message::AskClock { asked: now } });
+    fn ask(&mut self, now: Millis, to: Incarnation, effects: &mut Effects) {
+        let probe = self.probe(to);
+        probe.sent = now;
+        probe.unanswered.get_or_insert(now);
+        effects.send(to, Message::AskClock { asked: now });
     }
 
-    pub(super) fn on_ask_clock(&mut self, now: Millis, from: Incarnation, asked: Millis) {
+    pub(super) fn on_ask(
+        &mut self,
+        now: Millis,
+        from: Incarnation,
+        asked: Millis,
+        effects: &mut Effects,
+    ) {
         // The wall clock, not the cluster time: nodes would otherwise confirm each other's errors.
-        let message = Message::Clock { asked, wall: self.clock().wall(now) };
-        self.effects.push(Effect::Send { to: from, message });
+        effects.send(from, Message::Clock { asked, wall: self.time.wall(now) });
         // The own question goes with the answer, so that three packets do for both directions.
-        let asked = self.links.get(&from).map(|link| link.probe.sent);
-        if asked.is_some_and(|asked| 2 * now.since(asked) >= self.settings.clock_interval) {
-            self.ask_clock(now, from);
+        if 2 * now.since(self.probe(from).sent) >= self.interval {
+            self.ask(now, from, effects);
         }
     }
 
-    pub(super) fn on_clock(&mut self, now: Millis, from: Incarnation, asked: Millis, wall: Millis) {
-        if let Some(link) = self.links.get_mut(&from) {
-            link.probe.unanswered = None;
-        }
-        self.clocks.time.measured(from, asked, now, wall);
+    pub(super) fn on_answer(
+        &mut self,
+        now: Millis,
+        from: Incarnation,
+        asked: Millis,
+        wall: Millis,
+    ) {
+        self.probe(from).unanswered = None;
+        self.time.measured(from, asked, now, wall);
     }
 
-    fn name_wrong_clocks(&mut self) {
-        let errors = self.clock_errors();
+    fn name_wrong_clocks(&mut self, links: &Links, effects: &mut Effects) {
+        let errors = self.errors(links);
         for (node, ahead) in &errors {
-            let known = self.clocks.wrong.contains(node);
+            let known = self.wrong.contains(node);
             // A clock at the limit is not named again and again: it must come half as close first.
-            let wrong = self.clock().is_wrong(if known { ahead.saturating_mul(2) } else { *ahead });
+            let wrong = self.time.is_wrong(if known { ahead.saturating_mul(2) } else { *ahead });
             if wrong {
-                self.clocks.wrong.insert(node.clone());
+                self.wrong.insert(node.clone());
             } else {
-                self.clocks.wrong.remove(node);
+                self.wrong.remove(node);
             }
             if wrong != known {
-                let notice = Notice::Clock { node: node.clone(), ahead: *ahead, wrong };
-                self.effects.push(Effect::Notice(notice));
+                effects.notify(Notice::Clock { node: node.clone(), ahead: *ahead, wrong });
             }
         }
-        self.clocks.wrong.retain(|node| errors.iter().any(|(known, _)| known == node));
+        self.wrong.retain(|node| errors.iter().any(|(known, _)| known == node));
     }
 }

@@ -1,6 +1,8 @@
 //! The addresses to dial, and the result of the last attempt at each.
 
-use super::join::{BeginRule, Unready};
+use super::event::Met;
+use super::settings::BeginRule;
+use super::view::Unready;
 use crate::id::NodeId;
 use crate::members::Member;
 use crate::time::Millis;
@@ -17,23 +19,6 @@ const ATTEMPTS: usize = 64;
 
 /// Factor by which the longest dial backoff grows for the address of a forgotten member.
 const RARELY: u64 = 20;
-
-/// The outcome of an attempt to dial an address.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Met {
-    /// A Tombolo node answered, with or without a link. The node may be the dialling node itself.
-    Node(NodeId),
-    /// A process that cannot be linked: it stays silent, disconnects, or one side refuses the
-    /// other.
-    Process,
-    /// A process that is not a Tombolo node.
-    Stranger,
-    /// A machine where no process listens at this port.
-    Closed,
-    /// No answer. A process may still be there: packets may be lost, or the host name may not
-    /// resolve yet.
-    Silence,
-}
 
 /// The addresses that this node wants to link to.
 ///
@@ -329,7 +314,7 @@ mod tests {
         for number in 0..1_000 {
             let address = alloc::format!("nobody:{number}");
             let id = id(&address);
-            let member = super::super::gone::unheard(id, address);
+            let member = Member::unheard(id, address);
             dials.member(&member, Millis(0));
         }
         dials.discovered(vec!["real:1".to_string()], true, Millis(1));
@@ -389,7 +374,7 @@ mod tests {
             // The seed is the oldest process, so its address would make room first.
             let name = if number == 0 { "seed".to_string() } else { alloc::format!("n{number}") };
             let id = NodeId { name: name.clone(), started: number };
-            let member = super::super::gone::unheard(id, alloc::format!("{name}:1"));
+            let member = Member::unheard(id, alloc::format!("{name}:1"));
             dials.member(&member, Millis(0));
             dials.forget(&member.id);
         }

@@ -1,6 +1,5 @@
 //! The events that the node machine handles, and the effects that it returns.
 
-use super::dial::Met;
 use crate::atomic::{Reply, Request, RequestId};
 use crate::declaration::{Declaration, DeclarationError, Epochs};
 use crate::error::DeclarationMismatch;
@@ -129,6 +128,56 @@ impl Event {
             _ => return false,
         };
         body.is_request_or_reply()
+    }
+}
+
+/// The outcome of an attempt to dial an address.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Met {
+    /// A Tombolo node answered, with or without a link. The node may be the dialling node itself.
+    Node(NodeId),
+    /// A process that cannot be linked: it stays silent, disconnects, or one side refuses the
+    /// other.
+    Process,
+    /// A process that is not a Tombolo node.
+    Stranger,
+    /// A machine where no process listens at this port.
+    Closed,
+    /// No answer. A process may still be there: packets may be lost, or the host name may not
+    /// resolve yet.
+    Silence,
+}
+
+/// The effects of one step of the node, in their order.
+#[derive(Default, Debug)]
+pub(super) struct Effects(Vec<Effect>);
+
+impl Effects {
+    pub(super) fn push(&mut self, effect: Effect) {
+        self.0.push(effect);
+    }
+
+    pub(super) fn extend(&mut self, effects: impl IntoIterator<Item = Effect>) {
+        self.0.extend(effects);
+    }
+
+    pub(super) fn send(&mut self, to: Incarnation, message: Message) {
+        self.push(Effect::Send { to, message });
+    }
+
+    pub(super) fn notify(&mut self, notice: Notice) {
+        self.push(Effect::Notice(notice));
+    }
+
+    /// Adds [`Effect::Override`], unless there is nothing to override.
+    pub(super) fn override_writes(&mut self, table: TableId, exclusive: Vec<ExclusiveWrite>) {
+        if !exclusive.is_empty() {
+            self.push(Effect::Override { table, exclusive });
+        }
+    }
+
+    pub(super) fn take(&mut self) -> Vec<Effect> {
+        core::mem::take(&mut self.0)
     }
 }
 

@@ -5,7 +5,8 @@
 //! entries. So changes of links are collected for a while, and are passed on only to peers that
 //! cannot get them from the member itself.
 
-use super::{Effect, Node, Tables};
+use super::context::Context;
+use super::host::Tables;
 use crate::id::Incarnation;
 use crate::members::Member;
 use crate::message::Message;
@@ -16,9 +17,13 @@ use alloc::vec::Vec;
 /// Changes of links are batched for one more report interval per this many peers.
 const PEERS_PER_INTERVAL: u64 = 8;
 
+/// The member entries that were sent, by link.
+#[derive(Default, Debug)]
+pub(super) struct Gossip(BTreeMap<Incarnation, Told>);
+
 /// The member entries that were sent to one peer.
 #[derive(Default, Debug)]
-pub(super) struct Told {
+struct Told {
     entries: BTreeMap<Incarnation, Entry>,
     /// The members at the last comparison, without their links.
     roster: Roster,
@@ -78,40 +83,48 @@ impl Told {
     }
 }
 
-impl<T: Tables> Node<T> {
+impl Gossip {
+    pub(super) fn linked(&mut self, peer: Incarnation) {
+        self.0.insert(peer, Told::default());
+    }
+
+    pub(super) fn unlinked(&mut self, peer: Incarnation) {
+        self.0.remove(&peer);
+    }
+
     /// Sends every peer the member entries that it has not received yet.
-    pub(super) fn tell_members(&mut self) {
+    pub(super) fn tell(&mut self, cx: &mut Context<impl Tables>) {
         // Operator commands carry no time. The time of the last round of reports is recent enough.
-        let now = self.last_report;
-        let version = self.members.version();
-        if !self.links.values().any(|link| link.told.is_due(version, now)) {
+        let now = cx.attention.last_round();
+        let version = cx.members.version();
+        if !self.0.values().any(|told| told.is_due(version, now)) {
             return;
         }
-        let me = self.settings.id.incarnation();
-        let pause = self.links.len() as u64 / PEERS_PER_INTERVAL * self.settings.report_interval;
-        let members = self.members.to_tell().into_iter();
+        let me = cx.me();
+        let pause = self.0.len() as u64 / PEERS_PER_INTERVAL * cx.settings.report_interval;
+        let members = cx.members.to_tell().into_iter();
         let all: Vec<_> = members.map(|member| (member.id.incarnation(), member)).collect();
         let roster: Roster = all.iter().map(|(id, it)| (*id, it.left, it.forgotten)).collect();
-        for (to, link) in self.links.iter_mut().filter(|(_, link)| link.told.is_due(version, now)) {
-            link.told.version = version;
+        for (to, told) in self.0.iter_mut().filter(|(_, told)| told.is_due(version, now)) {
+            told.version = version;
             // Only links have changed, and they would be deferred. This test is much faster than a
             // comparison of each entry.
-            if now < link.told.quiet_until && link.told.roster == roster {
-                link.told.lacks_links = true;
+            if now < told.quiet_until && told.roster == roster {
+                told.lacks_links = true;
                 continue;
             }
-            link.told.roster.clone_from(&roster);
+            told.roster.clone_from(&roster);
             let peer = all.iter().find(|(process, _)| process == to);
             let linked = peer.map_or(&[][..], |(_, member)| &member.linked_to);
             let hears = |process| process == *to || process != me && linked.contains(&process);
-            let news = link.told.take_news(&all, hears, now);
+            let news = told.take_news(&all, hears, now);
             if news.is_empty() {
                 continue;
             }
-            if now >= link.told.quiet_until {
-                link.told.quiet_until = now.plus(pause);
+            if now >= told.quiet_until {
+                told.quiet_until = now.plus(pause);
             }
-            self.effects.push(Effect::Send { to: *to, message: Message::Members(news) });
+            cx.effects.send(*to, Message::Members(news));
         }
     }
 }

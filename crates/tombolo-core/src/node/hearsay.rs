@@ -1,80 +1,97 @@
 //! Reports of peers about members, and the limits of what a node believes.
 
-use super::{Effect, Node, Notice, Tables};
+use super::context::Context;
+use super::dial::Dials;
+use super::event::Notice;
+use super::host::Tables;
 use crate::id::Incarnation;
-use crate::members::{Member, latest_believed_start};
+use crate::members::{Member, Members, latest_believed_start};
 use crate::time::Millis;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 
 /// Number of different members that one link may report beyond a full member list. An honest peer
 /// stays far below: its own list has the same limit as this node's.
 const FLOOD: usize = 4_096;
 
-/// The members that this node has heard of through one link.
+/// The members that this node has heard of, by link.
 #[derive(Default, Debug)]
-pub(super) struct Hearsay {
+pub(super) struct Hearsay(BTreeMap<Incarnation, Heard>);
+
+#[derive(Default, Debug)]
+struct Heard {
     /// Names of the members that the link reported first, at most [`FLOOD`].
     introduced: BTreeSet<String>,
     /// Reported members that were turned down since the member list became full.
     turned_down: BTreeSet<Incarnation>,
 }
 
-impl<T: Tables> Node<T> {
-    /// Takes in what the process `from` reports about itself and about other members.
-    pub(super) fn learn(&mut self, now: Millis, from: Incarnation, members: &[Member]) {
+impl Hearsay {
+    /// Takes in what the process `from` reports about itself and about other members. Returns true
+    /// if the members have changed.
+    pub(super) fn learn(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        dials: &mut Dials,
+        now: Millis,
+        from: Incarnation,
+        members: &[Member],
+    ) -> bool {
         // A start time in the far future would supersede all later processes of its name.
-        let latest = latest_believed_start(self.clock().time(now));
+        let latest = latest_believed_start(cx.clocks.time().time(now));
         let mut changed = false;
         for member in members.iter().filter(|member| member.id.started <= latest) {
-            let is_new = self.members.named(&member.id.name).is_none();
+            let is_new = cx.members.named(&member.id.name).is_none();
             changed |= match member.id.incarnation() == from {
-                true => self.members.learn(member, now),
-                false => self.members.learn_from_others(member, now),
+                true => cx.members.learn(member, now),
+                false => cx.members.learn_from_others(member, now),
             };
             // Nobody is expected at the address of a former member.
-            match self.members.named(&member.id.name) {
-                Some(known) => self.dials.member(&known.member, now),
-                None => self.dials.forget(&member.id),
+            match cx.members.named(&member.id.name) {
+                Some(known) => dials.member(&known.member, now),
+                None => dials.forget(&member.id),
             }
-            if is_new {
-                self.note_hearsay(from, member);
+            if is_new && cx.links.get(from).is_some() {
+                self.0.entry(from).or_default().note(&cx.members, member);
             }
         }
-        changed |= self.end_flood(from);
-        if let Some(by) = self.members.superseded_by() {
-            self.effects.push(Effect::Notice(Notice::Superseded { by: by.clone() }));
+        changed |= self.end_flood(cx, from);
+        if let Some(by) = cx.members.superseded_by() {
+            cx.effects.notify(Notice::Superseded { by: by.clone() });
         }
-        if changed {
-            self.members_changed();
-        }
-    }
-
-    /// Notes that `from` reported a process whose name was unknown.
-    fn note_hearsay(&mut self, from: Incarnation, member: &Member) {
-        let Some(link) = self.links.get_mut(&from) else { return };
-        let Hearsay { introduced, turned_down } = &mut link.hearsay;
-        if self.members.named(&member.id.name).is_some() {
-            if introduced.len() < FLOOD {
-                introduced.insert(member.id.name.clone());
-            }
-        } else if !self.members.is_full() {
-            turned_down.clear();
-        } else if !member.left && !member.is_forgotten() {
-            turned_down.insert(member.id.incarnation());
-        }
+        changed
     }
 
     /// Reports a peer that floods this node with members, and forgets those that it introduced.
     /// Returns true if there was a flood.
-    fn end_flood(&mut self, from: Incarnation) -> bool {
-        let floods = |link: &&mut super::Link| link.hearsay.turned_down.len() > FLOOD;
-        let Some(link) = self.links.get_mut(&from).filter(floods) else { return false };
-        for name in core::mem::take(&mut link.hearsay).introduced {
+    fn end_flood(&mut self, cx: &mut Context<impl Tables>, from: Incarnation) -> bool {
+        let heard = self.0.get_mut(&from).filter(|heard| heard.turned_down.len() > FLOOD);
+        let Some((heard, link)) = heard.zip(cx.links.get(from)) else { return false };
+        for name in core::mem::take(heard).introduced {
             // This fails for a member that is up, which therefore is no invention.
-            let _ = self.members.forget(&name);
+            let _ = cx.members.forget(&name);
         }
-        self.effects.push(Effect::Notice(Notice::Flood { peer: link.peer.clone() }));
+        cx.effects.notify(Notice::Flood { peer: link.peer.clone() });
         true
+    }
+
+    /// Forgets what `peer` has reported, because its link is gone or new.
+    pub(super) fn forget(&mut self, peer: Incarnation) {
+        self.0.remove(&peer);
+    }
+}
+
+impl Heard {
+    /// Notes the report of a process whose name was unknown.
+    fn note(&mut self, members: &Members, member: &Member) {
+        if members.named(&member.id.name).is_some() {
+            if self.introduced.len() < FLOOD {
+                self.introduced.insert(member.id.name.clone());
+            }
+        } else if !members.is_full() {
+            self.turned_down.clear();
+        } else if !member.left && !member.is_forgotten() {
+            self.turned_down.insert(member.id.incarnation());
+        }
     }
 }

@@ -9,67 +9,23 @@
 //! briefly while a third node connected both. The writes do reveal it: if the writes that each had
 //! when they met reach the other without this link, both are in one island.
 
-use super::tables::TableState;
-use super::{Effect, HeldView, Node, Notice, Tables};
+use super::context::Context;
+use super::event::{Effect, Notice};
+use super::host::Tables;
+use super::replication::Replication;
+use super::view::HeldView;
 use crate::clock::VersionVector;
 use crate::declaration::Policy;
 use crate::id::{Incarnation, TableId};
 use crate::message::Message;
-use crate::sync::{Aim, ExclusiveWrite, Preview};
+use crate::sync::{Aim, Preview};
 use crate::time::Millis;
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 /// Maximum number of differing keys for which the preview of a join is repeated.
 const REPEATED: u64 = 10_000;
-
-/// The state of a peer whose table is held apart.
-#[derive(Debug)]
-pub(super) struct Held {
-    pub(super) since: Millis,
-    /// This node's `seen` when the hold began.
-    mine: VersionVector,
-    /// The peer's `seen` when the hold began, once the peer has reported it.
-    theirs: Option<VersionVector>,
-    pub(super) stage: Stage,
-    /// The last preview of a join, with its time.
-    pub(super) preview: Option<(Preview, Millis)>,
-    /// The peer's island, once the peer has reported it: number of nodes, and lowest name.
-    island: Option<(u32, String)>,
-    /// This node's island, as last reported to the peer.
-    told: Option<(u32, String)>,
-}
-
-/// The stage of a hold.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stage {
-    /// The two nodes have just met, and may still turn out to be in one island.
-    Meeting,
-    /// The two nodes are in different islands.
-    Apart,
-    /// This island has won, and is overriding the writes of the other island.
-    Overriding,
-}
-
-impl Held {
-    /// Returns true if the two nodes are known to be in different islands.
-    pub(super) fn is_apart(&self) -> bool {
-        self.stage != Stage::Meeting
-    }
-
-    /// Returns true if a preview of the join is due. Previews are repeated because both sides keep
-    /// writing, unless so many keys differ that repeating is too expensive.
-    fn wants_look(&self, now: Millis, sync_interval: u64) -> bool {
-        self.preview.as_ref().is_none_or(|(preview, looked)| {
-            preview.keys() <= REPEATED && now.since(*looked) >= 10 * sync_interval
-        })
-    }
-
-    pub(super) fn view(&self, peer: Incarnation) -> HeldView {
-        let preview = self.preview.clone();
-        HeldView { peer, since: self.since, apart: self.is_apart(), preview }
-    }
-}
 
 /// Error of joining tables that are kept apart. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -83,435 +39,456 @@ pub enum HoldError {
     NothingHeld(String),
 }
 
-impl<T: Tables> Node<T> {
-    /// Handles a linked peer that also has the table: starts replicating with the peer, or holds it
-    /// apart.
-    pub(super) fn meet(&mut self, now: Millis, from: Incarnation, id: TableId) {
-        let Some(state) = self.tables.get_mut(&id) else { return };
-        if state.declaration.holds() || self.rehearsing {
-            self.hold(now, from, id);
-        } else {
-            self.join(now, from, id);
+/// An island: the number of its nodes, and their lowest name.
+type Island = (u32, String);
+
+/// The linked peers whose tables are held apart. A held peer does not replicate the table.
+#[derive(Default, Debug)]
+pub(super) struct Holds {
+    held: BTreeMap<(TableId, Incarnation), Held>,
+    /// True if every table is held apart from islands that come back, to see first what a join
+    /// would change.
+    is_rehearsal: bool,
+}
+
+/// The state of a peer whose table is held apart.
+#[derive(Debug)]
+struct Held {
+    since: Millis,
+    /// This node's `seen` when the hold began.
+    mine: VersionVector,
+    /// The peer's `seen` when the hold began, once the peer has reported it.
+    theirs: Option<VersionVector>,
+    stage: Stage,
+    /// The last preview of a join, with its time.
+    preview: Option<(Preview, Millis)>,
+    /// The peer's island, once the peer has reported it.
+    island: Option<Island>,
+    /// This node's island, as last reported to the peer.
+    told: Option<Island>,
+}
+
+/// The stage of a hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    /// The two nodes have just met, and may still turn out to be in one island.
+    Meeting,
+    /// The two nodes are in different islands.
+    Apart,
+    /// This island has won, and is overriding the writes of the other island.
+    Overriding,
+}
+
+impl Held {
+    /// Returns true if the two nodes are known to be in different islands.
+    fn is_apart(&self) -> bool {
+        self.stage != Stage::Meeting
+    }
+
+    /// Returns true if a preview of the join is due. Previews are repeated because both sides keep
+    /// writing, unless so many keys differ that repeating is too expensive.
+    fn wants_look(&self, now: Millis, sync_interval: u64) -> bool {
+        self.preview.as_ref().is_none_or(|(preview, looked)| {
+            preview.keys() <= REPEATED && now.since(*looked) >= 10 * sync_interval
+        })
+    }
+}
+
+impl Holds {
+    /// Returns the holds with the parts that their steps change.
+    pub(super) fn at<'a, T>(
+        &'a mut self,
+        cx: &'a mut Context<T>,
+        replication: &'a mut Replication,
+        now: Millis,
+    ) -> Holding<'a, T> {
+        Holding { holds: self, cx, replication, now }
+    }
+
+    fn get(&self, peer: Incarnation, id: TableId) -> Option<&Held> {
+        self.held.get(&(id, peer))
+    }
+
+    fn get_mut(&mut self, peer: Incarnation, id: TableId) -> Option<&mut Held> {
+        self.held.get_mut(&(id, peer))
+    }
+
+    fn of(&self, id: TableId) -> impl Iterator<Item = (Incarnation, &Held)> {
+        let all = (id, Incarnation(0))..=(id, Incarnation(u64::MAX));
+        self.held.range(all).map(|((_, peer), held)| (*peer, held))
+    }
+
+    /// The peers that a table is held apart from.
+    pub(super) fn peers(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
+        self.of(id).map(|(peer, _)| peer)
+    }
+
+    /// The holds of these tables.
+    fn within(&self, tables: &[TableId]) -> Vec<(Incarnation, TableId)> {
+        tables.iter().flat_map(|id| self.peers(*id).map(|peer| (peer, *id))).collect()
+    }
+
+    pub(super) fn has_any(&self, id: TableId) -> bool {
+        self.of(id).next().is_some()
+    }
+
+    pub(super) fn has(&self, peer: Incarnation, id: TableId) -> bool {
+        self.get(peer, id).is_some()
+    }
+
+    /// Returns true if `peer` is held, and known to be in another island.
+    pub(super) fn is_apart(&self, peer: Incarnation, id: TableId) -> bool {
+        self.get(peer, id).is_some_and(Held::is_apart)
+    }
+
+    /// Returns true if `peer` is held, and gets none of the table's content.
+    pub(super) fn withholds(&self, peer: Incarnation, id: TableId) -> bool {
+        self.get(peer, id).is_some_and(|held| held.stage != Stage::Overriding)
+    }
+
+    pub(super) fn is_rehearsal(&self) -> bool {
+        self.is_rehearsal
+    }
+
+    pub(super) fn views(&self, id: TableId) -> Vec<HeldView> {
+        let view = |(peer, held): (Incarnation, &Held)| {
+            let preview = held.preview.clone();
+            HeldView { peer, since: held.since, apart: held.is_apart(), preview }
+        };
+        self.of(id).map(view).collect()
+    }
+
+    /// Records the island that a peer has reported.
+    pub(super) fn on_island(&mut self, peer: Incarnation, id: TableId, island: Island) {
+        if let Some(held) = self.get_mut(peer, id) {
+            held.island = Some(island);
         }
     }
 
-    fn hold(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        let Some(state) = self.tables.get_mut(&id) else { return };
+    /// Forgets a hold without joining the peer.
+    pub(super) fn forget(&mut self, peer: Incarnation, id: TableId) {
+        self.held.remove(&(id, peer));
+    }
+
+    pub(super) fn remove(&mut self, id: TableId) {
+        self.held.retain(|(table, _), _| *table != id);
+    }
+}
+
+/// The holds during one step of the node.
+pub(super) struct Holding<'a, T> {
+    holds: &'a mut Holds,
+    cx: &'a mut Context<T>,
+    replication: &'a mut Replication,
+    now: Millis,
+}
+
+/// The beginning and the end of a hold.
+impl<T: Tables> Holding<'_, T> {
+    /// Handles a linked peer that also has the table: starts replicating with the peer, or holds it
+    /// apart.
+    pub(super) fn meet(&mut self, peer: Incarnation, id: TableId) {
+        if self.cx.catalog[id].declaration.holds() || self.holds.is_rehearsal {
+            self.hold(peer, id);
+        } else {
+            self.tell_table(id);
+            self.replication.join(self.cx, self.now, peer, id);
+        }
+    }
+
+    pub(super) fn hold(&mut self, peer: Incarnation, id: TableId) {
+        assert!(!self.replication[id].has_peer(peer), "a held peer does not replicate");
         let held = Held {
-            since: now,
-            mine: self.host.with(id, |table| table.seen()),
+            since: self.now,
+            mine: self.cx.catalog.with(id, |table| table.seen()),
             theirs: None,
             stage: Stage::Meeting,
             preview: None,
             island: None,
             told: None,
         };
-        state.held.insert(peer, held);
-        self.host.with(id, |table| table.set_held(true));
-        self.tell_standing(peer, id);
+        self.holds.held.insert((id, peer), held);
+        self.tell_table(id);
+        self.replication.tell_standing(self.cx, peer, id);
     }
 
-    /// Reports this node's complete `seen` to a held peer. Does nothing while the table is being
-    /// filled, because the table then has only a part of its island's content.
-    fn tell_standing(&mut self, to: Incarnation, id: TableId) {
-        let about = self.settings.id.incarnation();
-        let Some(state) = self.tables.get_mut(&id).filter(|state| !state.is_filling()) else {
-            return;
-        };
-        let (seen, fingerprint) = self.host.with(id, |table| (table.seen(), table.fingerprint()));
-        state.told.insert(to, fingerprint);
-        let message = Message::Report { table: id, about, seen, fingerprint };
-        self.effects.push(Effect::Send { to, message });
+    fn tell_table(&self, id: TableId) {
+        self.cx.catalog.with(id, |table| table.set_held(self.holds.has_any(id)));
     }
 
-    /// Starts replicating the table with `peer`.
-    fn join(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        let Some(state) = self.tables.get_mut(&id) else { return };
-        state.peers.insert(peer, false);
-        self.host.with(id, |table| table.set_held(!state.held.is_empty()));
-        self.effects.push(Effect::Attach { table: id, to: peer });
-        // A table that is still being filled asks one peer after the other (`fill_tables`).
-        if self.tables[&id].writable || self.tables[&id].synced {
-            self.ask(now, peer, id);
-        }
-    }
-
-    /// Ends the hold of a peer.
-    pub(super) fn release(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        let Some(held) = self.tables.get_mut(&id).and_then(|state| state.held.remove(&peer)) else {
-            return;
-        };
+    /// Ends the hold of a peer, and starts replicating with it.
+    pub(super) fn release(&mut self, peer: Incarnation, id: TableId) {
+        let Some(held) = self.holds.held.remove(&(id, peer)) else { return };
         // A preview may be under way, and a table has only one sync with a peer at a time.
-        self.host.with(id, |table| table.abandon(peer));
-        if held.is_apart() && self.is_first(id) {
-            self.effects.push(Effect::Notice(Notice::Rejoined { table: id, peer }));
+        self.cx.catalog.with(id, |table| table.abandon(peer));
+        if held.is_apart() && self.cx.catalog[id].fragment == 0 {
+            self.cx.effects.notify(Notice::Rejoined { table: id, peer });
         }
+        self.tell_table(id);
         if held.stage == Stage::Overriding {
             // `speak` has attached the peer already, so only the sync remains.
-            let state = self.tables.get_mut(&id).expect("it was there above");
-            state.peers.insert(peer, false);
-            self.host.with(id, |table| table.set_held(!state.held.is_empty()));
-            self.ask(now, peer, id);
+            self.replication.add_peer(peer, id);
+            self.replication.ask(self.cx, self.now, peer, id);
         } else {
-            self.join(now, peer, id);
+            self.replication.join(self.cx, self.now, peer, id);
         }
     }
 
     /// Ends the hold of a peer in every fragment of a table.
-    fn release_all(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        for id in self.fragments(id).iter() {
-            self.release(now, peer, *id);
-        }
+    fn release_all(&mut self, peer: Incarnation, id: TableId) {
+        self.cx.catalog.fragments(id).iter().for_each(|id| self.release(peer, *id));
     }
 
-    /// Returns true if `id` is fragment 0, which represents the whole table in notices.
-    fn is_first(&self, id: TableId) -> bool {
-        self.tables.get(&id).is_some_and(|state| state.fragment == 0)
+    /// Returns true if any fragment of the table is being filled. No filling takes place between
+    /// two nodes that both have not joined.
+    fn is_filling(&self, id: TableId) -> bool {
+        self.cx.catalog[id].fragments.iter().any(|id| {
+            self.replication.is_filling(self.cx, *id)
+                && self.replication[*id].peers().any(|peer| self.cx.feeds(peer))
+        })
     }
 
-    /// True if any fragment of the table is being filled. No filling takes place between two nodes
-    /// that both have not joined.
-    fn is_filling(&self, state: &TableState) -> bool {
-        let mut fragments = state.fragments.iter().filter_map(|id| self.tables.get(id));
-        fragments.any(|state| state.is_filling() && state.peers.keys().any(|id| self.feeds(*id)))
+    /// The `seen` that `peer` has reported last.
+    fn reported(&self, peer: Incarnation, id: TableId) -> Option<VersionVector> {
+        self.cx.catalog.with(id, |table| table.reported(peer).map(|(seen, _)| seen))
     }
 
     /// Handles a held peer that asks to merge, by decision or because both nodes are in one island.
     /// While this node is being filled from one island, it refuses peers that have records:
     /// accepting them would connect two islands.
-    pub(super) fn on_join(&mut self, now: Millis, from: Incarnation, id: TableId) {
-        let Some(state) = self.tables.get(&id) else { return };
-        let nothing = || {
-            self.host
-                .with(id, |table| table.reported(from).is_some_and(|(seen, _)| seen.is_empty()))
-        };
-        let held = state.held.get(&from).is_some_and(|held| held.stage != Stage::Overriding);
-        if held && self.rehearsing && !state.declaration.holds() {
+    pub(super) fn on_join(&mut self, from: Incarnation, id: TableId) {
+        if !self.holds.withholds(from, id) {
+            return;
+        }
+        if self.holds.is_rehearsal && !self.cx.catalog[id].declaration.holds() {
             // The peer is not rehearsing, but must hold its table as well.
             self.say_apart(from, id, true);
-        } else if held && (!self.is_filling(state) || nothing()) {
-            self.release(now, from, id);
-        }
-    }
-
-    /// Tells a peer that it is held apart, with the size and lowest name of this island.
-    fn say_apart(&mut self, to: Incarnation, id: TableId, rehearsal: bool) {
-        let (members, lowest) = self.island(id);
-        let message = Message::Apart { table: id, members, lowest, rehearsal };
-        self.effects.push(Effect::Send { to, message });
-    }
-
-    /// Sends a held peer the size and lowest name of this island whenever they change. With a stale
-    /// size, each island might expect the other to override it.
-    fn tell_island(&mut self, to: Incarnation, id: TableId) {
-        let island = self.island(id);
-        let held = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&to));
-        let Some(held) = held.filter(|held| held.stage == Stage::Apart) else { return };
-        if held.told.as_ref() != Some(&island) {
-            held.told = Some(island);
-            self.say_apart(to, id, false);
+        } else if !self.is_filling(id) || self.reported(from, id).is_some_and(|it| it.is_empty()) {
+            self.release(from, id);
         }
     }
 
     /// Handles the end of a table's first sync: towards held peers, the table now represents the
     /// island that filled it.
     pub(super) fn on_filled(&mut self, id: TableId) {
-        let seen = self.host.with(id, |table| table.seen());
-        let Some(state) = self.tables.get_mut(&id) else { return };
-        state.held.values_mut().for_each(|held| held.mine.clone_from(&seen));
-        for peer in state.held.keys().copied().collect::<Vec<_>>() {
-            self.tell_standing(peer, id);
+        for (peer, id) in self.holds.within(&[id]) {
+            let seen = self.cx.catalog.with(id, |table| table.seen());
+            self.holds.held.entry((id, peer)).and_modify(|held| held.mine = seen);
+            self.replication.tell_standing(self.cx, peer, id);
         }
     }
 
-    /// Returns true if the table is held apart from `peer`, which then gets none of its content.
-    pub(super) fn keeps_apart(&self, peer: Incarnation, id: TableId) -> bool {
-        let held = self.tables.get(&id).and_then(|state| state.held.get(&peer));
-        held.is_some_and(|held| held.stage != Stage::Overriding)
-    }
-
-    /// Handles a held peer's report of its `seen`.
-    pub(super) fn on_standing(&mut self, now: Millis, from: Incarnation, id: TableId) {
-        let Some(held) = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&from))
-        else {
-            return;
-        };
-        let theirs = self
-            .host
-            .with(id, |table| table.reported(from).map(|(seen, _)| seen).unwrap_or_default());
+    /// Handles a peer's report of its own `seen`.
+    pub(super) fn on_standing(&mut self, from: Incarnation, id: TableId) {
+        let Some(held) = self.holds.get(from, id) else { return };
         if held.theirs.is_none() {
-            held.theirs = Some(theirs);
+            let theirs = Some(self.reported(from, id).unwrap_or_default());
+            self.holds.held.entry((id, from)).and_modify(|held| held.theirs = theirs);
             // Report again: the first report may have arrived before the peer knew that this node
             // has the table.
-            self.tell_standing(from, id);
+            self.replication.tell_standing(self.cx, from, id);
         }
-        self.compare(now, from, id);
+        self.compare(from, id);
     }
 
     /// Ends a hold if, in every fragment, one of the two nodes already has all that the other had
     /// when they met. A table that is being filled joins one peer at a time, because it must not
     /// connect two islands.
-    fn compare(&mut self, now: Millis, peer: Incarnation, id: TableId) {
+    fn compare(&mut self, peer: Incarnation, id: TableId) {
         // Two nodes that have not joined belong to no island. If they ended their hold, each would
         // count as being filled, and stay apart from the nodes that have the records.
-        if !self.feeds(peer) {
+        if !self.cx.feeds(peer) || self.is_filling(id) {
             return;
         }
-        let fragments = self.fragments(id);
         // A side that was empty when the two met may since have been filled by a third island. That
         // island's content then decides.
         let mut had_something = false;
         let mut covered = true;
         let mut included = true;
-        for id in fragments.iter() {
-            let Some(state) = self.tables.get(id) else { return };
-            if self.is_filling(state) {
-                return;
-            }
-            // Skip fragments that have merged already: the remaining fragments are about to follow.
-            if state.peers.contains_key(&peer) {
-                continue;
-            }
-            let Some(held) = state.held.get(&peer) else { return };
-            let Some(theirs) = held.theirs.as_ref().filter(|_| held.stage != Stage::Overriding)
-            else {
-                return;
-            };
+        for id in self.unmerged(peer, id) {
+            let held = self.holds.get(peer, id).filter(|held| held.stage != Stage::Overriding);
+            let Some(Held { mine, theirs: Some(theirs), .. }) = held else { return };
             had_something |= !theirs.is_empty();
-            self.host.with(*id, |table| {
-                covered &= table.origins().covers_all(theirs);
-                included &= table.reported(peer).is_some_and(|(seen, _)| seen.includes(&held.mine));
-            });
+            covered &= self.cx.catalog.with(id, |table| table.origins().covers_all(theirs));
+            included &= self.reported(peer, id).is_some_and(|seen| seen.includes(mine));
         }
         if had_something && covered || included {
-            self.release_all(now, peer, id);
+            self.release_all(peer, id);
         }
     }
 
+    /// The fragments of a table that `peer` does not replicate. If others have merged already,
+    /// these are about to follow.
+    fn unmerged(&self, peer: Incarnation, id: TableId) -> impl Iterator<Item = TableId> + '_ {
+        let fragments = self.cx.catalog[id].fragments.iter().copied();
+        fragments.filter(move |id| !self.replication[*id].has_peer(peer))
+    }
+}
+
+/// Holds that last.
+impl<T: Tables> Holding<'_, T> {
     /// Rechecks every hold. A hold that persists means that the two nodes are in different islands.
-    pub(super) fn care_for_holds(&mut self, now: Millis, awake: &[TableId]) {
-        let awake = awake.iter().filter_map(|id| Some((id, self.tables.get(id)?)));
-        let held = awake.flat_map(|(id, state)| state.held.keys().map(move |peer| (*id, *peer)));
-        for (id, peer) in held.collect::<Vec<_>>() {
+    pub(super) fn tick(&mut self, awake: &[TableId]) {
+        for (peer, id) in self.holds.within(awake) {
             // No report could be sent while the table was being filled.
-            if self.tables.get(&id).is_some_and(|state| !state.told.contains_key(&peer)) {
-                self.tell_standing(peer, id);
+            if !self.replication[id].has_told(peer) {
+                self.replication.tell_standing(self.cx, peer, id);
             }
-            self.compare(now, peer, id);
-            let settled = self.feeds(peer) && self.is_settled(now, peer, id);
-            let Some(state) = self.tables.get_mut(&id) else { continue };
-            let Some(held) = state.held.get_mut(&peer) else { continue };
+            self.compare(peer, id);
+            let settled = self.cx.feeds(peer) && self.is_settled(peer, id);
+            let Some(held) = self.holds.get_mut(peer, id) else { continue };
             if held.stage == Stage::Meeting && settled {
                 held.stage = Stage::Apart;
                 // One notice per table is enough.
-                if state.fragment == 0 {
-                    self.effects.push(Effect::Notice(Notice::Apart { table: id, peer }));
+                if self.cx.catalog[id].fragment == 0 {
+                    self.cx.effects.notify(Notice::Apart { table: id, peer });
                 }
             }
             self.tell_island(peer, id);
-            self.look_again(now, peer, id);
-            self.yield_or_not(now, peer, id);
+            self.look_again(peer, id);
+            self.yield_or_not(peer, id);
         }
     }
 
     /// Returns true if the hold has lasted so long in every fragment that no message in flight
     /// could still end it.
-    fn is_settled(&self, now: Millis, peer: Incarnation, id: TableId) -> bool {
-        self.fragments(id).iter().filter_map(|id| self.tables.get(id)).all(|state| {
-            let lasts = |held: &Held| {
-                // Three intervals leave time for the reports that may end the hold.
-                held.theirs.is_some() && now.since(held.since) >= 3 * self.settings.sync_interval
-            };
-            let held = state.held.get(&peer);
-            !self.is_filling(state) && held.map_or(state.peers.contains_key(&peer), lasts)
-        })
+    fn is_settled(&self, peer: Incarnation, id: TableId) -> bool {
+        // Three intervals leave time for the reports that may end the hold.
+        let long = 3 * self.cx.settings.sync_interval;
+        let lasts = |held: &Held| held.theirs.is_some() && self.now.since(held.since) >= long;
+        !self.is_filling(id)
+            && self.unmerged(peer, id).all(|id| self.holds.get(peer, id).is_some_and(lasts))
+    }
+
+    /// The island of this node for the table.
+    fn island(&self, id: TableId) -> Island {
+        let names = || self.replication[id].peers().map(|peer| self.cx.links.name(peer));
+        (names().count() as u32 + 1, names().fold(&*self.cx.settings.id.name, Ord::min).into())
+    }
+
+    /// Tells a peer that it is held apart, with the size and lowest name of this island.
+    fn say_apart(&mut self, to: Incarnation, table: TableId, rehearsal: bool) {
+        let (members, lowest) = self.island(table);
+        self.cx.effects.send(to, Message::Apart { table, members, lowest, rehearsal });
+    }
+
+    /// Sends a held peer the size and lowest name of this island whenever they change. With a stale
+    /// size, each island might expect the other to override it.
+    fn tell_island(&mut self, to: Incarnation, id: TableId) {
+        let island = self.island(id);
+        let held = self.holds.get_mut(to, id).filter(|held| held.stage == Stage::Apart);
+        let Some(held) = held else { return };
+        if held.told.as_ref() != Some(&island) {
+            held.told = Some(island);
+            self.say_apart(to, id, false);
+        }
     }
 
     /// Requests a preview when one is due, and repeats a preview or override whose response has
     /// stalled.
-    fn look_again(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        let Some(held) = self.tables.get(&id).and_then(|state| state.held.get(&peer)) else {
-            return;
-        };
+    fn look_again(&mut self, peer: Incarnation, id: TableId) {
+        let Some(held) = self.holds.get(peer, id) else { return };
         let aim = match held.stage {
-            Stage::Apart if held.wants_look(now, self.settings.sync_interval) => Aim::Look,
+            Stage::Apart if held.wants_look(self.now, self.cx.settings.sync_interval) => Aim::Look,
             Stage::Overriding => Aim::Override,
             _ => return,
         };
-        let timeout = self.settings.ask_timeout;
-        self.host.with(id, |table| {
-            let silent = table.asking(peer).map(|heard| now.since(heard));
-            if silent.is_some_and(|ms| ms >= timeout) && !table.is_finishing(peer) {
+        self.cx.catalog.with(id, |table| {
+            let is_stuck = |heard| self.now.since(heard) >= self.cx.settings.ask_timeout;
+            if table.asking(peer).is_some_and(is_stuck) && !table.is_finishing(peer) {
                 table.abandon(peer);
             }
         });
-        self.ask_for(now, peer, id, aim);
-    }
-
-    /// The island of this node for the table: number of nodes, and lowest name.
-    fn island(&self, id: TableId) -> (u32, String) {
-        let mine = &self.settings.id.name;
-        let peers = self.tables.get(&id).map(|state| &state.peers);
-        let linked = self
-            .links
-            .iter()
-            .filter(|(peer, _)| peers.is_some_and(|peers| peers.contains_key(peer)));
-        let names: Vec<&String> = linked.map(|(_, link)| &link.peer.name).collect();
-        let lowest = names.iter().copied().min().map_or(mine, |name| name.min(mine));
-        (names.len() as u32 + 1, lowest.clone())
-    }
-
-    /// Handles a peer's message that it holds the table apart, and records the peer's island.
-    pub(super) fn on_apart(
-        &mut self,
-        now: Millis,
-        from: Incarnation,
-        id: TableId,
-        island: (u32, String),
-        rehearsal: bool,
-    ) {
-        let Some(state) = self.tables.get_mut(&id) else { return };
-        if rehearsal && state.peers.contains_key(&from) {
-            // Writers here no longer wait for the peer, and a first filling no longer waits for its
-            // part.
-            state.unlinked(from);
-            self.host.with(id, |table| table.detach(from));
-            self.hold(now, from, id);
-        }
-        let held = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&from));
-        if let Some(held) = held {
-            held.island = Some(island);
-        }
+        self.cx.ask_for(self.now, peer, id, aim);
     }
 
     /// Stores the completed preview of a join.
-    pub(super) fn on_looked(
-        &mut self,
-        now: Millis,
-        peer: Incarnation,
-        id: TableId,
-        preview: Preview,
-    ) {
-        let held = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&peer));
-        if let Some(held) = held {
-            held.preview = Some((preview, now));
+    pub(super) fn on_looked(&mut self, peer: Incarnation, id: TableId, preview: Preview) {
+        if let Some(held) = self.holds.get_mut(peer, id) {
+            held.preview = Some((preview, self.now));
         }
-        self.yield_or_not(now, peer, id);
+        self.yield_or_not(peer, id);
     }
 
     /// Applies the policy `yield_island`. Islands without a conflict merge. Otherwise the island
     /// with more nodes wins, and on a tie the island whose lowest node name is greater.
-    fn yield_or_not(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        let Some(state) = self.tables.get(&id) else { return };
-        if state.declaration.policy != Policy::YieldIsland {
+    fn yield_or_not(&mut self, peer: Incarnation, id: TableId) {
+        if self.cx.catalog[id].declaration.policy != Policy::YieldIsland {
             return;
         }
-        let Some(held) = state.held.get(&peer) else { return };
-        let Some(theirs) = held.island.clone() else { return };
-        let long = now.since(held.since) >= 10 * self.settings.sync_interval;
+        let Some(Held { since, island: Some(theirs), .. }) = self.holds.get(peer, id) else {
+            return;
+        };
         // One decision applies to all fragments, so every fragment needs a preview first.
-        let fragments = self.fragments(id);
         let mut conflicts = 0;
-        for state in fragments.iter().filter_map(|id| self.tables.get(id)) {
-            if state.peers.contains_key(&peer) {
-                continue;
-            }
-            let held = state.held.get(&peer).filter(|held| held.stage == Stage::Apart);
-            let Some((preview, _)) = held.and_then(|held| held.preview.as_ref()) else { return };
+        for id in self.unmerged(peer, id) {
+            let held = self.holds.get(peer, id).filter(|held| held.stage == Stage::Apart);
+            let Some(Held { preview: Some((preview, _)), .. }) = held else { return };
             conflicts += preview.conflicts;
         }
         if conflicts == 0 {
-            self.release_all(now, peer, id);
-            return;
+            return self.release_all(peer, id);
         }
         let mine = self.island(id);
         // The node with the lowest name decides for its island. If it has no link to the peer,
         // another node decides after a while.
-        let leads = mine.1 == self.settings.id.name;
-        if mine > theirs && (leads || long) {
-            fragments.iter().for_each(|id| self.speak(now, peer, *id));
+        let leads = mine.1 == self.cx.settings.id.name;
+        let long = self.now.since(*since) >= 10 * self.cx.settings.sync_interval;
+        if mine > *theirs && (leads || long) {
+            self.cx.catalog.fragments(id).iter().for_each(|id| self.speak(peer, *id));
         }
     }
 
     /// Makes this island win: the peer gets all writes that are made here from now on. Before any
     /// of the peer's data is taken in, the writes that only its island made are found and
     /// overridden.
-    fn speak(&mut self, now: Millis, peer: Incarnation, id: TableId) {
-        let held = self.tables.get_mut(&id).and_then(|state| state.held.get_mut(&peer));
+    fn speak(&mut self, peer: Incarnation, id: TableId) {
         // Attach only once: a second attachment would move `acked` past ops that the peer never
         // acknowledged.
-        let Some(held) = held.filter(|held| held.stage != Stage::Overriding) else { return };
+        let held = self.holds.get_mut(peer, id).filter(|held| held.stage != Stage::Overriding);
+        let Some(held) = held else { return };
         held.stage = Stage::Overriding;
-        self.host.with(id, |table| table.abandon(peer));
-        self.effects.push(Effect::Attach { table: id, to: peer });
-        self.ask_for(now, peer, id, Aim::Override);
+        self.cx.catalog.with(id, |table| table.abandon(peer));
+        self.cx.effects.push(Effect::Attach { table: id, to: peer });
+        self.cx.ask_for(self.now, peer, id, Aim::Override);
+    }
+}
+
+/// The decisions of an operator.
+impl<T: Tables> Holding<'_, T> {
+    /// Merges a table with every peer that it is held apart from.
+    pub(super) fn approve(&mut self, name: &str) -> Result<(), HoldError> {
+        self.held_of(name)?.into_iter().for_each(|(peer, id)| self.release(peer, id));
+        Ok(())
     }
 
-    pub(super) fn override_writes(&mut self, table: TableId, exclusive: Vec<ExclusiveWrite>) {
-        if !exclusive.is_empty() {
-            self.effects.push(Effect::Override { table, exclusive });
-        }
-    }
-
-    /// Applies an operator's approval: the table merges with every peer that it is held apart from.
-    pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
-        for (id, peer) in self.held_of(name)? {
-            self.release(now, peer, id);
-        }
-        Ok(self.led_anew(now))
-    }
-
-    /// Applies an operator's choice of this node's side. The content of this island replaces that
-    /// of every peer from which the table is held apart.
-    pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
+    /// Lets this island's content replace that of every peer that the table is held apart from.
+    pub(super) fn choose(&mut self, name: &str) -> Result<(), HoldError> {
         let held = self.held_of(name)?;
-        if !self.tables.get(&self.id_of(name)).is_some_and(|state| state.writable) {
-            // A table that is being filled cannot be chosen as a side yet.
+        let home = self.cx.catalog.id_of(name);
+        // A table that is being filled cannot be chosen as a side yet.
+        if !self.cx.catalog[home].writable {
             return Err(HoldError::NothingHeld(name.into()));
         }
-        for (id, peer) in held {
-            self.wake(id);
-            self.speak(now, peer, id);
-        }
-        Ok(core::mem::take(&mut self.effects))
+        self.cx.wake(home);
+        held.into_iter().for_each(|(peer, id)| self.speak(peer, id));
+        Ok(())
     }
 
-    fn held_of(&self, name: &str) -> Result<Vec<(TableId, Incarnation)>, HoldError> {
-        let state = self.tables.get(&self.id_of(name)).filter(|state| state.name == name);
-        let state = state.ok_or_else(|| HoldError::Unknown(name.into()))?;
-        let fragments = state.fragments.iter().filter_map(|id| Some((id, self.tables.get(id)?)));
-        let held = fragments.flat_map(|(id, state)| state.held.keys().map(|peer| (*id, *peer)));
-        let held: Vec<_> = held.collect();
+    fn held_of(&self, name: &str) -> Result<Vec<(Incarnation, TableId)>, HoldError> {
+        let home = self.cx.catalog.find(name).ok_or_else(|| HoldError::Unknown(name.into()))?;
+        let held = self.holds.within(&self.cx.catalog[home].fragments);
         if held.is_empty() { Err(HoldError::NothingHeld(name.into())) } else { Ok(held) }
     }
 
-    /// Returns true during a rehearsal, in which every table is held apart from returning islands.
-    pub fn is_rehearsing(&self) -> bool {
-        self.rehearsing
-    }
-
-    /// Starts or ends a rehearsal. During a rehearsal, every table is held apart from islands that
-    /// return, whatever its declaration, so that operators can see what a join would do.
-    /// Afterwards, tables with `merge=auto` join.
-    pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
-        self.rehearsing = on;
-        if !on {
-            let auto = self.tables.iter().filter(|(_, state)| !state.declaration.holds());
-            let held = auto.flat_map(|(id, state)| state.held.keys().map(|peer| (*id, *peer)));
-            for (id, peer) in held.collect::<Vec<_>>() {
-                self.release(now, peer, id);
+    /// Starts or ends a rehearsal. At its end, tables with `merge=auto` join.
+    pub(super) fn rehearse(&mut self, on: bool) {
+        self.holds.is_rehearsal = on;
+        let held: Vec<_> = self.holds.held.keys().copied().collect();
+        for (id, peer) in held {
+            if !on && !self.cx.catalog[id].declaration.holds() {
+                self.release(peer, id);
             }
         }
-        self.led_anew(now)
-    }
-
-    /// Updates the leadership after a merge, and returns the effects. A leader of one island stops
-    /// serving first: it must not lead both islands, even briefly, before it holds the leases of
-    /// the other.
-    fn led_anew(&mut self, now: Millis) -> Vec<Effect> {
-        self.wake_all();
-        let concerned = self.take_concerned();
-        self.drive_leadership(now, &concerned);
-        core::mem::take(&mut self.effects)
     }
 }

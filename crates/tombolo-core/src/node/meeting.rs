@@ -3,62 +3,79 @@
 //! They merge like the islands of a split. That may be a mistake of the configuration, so the
 //! operator is told. Nothing here changes what is replicated.
 
-use super::{Effect, Node, Notice, Tables};
-use crate::id::{Incarnation, NodeId, TableId};
+use super::context::Context;
+use super::event::{Effects, Notice};
+use super::host::Tables;
+use super::replication::Replication;
+use crate::id::{Incarnation, NodeId};
 use crate::members::Member;
 use crate::message::JoinState;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+/// The links to peers that may be of another cluster.
+#[derive(Default, Debug)]
+pub(super) struct Meetings(Vec<Meeting>);
 
 /// A link from this node, which has data, to a peer with which it shares no member. The peer may
 /// still turn out to be a new node, or to have no data.
 #[derive(Debug)]
-pub(super) struct Meeting {
+struct Meeting {
     peer: NodeId,
     /// The processes that the peer knew. A table may be filled by any of them.
     theirs: BTreeSet<Incarnation>,
     since: Millis,
 }
 
-impl<T: Tables> Node<T> {
+impl Meetings {
     /// Begins a meeting if the peer may be of another cluster. Call it before learning `members`.
-    pub(super) fn begin_meeting(&mut self, now: Millis, peer: &NodeId, members: &[Member]) {
+    pub(super) fn begin(
+        &mut self,
+        cx: &Context<impl Tables>,
+        now: Millis,
+        peer: &NodeId,
+        members: &[Member],
+    ) {
         // Names count, not processes: a node that restarts is a new process of a known name.
-        let is_shared = |member: &Member| self.members.knows_name(&member.id.name);
-        let has_data = |id: &TableId| self.host.with(*id, |table| !table.is_empty());
-        if !self.joined || members.iter().any(is_shared) || !self.tables.keys().any(has_data) {
-            return;
+        let is_shared = |member: &Member| cx.members.knows_name(&member.id.name);
+        let has_data = |id| cx.catalog.with(id, |table| !table.is_empty());
+        if cx.join.has_joined() && !members.iter().any(is_shared) && cx.catalog.ids().any(has_data)
+        {
+            let theirs = members.iter().map(|member| member.id.incarnation()).collect();
+            self.0.push(Meeting { peer: peer.clone(), theirs, since: now });
         }
-        let theirs = members.iter().map(|member| member.id.incarnation()).collect();
-        self.meetings.push(Meeting { peer: peer.clone(), theirs, since: now });
     }
 
     /// Ends the meeting with a peer that is in no cluster yet.
-    pub(super) fn meet_joining(&mut self, from: Incarnation, state: JoinState) {
+    pub(super) fn on_join_state(&mut self, from: Incarnation, state: JoinState) {
         if state != JoinState::Joined {
-            self.meetings.retain(|meeting| meeting.peer.incarnation() != from);
+            self.0.retain(|meeting| meeting.peer.incarnation() != from);
         }
     }
 
-    /// Handles a sync that brings records. Tells the operator, once, if it is the table's first
-    /// sync with a node of another cluster.
-    pub(super) fn meet_records(&mut self, from: Incarnation, table: TableId) {
-        let Some(at) = self.meetings.iter().position(|it| it.theirs.contains(&from)) else {
-            return;
-        };
-        if self.tables.get(&table).is_some_and(|state| state.peers.get(&from) == Some(&false)) {
-            let Meeting { peer, .. } = self.meetings.remove(at);
-            self.effects.push(Effect::Notice(Notice::OtherCluster { peer }));
+    /// Handles a table's first sync with `from`, which brings records. Tells the operator, once, if
+    /// that node is of another cluster.
+    pub(super) fn on_records(&mut self, from: Incarnation, effects: &mut Effects) {
+        if let Some(at) = self.0.iter().position(|meeting| meeting.theirs.contains(&from)) {
+            effects.notify(Notice::OtherCluster { peer: self.0.remove(at).peer });
         }
     }
 
     /// Ends the meetings whose first syncs are over, and have brought no records.
-    pub(super) fn end_meetings(&mut self, now: Millis) {
-        self.meetings.retain(|meeting| {
-            let peer = meeting.peer.incarnation();
+    pub(super) fn tick(
+        &mut self,
+        cx: &Context<impl Tables>,
+        replication: &Replication,
+        now: Millis,
+    ) {
+        self.0.retain(|meeting| {
             // The peer's tables may not be declared here yet, so wait for a while in any case.
-            now.since(meeting.since) < self.settings.ask_timeout
-                || self.tables.values().any(|state| state.peers.get(&peer) == Some(&false))
+            now.since(meeting.since) < cx.settings.ask_timeout
+                || cx
+                    .catalog
+                    .ids()
+                    .any(|id| replication[id].awaits_sync(meeting.peer.incarnation()))
         });
     }
 }

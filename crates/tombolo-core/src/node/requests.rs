@@ -4,7 +4,7 @@
 //! checks that: on a new route, after a refusal, and when replies are late. So few requests are on
 //! their way when a leader is lost.
 
-use super::event::Effect;
+use super::event::{Effect, Effects};
 use crate::atomic::{Asking, Handover, Reply, Request, RequestId};
 use crate::clock::Dot;
 use crate::id::{Incarnation, TableId};
@@ -228,13 +228,7 @@ impl Requests {
     }
 
     /// Adds a request, and sends it if the leader takes requests.
-    pub(super) fn add(
-        &mut self,
-        now: Millis,
-        id: RequestId,
-        asking: Asking,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(super) fn add(&mut self, now: Millis, id: RequestId, asking: Asking, out: &mut Effects) {
         let is_newest = |last: &Pending| last.request.id.number < id.number;
         assert!(self.queue.back().is_none_or(is_newest), "the floor relies on growing numbers");
         let Asking { operation, copies, timeout, after, may_kill } = asking;
@@ -267,7 +261,7 @@ impl Requests {
     }
 
     /// Answers all requests, because their table is gone.
-    pub(super) fn end(self, out: &mut Vec<Effect>) {
+    pub(super) fn end(self, out: &mut Effects) {
         out.extend(self.open.values().chain(&self.queue).map(Pending::unanswered));
     }
 
@@ -315,7 +309,7 @@ impl Requests {
         (id, attempt): (RequestId, u32),
         reply: Reply,
         seen: &impl Witness,
-        out: &mut Vec<Effect>,
+        out: &mut Effects,
     ) {
         let Some(pending) = self.open.get_mut(&id.number) else { return };
         // The last attempt may still be executed if an earlier one did nothing.
@@ -347,7 +341,7 @@ impl Requests {
 
     /// Takes the steps that follow from time, from a new route, and from writes that have arrived.
     /// The cost grows with the number of requests.
-    pub(super) fn drive(&mut self, now: Millis, seen: &impl Witness, out: &mut Vec<Effect>) {
+    pub(super) fn drive(&mut self, now: Millis, seen: &impl Witness, out: &mut Effects) {
         self.finish(now, seen, out);
         self.retry(now, seen, out);
         self.admit(now, out);
@@ -355,7 +349,7 @@ impl Requests {
     }
 
     /// Answers the requests whose write has arrived, or whose time is over.
-    fn finish(&mut self, now: Millis, seen: &impl Witness, out: &mut Vec<Effect>) {
+    fn finish(&mut self, now: Millis, seen: &impl Witness, out: &mut Effects) {
         let is_absent = matches!(self.contact, Contact::Absent { .. });
         let current = self.way.as_ref().map(Way::leader);
         self.open.retain(|_, pending| {
@@ -386,7 +380,7 @@ impl Requests {
     }
 
     /// Sends again the requests whose last attempt was refused, or may be lost.
-    fn retry(&mut self, now: Millis, seen: &impl Witness, out: &mut Vec<Effect>) {
+    fn retry(&mut self, now: Millis, seen: &impl Witness, out: &mut Effects) {
         let (Contact::Open { .. }, Some(way)) = (self.contact, &self.way) else { return };
         let Some(floor) = self.open.keys().next().copied() else { return };
         for pending in self.open.values_mut() {
@@ -406,7 +400,7 @@ impl Requests {
     }
 
     /// Sends new requests, as far as the window has room.
-    fn admit(&mut self, now: Millis, out: &mut Vec<Effect>) {
+    fn admit(&mut self, now: Millis, out: &mut Effects) {
         let (Contact::Open { since }, Some(way)) = (&mut self.contact, &self.way) else { return };
         if self.open.is_empty() {
             *since = now;
@@ -427,7 +421,7 @@ impl Requests {
     }
 
     /// Probes the leader if that is due. This node needs no probe to know if it serves itself.
-    fn probe(&mut self, now: Millis, out: &mut Vec<Effect>) {
+    fn probe(&mut self, now: Millis, out: &mut Effects) {
         let Some(way) = self.way.as_ref().filter(|way| way.path.len() > 1) else { return };
         let next = now.plus(LATE);
         self.contact = match self.contact {

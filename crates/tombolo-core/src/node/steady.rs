@@ -8,13 +8,11 @@
 //! breaks at the first large record, again and again. Each time all writers would wait for the
 //! peer.
 
-use super::{Node, Tables};
+use super::links::Links;
 use crate::id::{Incarnation, NodeId};
-use crate::members::MemberState;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
-use alloc::vec::Vec;
 
 /// The link history of each peer, by name.
 #[derive(Debug)]
@@ -46,7 +44,7 @@ impl Paths {
 
     /// Notes a new link. Returns true if links to the same process broke so often that writers
     /// should not wait for the peer.
-    fn linked(&mut self, id: &NodeId, now: Millis) -> bool {
+    pub(super) fn linked(&mut self, id: &NodeId, now: Millis) -> bool {
         let peer = id.incarnation();
         // The breaks of an earlier process say nothing about the path: the process may have
         // crashed.
@@ -92,63 +90,33 @@ impl Paths {
         let doubted = self.paths.values().filter(|path| path.doubted_until.is_some());
         doubted.map(|path| path.peer).collect()
     }
-}
 
-impl<T: Tables> Node<T> {
-    /// Notes a new link. If the peer's links keep breaking, writers do not wait for the peer until
-    /// it has caught up.
-    pub(super) fn doubt_path(&mut self, peer: &NodeId, now: Millis) {
-        if self.paths.linked(peer, now) {
-            self.doubts_changed();
-        }
+    /// The names of the peers that no writer waits for, and how often their links broke.
+    pub(super) fn breaks_of_doubted(&self) -> impl Iterator<Item = (&str, u32)> {
+        let doubted = self.paths.iter().filter(|(_, path)| path.doubted_until.is_some());
+        doubted.map(|(name, path)| (name.as_str(), path.breaks))
     }
 
-    /// Makes writers wait again for the doubted peers that have caught up.
-    pub(super) fn trust_paths(&mut self, now: Millis) {
+    /// Ends the doubt of the peers that have caught up. Returns true if there were any.
+    pub(super) fn trust(
+        &mut self,
+        now: Millis,
+        links: &Links,
+        has_caught_up: impl Fn(Incarnation) -> bool,
+    ) -> bool {
         let mut trusts = false;
-        let doubted = self.paths.doubted();
+        let doubted = self.doubted();
         // If all peers are doubted, skip the delay: a write that waits for no peer is lost if this
         // process is killed.
-        let all_doubted = self.links.keys().all(|peer| doubted.contains(peer));
-        for path in self.paths.paths.values_mut() {
+        let all_doubted = links.peers().all(|peer| doubted.contains(&peer));
+        for path in self.paths.values_mut() {
             let due = path.doubted_until.is_some_and(|until| all_doubted || until <= now);
-            if !due || path.lost.is_some() {
-                continue;
-            }
-            let peer = path.peer;
-            // Tables that are kept apart or declared differently send the peer nothing to catch up
-            // with.
-            let mut tables = self.tables.iter().filter(|(_, state)| {
-                !state.mismatches.contains_key(&peer) && !state.held.contains_key(&peer)
-            });
-            if tables.all(|(id, state)| {
-                state.peers.contains_key(&peer)
-                    && self.host.with(*id, |table| table.has_caught_up(peer))
-            }) {
+            if due && path.lost.is_none() && has_caught_up(path.peer) {
                 path.doubted_until = None;
                 trusts = true;
             }
         }
-        if trusts {
-            self.doubts_changed();
-        }
-    }
-
-    fn doubts_changed(&mut self) {
-        let doubted = self.paths.doubted();
-        for id in self.tables.keys() {
-            self.host.with(*id, |table| table.set_doubted(doubted.clone()));
-        }
-    }
-
-    /// The live peers that no writer waits for, and how often their links broke.
-    pub fn doubted_peers(&self) -> Vec<(String, u32)> {
-        let doubted = self.paths.paths.iter().filter(|(name, path)| {
-            let known = self.members.named(name);
-            path.doubted_until.is_some()
-                && known.is_some_and(|known| known.state == MemberState::Up)
-        });
-        doubted.map(|(name, path)| (name.clone(), path.breaks)).collect()
+        trusts
     }
 }
 

@@ -1,11 +1,11 @@
 //! The state of the node, for status reports.
 
-use super::tables::TableState;
-use super::{Node, Tables};
+use crate::clock::VersionVector;
 use crate::declaration::Declaration;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::sync::Preview;
 use crate::time::Millis;
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -58,61 +58,37 @@ pub struct HeldView {
     pub preview: Option<(Preview, Millis)>,
 }
 
-impl<T: Tables> Node<T> {
-    /// The links that are up.
-    pub fn link_views(&self) -> Vec<LinkView> {
-        let links = self.links.values();
-        links.map(|link| LinkView { peer: link.peer.clone(), since: link.since }).collect()
-    }
-
-    /// The views of all tables, one for each fragment.
-    pub fn table_views(&self) -> Vec<TableView> {
-        self.tables.iter().map(|(id, state)| self.view(*id, state)).collect()
-    }
-
-    /// The fragments of the table called `name`; none if there is no such table.
-    pub fn views_of(&self, name: &str) -> Vec<TableView> {
-        let fragments = self.fragments(self.id_of(name));
-        let view = |id: &TableId| Some(self.view(*id, self.tables.get(id)?));
-        fragments.iter().filter_map(view).collect()
-    }
-
-    fn view(&self, id: TableId, state: &TableState) -> TableView {
-        TableView {
-            id,
-            name: state.name.clone(),
-            fragment: state.fragment,
-            declaration: state.declaration.clone(),
-            writable: state.writable,
-            missing: state.missing(self.links.keys().copied()).collect(),
-            mismatches: state.mismatches.clone().into_iter().collect(),
-            held: state.held.iter().map(|(peer, held)| held.view(*peer)).collect(),
-            epoch: state.epochs.current(),
-            carried_by: state.peers.keys().chain(state.held.keys()).copied().collect(),
-            paused: self.is_paused(id),
-        }
-    }
-
-    /// Returns true if a table is held apart from that of a peer.
-    pub fn is_apart_from(&self, table: TableId, peer: Incarnation) -> bool {
-        self.tables.get(&table).is_some_and(|state| state.held.contains_key(&peer))
-    }
-
-    /// The linked peers with which a table is not synced, for any reason. All linked peers if there
-    /// is no such table.
-    pub fn apart_from(&self, table: TableId) -> Vec<Incarnation> {
-        let peers = self.tables.get(&table).map(|state| &state.peers);
-        let synced = |peer: &&Incarnation| peers.and_then(|peers| peers.get(*peer)) == Some(&true);
-        self.links.keys().filter(|peer| !synced(peer)).copied().collect()
-    }
-
-    /// Name of the node that writes outcomes, as far as this node knows.
-    pub fn leader_name(&self) -> &str {
-        &self.leader().name
-    }
-
-    /// True once the node has joined, or has tried all its initial addresses for long enough.
-    pub fn has_started(&self) -> bool {
-        self.joined || self.started
-    }
+/// A reason why a node is not ready.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Unready {
+    /// A peer refuses this process because its node name is already in use.
+    NameTaken,
+    /// A discovery back-end has not answered since the node started.
+    Discovery,
+    /// A known address that is not linked, where a process may be.
+    Address {
+        /// The address, as `HOST:PORT`.
+        address: String,
+        /// True if a process answered at the address.
+        met: bool,
+    },
+    /// A linked peer that is joining too, or has not said yet if it has joined.
+    Peer(NodeId),
+    /// Fewer nodes are linked than are expected to begin a cluster.
+    Expected {
+        /// Number of linked nodes, this one included.
+        here: usize,
+        /// Number of nodes that are expected to begin the cluster.
+        expected: usize,
+    },
+    /// The table was not filled yet.
+    Filling(TableId),
+    /// The table is paused.
+    Paused(TableId),
+    /// Linked peers declare the table differently.
+    Mismatch(TableId),
 }
+
+/// The `seen` of each table when the node began to leave, for the tables that no peer is known to
+/// have caught up with.
+pub type Unshared = BTreeMap<TableId, VersionVector>;

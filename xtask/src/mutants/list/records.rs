@@ -6,8 +6,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "1: a fresh process does not wait",
         seeds: 500,
-        file: "node/tables.rs",
-        right: "!silent && (self.is_filled(state) || nobody)",
+        file: "node/machine/opening.rs",
+        right: "!silent && (state.is_filled(&self.cx) || nobody)",
         wrong: "let _ = nobody;\n        !silent",
     },
     Mutant {
@@ -28,15 +28,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "1: a node begins a cluster before its peers say whether they are in one",
         seeds: 500,
         file: "node/join.rs",
-        right: "filter(|link| link.join != Some(JoinState::Searching));",
-        wrong: "filter(|link| link.join == Some(JoinState::Joining));",
+        right: "link.join != Some(JoinState::Searching)",
+        wrong: "link.join == Some(JoinState::Joining)",
     },
     Mutant {
         name: "1: a table opens before the node has joined",
         seeds: 500,
-        file: "node/tables.rs",
-        right: "        if !self.joined {\n",
-        wrong: "        if !self.started {\n",
+        file: "node/machine/opening.rs",
+        right: "if !self.cx.join.has_joined() {",
+        wrong: "if !self.cx.join.has_started() {",
     },
     Mutant {
         name: "1: a member that was given up while it was linked stays up",
@@ -240,16 +240,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "1: a process that has not joined fills others",
         seeds: 0,
-        file: "node/join.rs",
-        right: "self.joined || self.links.get(&peer).is_some_and(joined)",
-        wrong: "self.joined || self.links.get(&peer).is_some_and(|link| joined(link) || true)",
+        file: "node/context.rs",
+        right: "self.links.get(peer).is_some_and(Link::has_joined)",
+        wrong: "self.links.get(peer).is_some_and(|link: &Link| link.has_joined() || true)",
     },
     Mutant {
         name: "1: a node is ready before its tables are filled",
         seeds: 0,
-        file: "node/join.rs",
-        right: "} else if !state.fragments.iter().all(open) &&",
-        wrong: "} else if false && !state.fragments.iter().all(open) &&",
+        file: "node/machine/opening.rs",
+        right: "} else if !known.writable &&",
+        wrong: "} else if false && !known.writable &&",
     },
     Mutant {
         name: "1: half of the peers are most of them",
@@ -367,10 +367,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "7: an alteration is told after it is used",
         seeds: 0,
-        file: "node/alter.rs",
-        right: "self.effects.push(Effect::Adopt { table, declaration, epochs });",
-        wrong: "self.effects.push(Effect::Adopt { table, declaration, epochs });\n\
-                self.effects.rotate_right(1);",
+        file: "node/context.rs",
+        right: "            self.declare_to_all(table);\n",
+        wrong: "            let early = declaration.clone();\n\
+                self.effects.push(Effect::Adopt { table, declaration: early, epochs: epochs.clone() });\n\
+                self.declare_to_all(table);\n",
     },
     Mutant {
         name: "8: siblings are resolved unstable",
@@ -396,9 +397,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "8: every node resolves",
         seeds: 0,
-        file: "node/sync.rs",
-        right: "let leads = *self.leader() == self.settings.id;",
-        wrong: "let leads = *self.leader() == self.settings.id || true;",
+        file: "node/machine/mod.rs",
+        right: "*cx.resolver() == cx.settings.id;",
+        wrong: "*cx.resolver() == cx.settings.id || true;",
     },
     Mutant {
         name: "8: a delete of siblings is remembered",
@@ -418,9 +419,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "8: a held peer's ops are taken in",
         seeds: 0,
         file: "node/hold.rs",
-        right: "        state.held.insert(peer, held);\n",
-        wrong: "        state.held.insert(peer, held);\n\
-                self.effects.push(Effect::Attach { table: id, to: peer });\n",
+        right: "self.holds.held.insert((id, peer), held);",
+        wrong: "self.holds.held.insert((id, peer), held);\n\
+                self.cx.effects.push(Effect::Attach { table: id, to: peer });",
     },
     Mutant {
         name: "8: an island tells its size only once",

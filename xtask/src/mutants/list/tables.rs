@@ -27,30 +27,32 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "9: who has met nobody sweeps",
         seeds: 0,
-        file: "node/clocks.rs",
-        right: "if !self.members.awaited().is_empty() {",
-        wrong: "if false && !self.members.awaited().is_empty() {",
+        file: "node/machine/status.rs",
+        right: "if !self.cx.members.awaited().is_empty() {",
+        wrong: "if false && !self.cx.members.awaited().is_empty() {",
     },
     Mutant {
         name: "9: who was stopped last sweeps what the others wrote",
         seeds: 0,
-        file: "node/clocks.rs",
-        right: "if self.members.had_others() && may_return",
-        wrong: "if false && self.members.had_others() && may_return",
+        file: "node/machine/status.rs",
+        right: "if self.cx.members.had_others() && may_return",
+        wrong: "if false && self.cx.members.had_others() && may_return",
     },
     Mutant {
         name: "declarations: who told is not told that both agree",
         seeds: 0,
-        file: "node/alter.rs",
-        right: "for to in self.links.keys() {",
-        wrong: "for to in self.links.keys().skip(1) {",
+        file: "node/context.rs",
+        right: "self.declare_to_all(table);",
+        wrong: "for to in self.links.peers().skip(1) {\n\
+                self.effects.send(to, self.catalog[table].declare());\n\
+                }",
     },
     Mutant {
         name: "declarations: each node keeps its own",
         seeds: 1000,
-        file: "node/tables.rs",
-        right: "            self.adopt(home, declaration, epochs);\n",
-        wrong: "            let _ = epochs;\n",
+        file: "node/agreement.rs",
+        right: "    cx.adopt(home, declaration, epochs);\n",
+        wrong: "",
     },
     Mutant {
         name: "10: a writer replaces what is hidden",
@@ -104,9 +106,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "10: what is hidden is resolved",
         seeds: 0,
-        file: "node/sync.rs",
-        right: "state.declaration.owner_down == OwnerDown::Keep",
-        wrong: "state.declaration.owner_down != OwnerDown::Hide || leads",
+        file: "node/machine/mod.rs",
+        right: "known.declaration.owner_down == OwnerDown::Keep",
+        wrong: "known.declaration.owner_down != OwnerDown::Hide || resolves",
     },
     Mutant {
         name: "10: the records of an owner that is down are shown",
@@ -238,9 +240,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "14: a new peer is not told which tables were dropped",
         seeds: 0,
-        file: "node/mod.rs",
-        right: "if !self.dropped.is_empty() {",
-        wrong: "if self.dropped.is_empty() {",
+        file: "node/context.rs",
+        right: "if !dropped.is_empty() {",
+        wrong: "if dropped.is_empty() {",
     },
     Mutant {
         name: "counts: a reset takes away the increments that it has not seen",
@@ -267,14 +269,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "probes: a node with many peers probes them in turn while it writes",
         seeds: 0,
         file: "node/clocks.rs",
-        right: "&& self.is_at_rest()",
-        wrong: "",
+        right: "is_at_rest && self.trusts",
+        wrong: "(is_at_rest || true) && self.trusts",
     },
     Mutant {
         name: "probes: a late answer is no reason to probe all peers",
         seeds: 0,
         file: "node/clocks.rs",
-        right: "link.probe.unanswered.get_or_insert(now);",
+        right: "probe.unanswered.get_or_insert(now);",
         wrong: "",
     },
     Mutant {

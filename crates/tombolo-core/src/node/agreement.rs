@@ -1,0 +1,57 @@
+//! The choice between this node's declaration of a table and that of a peer.
+
+use super::context::Context;
+use super::event::Notice;
+use super::host::Tables;
+use crate::declaration::{Declaration, Epochs};
+use crate::id::Incarnation;
+
+/// The result of comparing two declarations of a table.
+pub(super) enum Agreement {
+    /// The winning declaration was adopted here, or will be adopted by the peer.
+    Reached,
+    /// The table was never in use here, and the cluster declares it as another kind. It must be
+    /// created anew, which loses nothing.
+    Replace,
+    /// The declarations are incompatible.
+    Mismatch,
+}
+
+/// Compares the declaration that the peer `from` has of the table `name` with this node's.
+pub(super) fn agree(
+    cx: &mut Context<impl Tables>,
+    from: Incarnation,
+    name: &str,
+    declaration: &Declaration,
+    epochs: &Epochs,
+) -> Agreement {
+    let Some(home) = cx.catalog.find(name) else { return Agreement::Mismatch };
+    let known = &cx.catalog[home];
+    let fits = known.declaration.can_become(declaration);
+    if !epochs.outlasts(declaration, &known.epochs, &known.declaration) {
+        let may_give_way = fits || !epochs.is_settled();
+        if known.epochs.is_settled() && known.declaration != *declaration && may_give_way {
+            // Declare again: the peer may have received our declaration before it was in use, and
+            // so believe that its own declaration wins.
+            cx.effects.send(from, known.declare());
+        }
+        return if fits { Agreement::Reached } else { Agreement::Mismatch };
+    }
+    // The table was in use here, and its records do not fit the peer's declaration.
+    if !fits && known.epochs.is_settled() {
+        return Agreement::Mismatch;
+    }
+    if known.declaration == *declaration && known.epochs.past() == epochs.past() {
+        // The declarations are equal. The only new fact is that the declaration is in use.
+        cx.catalog.settle(home);
+        return Agreement::Reached;
+    }
+    if !epochs.knew(&known.declaration) {
+        cx.effects.notify(Notice::Overruled(known.mismatch(cx.links.name(from), declaration)));
+    }
+    if !fits {
+        return Agreement::Replace;
+    }
+    cx.adopt(home, declaration, epochs);
+    Agreement::Reached
+}

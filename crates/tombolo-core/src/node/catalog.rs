@@ -1,0 +1,300 @@
+//! The tables that are declared on this node, and the names that were dropped (rule 14).
+
+use super::host::{NewTable, Tables};
+use crate::declaration::{Declaration, Epochs, OwnerDown};
+use crate::error::{AlterError, DeclarationMismatch, DropError};
+use crate::fragment;
+use crate::id::{Incarnation, TableId};
+use crate::members::Members;
+use crate::message::{Dropped, Message};
+use crate::table::Table;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Index;
+
+/// Highest generation number that a node accepts from a peer. The limit keeps a bogus number from
+/// exhausting the range.
+const LAST_GENERATION: u32 = u32::MAX / 2;
+
+/// A table, or a fragment of one. The fragments of a table are always declared equally here, and
+/// are altered and opened together. Only the [`Catalog`] changes these fields.
+#[derive(Debug)]
+pub(super) struct Declared {
+    /// The name of the table, the same for all its fragments.
+    pub(super) name: String,
+    generation: u32,
+    /// The number of the fragment. Fragment 0 represents the whole table in notices.
+    pub(super) fragment: u16,
+    /// The ids of all fragments of the table, its own included.
+    pub(super) fragments: Arc<[TableId]>,
+    pub(super) declaration: Declaration,
+    pub(super) epochs: Epochs,
+    pub(super) created: Millis,
+    pub(super) writable: bool,
+    /// The linked peers whose declaration cannot be altered into this one, nor this one into
+    /// theirs.
+    pub(super) mismatches: BTreeMap<Incarnation, Declaration>,
+}
+
+impl Declared {
+    /// The message that declares this table to a peer.
+    pub(super) fn declare(&self) -> Message {
+        Message::Declare {
+            name: fragment::full_name(&self.name, self.generation, self.fragment),
+            declaration: self.declaration.clone(),
+            epochs: self.epochs.clone(),
+        }
+    }
+
+    /// Describes that the node `peer` declares this table as `theirs`.
+    pub(super) fn mismatch(&self, peer: &str, theirs: &Declaration) -> DeclarationMismatch {
+        DeclarationMismatch {
+            table: self.name.clone(),
+            peer: peer.into(),
+            ours: self.declaration.clone(),
+            theirs: theirs.clone(),
+        }
+    }
+
+    /// Checks that an alteration to `wanted` keeps what the records depend on.
+    pub(super) fn check_alteration(&self, wanted: &Declaration) -> Result<(), AlterError> {
+        wanted.check()?;
+        let table = self.name.clone();
+        let ours = &self.declaration;
+        if ours.kind != wanted.kind {
+            return Err(AlterError::Kind { table, ours: ours.kind, wanted: wanted.kind });
+        }
+        if ours.fragments != wanted.fragments {
+            let ours = ours.fragments;
+            return Err(AlterError::Fragments { table, ours, wanted: wanted.fragments });
+        }
+        if ours.policy.per() != wanted.policy.per() {
+            return Err(AlterError::Per(table));
+        }
+        Ok(())
+    }
+}
+
+/// The declared tables, and the host that holds their content.
+pub(super) struct Catalog<T> {
+    host: T,
+    tables: BTreeMap<TableId, Declared>,
+    /// By name of a table that was ever dropped: the number of drops.
+    dropped: BTreeMap<String, u32>,
+    /// The members that the tables were last told to wait for.
+    awaited: BTreeSet<Incarnation>,
+}
+
+impl<T> Index<TableId> for Catalog<T> {
+    type Output = Declared;
+
+    fn index(&self, id: TableId) -> &Declared {
+        &self.tables[&id]
+    }
+}
+
+impl<T: Tables> Catalog<T> {
+    pub(super) fn new(host: T) -> Catalog<T> {
+        Catalog {
+            host,
+            tables: BTreeMap::new(),
+            dropped: BTreeMap::new(),
+            awaited: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn host(&self) -> &T {
+        &self.host
+    }
+
+    /// Runs a short step on a table that is declared.
+    pub(super) fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<T::Store>) -> R) -> R {
+        self.host.with(id, step)
+    }
+
+    pub(super) fn take_stirred(&mut self) -> Vec<TableId> {
+        self.host.take_stirred()
+    }
+
+    pub(super) fn get(&self, id: TableId) -> Option<&Declared> {
+        self.tables.get(&id)
+    }
+
+    pub(super) fn has(&self, id: TableId) -> bool {
+        self.tables.contains_key(&id)
+    }
+
+    /// The id of the first fragment of the table `name`, whether it is declared or not.
+    pub(super) fn id_of(&self, name: &str) -> TableId {
+        TableId::of_fragment(name, self.generation(name), 0)
+    }
+
+    /// The id of the first fragment of the table `name`, if it is declared.
+    pub(super) fn find(&self, name: &str) -> Option<TableId> {
+        // The id is a hash, so two names may have the same.
+        Some(self.id_of(name)).filter(|id| self.get(*id).is_some_and(|known| known.name == name))
+    }
+
+    /// All fragments of a table, this one included; none if it is not declared.
+    pub(super) fn fragments(&self, id: TableId) -> Arc<[TableId]> {
+        self.get(id).map_or_else(|| Arc::from([]), |known| Arc::clone(&known.fragments))
+    }
+
+    /// Number of tables, with each fragment counted.
+    pub(super) fn len(&self) -> usize {
+        self.tables.len()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (TableId, &Declared)> {
+        self.tables.iter().map(|(id, known)| (*id, known))
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = TableId> + '_ {
+        self.tables.keys().copied()
+    }
+
+    /// The ids from `first` on, and then those before it.
+    pub(super) fn ids_from(&self, first: TableId) -> impl Iterator<Item = TableId> + '_ {
+        self.tables.range(first..).chain(self.tables.range(..first)).map(|(id, _)| *id)
+    }
+
+    /// Returns true if each later fragment of the table `name` would have an id of its own. Ids are
+    /// hashes, and a hostile peer can choose a name for its hash.
+    pub(super) fn has_ids_for(&self, name: &str, declaration: &Declaration) -> bool {
+        let mut ids = BTreeSet::from([self.id_of(name)]);
+        (1..declaration.fragments).all(|fragment| {
+            let id = TableId::of_fragment(name, self.generation(name), fragment);
+            ids.insert(id) && self.get(id).is_none_or(|known| known.name == name)
+        })
+    }
+
+    /// Creates a table, and returns its fragments.
+    pub(super) fn add(
+        &mut self,
+        now: Millis,
+        name: &str,
+        declaration: &Declaration,
+        epochs: &Epochs,
+    ) -> Arc<[TableId]> {
+        let generation = self.generation(name);
+        let ids = |fragment| TableId::of_fragment(name, generation, fragment);
+        let fragments: Arc<[TableId]> = (0..declaration.fragments).map(ids).collect();
+        // Created in reverse order, so that fragment 0 exists only when all others do.
+        for (fragment, id) in (0..declaration.fragments).zip(fragments.iter().copied()).rev() {
+            self.host.create(NewTable { id, name, generation, fragment, declaration, epochs });
+            self.host.with(id, |table| table.set_members(self.awaited.clone()));
+            let declared = Declared {
+                name: name.into(),
+                generation,
+                fragment,
+                fragments: Arc::clone(&fragments),
+                declaration: declaration.clone(),
+                epochs: epochs.clone(),
+                created: now,
+                writable: false,
+                mismatches: BTreeMap::new(),
+            };
+            self.tables.insert(id, declared);
+        }
+        fragments
+    }
+
+    /// Removes one fragment.
+    pub(super) fn remove(&mut self, id: TableId) {
+        self.tables.remove(&id);
+        self.host.remove(id);
+    }
+
+    fn of(&mut self, id: TableId) -> &mut Declared {
+        self.tables.get_mut(&id).expect("the table is declared")
+    }
+
+    /// Gives one fragment a new declaration.
+    pub(super) fn alter(&mut self, id: TableId, declaration: &Declaration, epochs: &Epochs) {
+        let known = self.of(id);
+        assert_eq!(known.fragments.len(), usize::from(declaration.fragments));
+        known.declaration.clone_from(declaration);
+        known.epochs.clone_from(epochs);
+    }
+
+    /// Notes that the declaration of a table is in use, here or elsewhere.
+    pub(super) fn settle(&mut self, home: TableId) {
+        self.fragments(home).iter().for_each(|id| self.of(*id).epochs.settle());
+    }
+
+    /// Lets one fragment accept writes.
+    pub(super) fn open(&mut self, id: TableId) {
+        let known = self.of(id);
+        assert!(!known.writable, "a table opens once");
+        known.writable = true;
+        known.epochs.settle();
+    }
+
+    /// Notes the incompatible declaration of `peer`, or that it has none.
+    pub(super) fn set_mismatch(
+        &mut self,
+        id: TableId,
+        peer: Incarnation,
+        theirs: Option<&Declaration>,
+    ) {
+        let mismatches = &mut self.of(id).mismatches;
+        match theirs {
+            Some(theirs) => mismatches.insert(peer, theirs.clone()),
+            None => mismatches.remove(&peer),
+        };
+    }
+
+    /// Makes stability wait for the members `awaited`. Returns true if they have changed.
+    pub(super) fn set_members(&mut self, awaited: &BTreeSet<Incarnation>) -> bool {
+        // While many nodes link, most news concern only their links, which no table depends on.
+        if *awaited == self.awaited {
+            return false;
+        }
+        self.awaited.clone_from(awaited);
+        self.ids().for_each(|id| self.with(id, |table| table.set_members(awaited.clone())));
+        true
+    }
+
+    /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
+    pub(super) fn show_owners(&self, id: TableId, members: &Members) {
+        let hides = self[id].declaration.owner_down == OwnerDown::Hide;
+        let up = hides.then(|| members.up());
+        self.with(id, |table| {
+            table.set_owners(up);
+            if hides {
+                members.superseded().iter().for_each(|owner| table.supersede(*owner));
+            }
+        });
+    }
+
+    /// The generation of the table `name`: the number of times that the name was dropped.
+    pub(super) fn generation(&self, name: &str) -> u32 {
+        self.dropped.get(name).copied().unwrap_or(0)
+    }
+
+    pub(super) fn dropped(&self) -> Vec<Dropped> {
+        let dropped = self.dropped.iter();
+        dropped.map(|(name, count)| Dropped { name: name.clone(), generations: *count }).collect()
+    }
+
+    /// Returns true if a drop of `name` can be remembered.
+    pub(super) fn has_room_for_drop(&self, name: &str) -> bool {
+        self.dropped.contains_key(name) || self.dropped.len() < DropError::MOST
+    }
+
+    /// Remembers a drop. Returns the id that the name had, or `None` if the drop is ignored.
+    pub(super) fn note_drop(&mut self, Dropped { name, generations }: &Dropped) -> Option<TableId> {
+        // Ignore known drops and implausibly high generations: the next drop must still have a
+        // number.
+        let is_new = *generations > self.generation(name) && *generations <= LAST_GENERATION;
+        if !is_new || !self.has_room_for_drop(name) {
+            return None;
+        }
+        let home = self.id_of(name);
+        self.dropped.insert(name.clone(), *generations);
+        Some(home)
+    }
+}

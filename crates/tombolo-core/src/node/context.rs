@@ -1,0 +1,180 @@
+//! The parts that most steps of the node need, and the steps that must change several of them.
+
+use super::attention::Attention;
+use super::catalog::Catalog;
+use super::clocks::Clocks;
+use super::event::{Effect, Effects, Notice};
+use super::host::Tables;
+use super::join::Join;
+use super::links::{Link, Links};
+use super::settings::Settings;
+use super::steady::Paths;
+use crate::declaration::{Declaration, Epochs};
+use crate::id::{Incarnation, NodeId, TableId};
+use crate::members::{MemberState, Members};
+use crate::message::Message;
+use crate::sync::Aim;
+use crate::time::Millis;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+/// The lower parts of a node. The higher parts get it as an argument.
+pub(super) struct Context<T> {
+    pub(super) settings: Settings,
+    pub(super) members: Members,
+    pub(super) links: Links,
+    pub(super) paths: Paths,
+    pub(super) clocks: Clocks,
+    pub(super) join: Join,
+    pub(super) catalog: Catalog<T>,
+    pub(super) attention: Attention,
+    pub(super) effects: Effects,
+}
+
+impl<T: Tables> Context<T> {
+    pub(super) fn new(settings: Settings, host: T, now: Millis) -> Context<T> {
+        Context {
+            members: Members::new(settings.id.clone(), settings.address.clone(), now),
+            links: Links::default(),
+            paths: Paths::new(settings.redial.0, settings.steady_after),
+            clocks: Clocks::new(&settings, now),
+            join: Join::new(now),
+            catalog: Catalog::new(host),
+            attention: Attention::new(now),
+            effects: Effects::default(),
+            settings,
+        }
+    }
+
+    pub(super) fn me(&self) -> Incarnation {
+        self.settings.id.incarnation()
+    }
+
+    /// Returns true if this node may sync from the peer: at least one of the two has joined.
+    pub(super) fn feeds(&self, peer: Incarnation) -> bool {
+        self.join.has_joined() || self.links.get(peer).is_some_and(Link::has_joined)
+    }
+
+    /// The node that writes outcomes: the lowest id among this node and the linked ones that have
+    /// joined, and have not said goodbye.
+    pub(super) fn resolver(&self) -> &NodeId {
+        let stays = |peer: &&NodeId| {
+            let known = self.members.named(&peer.name).filter(|known| known.member.id == **peer);
+            known.is_none_or(|known| known.state != MemberState::Left)
+        };
+        let joined = self.links.iter().filter(|(_, link)| link.has_joined());
+        joined.map(|(_, link)| &link.peer).filter(stays).fold(&self.settings.id, Ord::min)
+    }
+
+    /// Notes that something happened to a table, which may concern all its fragments.
+    pub(super) fn wake(&mut self, id: TableId) {
+        if let Some(known) = self.catalog.get(id) {
+            self.attention.wake(&known.fragments);
+        }
+    }
+
+    /// Notes that something happened that concerns all tables.
+    pub(super) fn wake_all(&mut self) {
+        self.attention.wake_all(self.catalog.ids());
+    }
+
+    /// Wakes the tables that were written since the last call.
+    pub(super) fn wake_stirred(&mut self) {
+        self.catalog.take_stirred().into_iter().for_each(|id| self.wake(id));
+    }
+
+    /// Adds a link, and tells the peer of all tables.
+    pub(super) fn link(&mut self, now: Millis, peer: NodeId) {
+        let to = peer.incarnation();
+        if self.paths.linked(&peer, now) {
+            self.spread_doubts();
+        }
+        self.links.add(now, peer);
+        self.join.forget(to);
+        let dropped = self.catalog.dropped();
+        if !dropped.is_empty() {
+            self.effects.send(to, Message::Dropped(dropped));
+        }
+        // `Join` follows these declarations. So the peer knows when it has heard of all tables.
+        self.catalog.iter().for_each(|(_, known)| self.effects.send(to, known.declare()));
+        self.clocks.linked(now, to, &mut self.effects);
+    }
+
+    /// Removes a link. Returns false if there was none.
+    pub(super) fn unlink(&mut self, now: Millis, peer: &NodeId) -> bool {
+        let was_up = self.links.remove(now, peer.incarnation());
+        if was_up {
+            self.join.forget(peer.incarnation());
+            self.clocks.unlinked(peer.incarnation());
+            self.paths.unlinked(peer, now);
+            self.wake_all();
+        }
+        was_up
+    }
+
+    /// Tells all tables which peers no writer waits for.
+    pub(super) fn spread_doubts(&self) {
+        let doubted = self.paths.doubted();
+        for id in self.catalog.ids() {
+            self.catalog.with(id, |table| table.set_doubted(doubted.clone()));
+        }
+    }
+
+    /// Creates a table, and declares it to every peer. Returns its fragments.
+    pub(super) fn add_table(
+        &mut self,
+        now: Millis,
+        name: &str,
+        declaration: &Declaration,
+        epochs: &Epochs,
+    ) -> Arc<[TableId]> {
+        let fragments = self.catalog.add(now, name, declaration, epochs);
+        for id in fragments.iter().copied().rev() {
+            self.catalog.with(id, |table| table.set_doubted(self.paths.doubted()));
+            self.catalog.show_owners(id, &self.members);
+            self.declare_to_all(id);
+        }
+        self.attention.wake(&fragments);
+        fragments
+    }
+
+    /// Gives a table a new declaration, in all its fragments. Every peer is informed before the
+    /// first write of the new epoch. That includes the peer that sent the declaration, which must
+    /// learn that both nodes now agree.
+    pub(super) fn adopt(&mut self, home: TableId, declaration: &Declaration, epochs: &Epochs) {
+        self.wake(home);
+        for table in self.catalog.fragments(home).iter().copied() {
+            self.catalog.alter(table, declaration, epochs);
+            // Before `Adopt`: a peer must know an epoch before it gets an op of that epoch.
+            self.declare_to_all(table);
+            let epochs = epochs.clone();
+            self.effects.push(Effect::Adopt { table, declaration: declaration.clone(), epochs });
+            if table == home {
+                self.effects.notify(Notice::Altered { table, declaration: declaration.clone() });
+            }
+            self.catalog.show_owners(table, &self.members);
+        }
+    }
+
+    fn declare_to_all(&mut self, id: TableId) {
+        for to in self.links.peers() {
+            self.effects.send(to, self.catalog[id].declare());
+        }
+    }
+
+    pub(super) fn is_paused(&self, id: TableId) -> bool {
+        self.catalog.with(id, |table| table.is_paused())
+    }
+
+    /// Requests a sync, unless the table is paused or has an open sync with this peer.
+    pub(super) fn ask_for(&mut self, now: Millis, peer: Incarnation, table: TableId, aim: Aim) {
+        let ask = self.catalog.with(table, |machine| {
+            // A second request would make the peer abandon the response under way.
+            let may = machine.asking(peer).is_none() && !machine.is_paused();
+            may.then(|| machine.ask(peer, aim, Vec::new(), now))
+        });
+        if let Some((session, body)) = ask {
+            self.effects.send(peer, Message::Sync { table, session, body });
+        }
+    }
+}

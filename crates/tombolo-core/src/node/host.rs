@@ -1,0 +1,43 @@
+//! The tables as the driver holds them.
+
+use crate::declaration::{Declaration, Epochs};
+use crate::id::TableId;
+use crate::store::Store;
+use crate::table::Table;
+use alloc::vec::Vec;
+
+/// The tables, each behind its lock, as the driver gives them to the node machine.
+pub trait Tables {
+    /// The store of the tables' records.
+    type Store: Store;
+
+    /// Creates an empty table, or a fragment of one. Fragment 0 is created last.
+    fn create(&mut self, new: NewTable<'_>);
+
+    /// Removes a table that was dropped, or that never opened.
+    fn remove(&mut self, id: TableId);
+
+    /// Returns the tables for which [`Table::take_stirred`] was true since the last call. The host
+    /// must call that method after every step on a table.
+    fn take_stirred(&mut self) -> Vec<TableId>;
+
+    /// Runs a short step on a table that was created.
+    fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<Self::Store>) -> R) -> R;
+}
+
+/// The description of a table or fragment to create.
+#[derive(Clone, Copy, Debug)]
+pub struct NewTable<'a> {
+    /// The id of the table or fragment on the wire.
+    pub id: TableId,
+    /// The name of the table, the same for all its fragments.
+    pub name: &'a str,
+    /// Number of tables of this name that were dropped before this one.
+    pub generation: u32,
+    /// The number of the fragment; an ordinary table has only fragment 0.
+    pub fragment: u16,
+    /// The declaration of the table.
+    pub declaration: &'a Declaration,
+    /// The earlier declarations of the table.
+    pub epochs: &'a Epochs,
+}

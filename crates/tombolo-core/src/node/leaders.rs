@@ -1,0 +1,393 @@
+//! The node's side of rule 12: connects each table's [`Leadership`] and [`Requests`] with the
+//! links, the members and the table itself.
+
+use super::context::Context;
+use super::event::{Effect, Effects};
+use super::host::Tables;
+use super::leadership::{Leadership, Surroundings};
+use super::replication::Replication;
+use super::requests::{Requests, Witness};
+use crate::atomic::{Asking, Reply, RequestId};
+use crate::clock::Dot;
+use crate::declaration::Consistency;
+use crate::id::{Incarnation, TableId};
+use crate::lease::{Duty, Relay};
+use crate::members::Members;
+use crate::message::{AtomicMessage, Message};
+use crate::route::Standing;
+use crate::sync::Aim;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+
+/// Milliseconds for which a leader waits for a silent sync with a peer whose links keep breaking.
+const STUCK: u64 = 1_000;
+
+/// The leaders of all tables, and this node's requests to them.
+#[derive(Default, Debug)]
+pub(super) struct Leaders {
+    tables: BTreeMap<TableId, Led>,
+    last_request: u64,
+    /// True if this node leads before those that are not preferred.
+    is_preferred: bool,
+}
+
+/// The leadership of one table, and this node's requests to its leader.
+#[derive(Debug)]
+struct Led {
+    table: TableId,
+    leadership: Leadership,
+    /// The duty that the table was given last.
+    duty: Duty,
+    requests: Requests,
+}
+
+/// The members and one table, as its requests see them.
+struct Facts<'a, T> {
+    host: &'a T,
+    table: TableId,
+    members: &'a Members,
+}
+
+impl<T: Tables> Witness for Facts<'_, T> {
+    fn has(&self, dot: Dot) -> bool {
+        self.host.with(self.table, |table| table.seen_of(dot.origin) >= dot.seq)
+    }
+
+    fn has_stopped(&self, process: Incarnation) -> bool {
+        self.members.has_stopped(process)
+    }
+}
+
+impl Leaders {
+    fn of(&mut self, table: TableId) -> &mut Led {
+        self.tables.get_mut(&table).expect("the table is declared")
+    }
+
+    pub(super) fn add(&mut self, table: TableId) {
+        let leadership = Leadership::default();
+        let led = Led { table, leadership, duty: Duty::default(), requests: Requests::new(table) };
+        self.tables.insert(table, led);
+    }
+
+    /// Forgets a table, and ends its requests.
+    pub(super) fn remove(&mut self, table: TableId, effects: &mut Effects) {
+        self.tables.remove(&table).expect("the table is declared").requests.end(effects);
+    }
+
+    pub(super) fn prefer(&mut self) {
+        self.is_preferred = true;
+    }
+
+    /// Returns the test for a linked peer that has said that its copy of the table is open.
+    pub(super) fn open_copies(&self, table: TableId) -> impl Fn(Incarnation) -> bool + '_ {
+        let leadership = &self.tables[&table].leadership;
+        |peer| leadership.is_ready(peer)
+    }
+
+    /// Adds a request to the leader of `table`, and returns its id.
+    pub(super) fn request(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        replication: &Replication,
+        now: Millis,
+        table: TableId,
+        asking: Asking,
+    ) -> RequestId {
+        self.last_request += 1;
+        let id = RequestId { origin: cx.me(), number: self.last_request };
+        let Some(led) = self.tables.get_mut(&table) else {
+            cx.effects.push(Effect::Answered { id, reply: Reply::Again, asked: None });
+            return id;
+        };
+        if led.requests.is_empty() {
+            cx.wake(table);
+        }
+        led.requests.add(now, id, asking, &mut cx.effects);
+        self.want(cx, replication, now, table);
+        id
+    }
+
+    /// Makes the nodes choose a leader of `table`, unless they do so already.
+    pub(super) fn want(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        replication: &Replication,
+        now: Millis,
+        table: TableId,
+    ) {
+        let leadership = &mut self.of(table).leadership;
+        if !leadership.is_wanted() {
+            leadership.want();
+            cx.wake(table);
+            self.drive(cx, replication, now, &[table]);
+        }
+    }
+
+    /// Drops a request, if its table still exists.
+    pub(super) fn give_up(&mut self, table: TableId, id: RequestId) {
+        if let Some(led) = self.tables.get_mut(&table) {
+            led.requests.give_up(id);
+        }
+    }
+
+    /// Handles a message of rule 12 from the peer `from`.
+    pub(super) fn on_message(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        from: Incarnation,
+        table: TableId,
+        body: AtomicMessage,
+    ) {
+        self.of(table).on_message(cx, now, from, body);
+    }
+
+    /// Handles this node's own reply to a request.
+    pub(super) fn on_reply(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        table: TableId,
+        attempt: (RequestId, u32),
+        reply: Reply,
+    ) {
+        self.of(table).on_reply(cx, now, attempt, reply);
+    }
+
+    /// Notes that a sync of `table` with `peer` is complete.
+    pub(super) fn on_synced(&mut self, peer: Incarnation, table: TableId) {
+        self.of(table).leadership.on_synced(peer);
+    }
+
+    /// Makes the requests due again that were given to `peer`, because its link is gone or has
+    /// dropped messages.
+    pub(super) fn ask_again(&mut self, now: Millis, peer: Incarnation, table: TableId) {
+        self.of(table).requests.interrupt(now, peer);
+    }
+
+    /// Forgets the route and the lease of `peer`.
+    pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
+        self.of(table).leadership.unlinked(peer);
+    }
+
+    /// Takes the steps that follow from time and from a change of links, routes or tables.
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        replication: &Replication,
+        now: Millis,
+        concerned: &[TableId],
+    ) {
+        let standing = match self.is_preferred {
+            _ if cx.members.me().member.left => Standing::Leaving,
+            true => Standing::Preferred,
+            false => Standing::Ordinary,
+        };
+        for table in concerned.iter().copied() {
+            self.of(table).drive(cx, now, standing, &replication[table].peers().collect());
+        }
+    }
+
+    /// Returns true if only another event can give this part anything to do for a table.
+    pub(super) fn is_at_rest(
+        &self,
+        cx: &Context<impl Tables>,
+        replication: &Replication,
+        table: TableId,
+    ) -> bool {
+        let Led { leadership, requests, .. } = &self.tables[&table];
+        // Routes change when a peer is trusted again.
+        let trusts_all = || {
+            cx.catalog.with(table, |it| replication[table].peers().all(|peer| it.is_awaited(peer)))
+        };
+        requests.is_empty() && (!leadership.is_wanted() || trusts_all())
+    }
+}
+
+impl Led {
+    fn send(&self, to: Incarnation, body: AtomicMessage, effects: &mut Effects) {
+        effects.send(to, Message::Atomic { table: self.table, body });
+    }
+
+    fn on_message(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        from: Incarnation,
+        body: AtomicMessage,
+    ) {
+        match body {
+            AtomicMessage::Ready => self.leadership.on_ready(from),
+            AtomicMessage::Following(following) => self.leadership.on_following(from, following),
+            AtomicMessage::Probe { serial } => {
+                let serves = self.leadership.serves();
+                self.send(from, AtomicMessage::Echo { serial, serves }, &mut cx.effects);
+            }
+            AtomicMessage::Echo { serial, serves } => self.requests.on_echo(now, serial, serves),
+            // The table tells the asker to retry if this node does not serve.
+            AtomicMessage::Request(request) => {
+                cx.effects.push(Effect::Serve { table: self.table, to: from, request });
+            }
+            AtomicMessage::Reply { id, attempt, reply } => {
+                self.on_reply(cx, now, (id, attempt), reply)
+            }
+            AtomicMessage::Relayed { path, serial, body } => {
+                // This check also ends a message whose path has a circle.
+                let place = path.iter().position(|node| *node == cx.me());
+                let Some(place) = place.filter(|at| path[..*at].last() == Some(&from)) else {
+                    return;
+                };
+                match path.get(place + 1).copied() {
+                    Some(next) => {
+                        let relayed = AtomicMessage::Relayed { path, serial, body };
+                        self.send(next, relayed, &mut cx.effects);
+                    }
+                    None => self.on_relayed(cx, now, &path, serial, *body),
+                }
+            }
+        }
+    }
+
+    /// Handles a message that has reached the end of its path.
+    fn on_relayed(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        path: &[Incarnation],
+        serial: u64,
+        body: AtomicMessage,
+    ) {
+        match body {
+            AtomicMessage::Echo { .. } | AtomicMessage::Reply { .. } => {
+                self.on_message(cx, now, path[0], body);
+            }
+            _ if !self.leadership.admit(path, serial) => {}
+            AtomicMessage::Probe { serial } => {
+                let serves = self.leadership.serves();
+                self.send_back(path[0], AtomicMessage::Echo { serial, serves }, &mut cx.effects);
+            }
+            // The reply comes back as `Event::Answered`, like that to a request of this node.
+            AtomicMessage::Request(request) => {
+                cx.effects.push(Effect::Serve { table: self.table, to: cx.me(), request });
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends a message to a node whose requests are relayed.
+    fn send_back(&self, asker: Incarnation, body: AtomicMessage, effects: &mut Effects) {
+        if let Some(path @ [_, next, ..]) = self.leadership.way_back(asker) {
+            let body = AtomicMessage::Relayed { path: path.to_vec(), serial: 0, body: body.into() };
+            self.send(*next, body, effects);
+        }
+    }
+
+    /// Handles the reply to a request of this node, or to a request that was relayed to it.
+    fn on_reply(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        (id, attempt): (RequestId, u32),
+        reply: Reply,
+    ) {
+        if id.origin != cx.me() {
+            let reply = AtomicMessage::Reply { id, attempt, reply };
+            return self.send_back(id.origin, reply, &mut cx.effects);
+        }
+        let facts = Facts { host: cx.catalog.host(), table: self.table, members: &cx.members };
+        self.requests.on_reply(now, (id, attempt), reply, &facts, &mut cx.effects);
+    }
+
+    fn drive(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        standing: Standing,
+        peers: &BTreeSet<Incarnation>,
+    ) {
+        let known = &cx.catalog[self.table];
+        if known.writable {
+            for to in self.leadership.take_untold_ready(peers) {
+                self.send(to, AtomicMessage::Ready, &mut cx.effects);
+            }
+        }
+        if known.declaration.consistency == Consistency::Ordered {
+            self.leadership.want();
+        }
+        if !self.leadership.is_wanted() {
+            return;
+        }
+        let doubted = &cx.paths.doubted();
+        let standing = known.writable.then_some(standing);
+        if self.leadership.choose(&Surroundings { me: &cx.settings.id, standing, peers, doubted }) {
+            self.requests.reroute(now, self.leadership.following());
+        }
+        self.sync_children(cx, now, peers);
+        self.settle_lease(cx, now, peers, doubted);
+        let following = self.leadership.following();
+        if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
+            self.requests.on_echo(now, following.serial, following.lease);
+        }
+        let facts = Facts { host: cx.catalog.host(), table: self.table, members: &cx.members };
+        self.requests.drive(now, &facts, &mut cx.effects);
+    }
+
+    /// Begins a sync with each child whose lease has arrived.
+    fn sync_children(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        peers: &BTreeSet<Incarnation>,
+    ) {
+        for peer in peers.iter().copied() {
+            // A sync that is under way may have begun before the lease was granted.
+            if self.leadership.needs_sync(peer)
+                && cx.catalog.with(self.table, |table| table.asking(peer).is_none())
+            {
+                self.leadership.on_sync_begun(peer);
+                cx.ask_for(now, peer, self.table, Aim::Join);
+            }
+        }
+    }
+
+    /// Grants or withdraws this node's lease, and tells the table and then the peers.
+    fn settle_lease(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        peers: &BTreeSet<Incarnation>,
+        doubted: &BTreeSet<Incarnation>,
+    ) {
+        let leadership = &mut self.leadership;
+        leadership.keep_askers(|asker| cx.members.find(asker).is_some());
+        leadership.settle(peers, |peer| {
+            let heard = || cx.catalog.with(self.table, |table| table.asking(peer));
+            doubted.contains(&peer) && heard().is_some_and(|heard| now.since(heard) >= STUCK)
+        });
+        let is_absent = |member: &Incarnation| {
+            let is_here = leadership.holds_lease(*member) && leadership.is_ready(*member);
+            leadership.serves() && !is_here && !cx.members.has_ended(*member)
+        };
+        let others = cx.members.others().map(|known| known.member.id.incarnation());
+        let absent = others.filter(is_absent).collect();
+        let route = leadership.following().route.as_ref();
+        let relay = route.and_then(|route| {
+            let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer));
+            Some(Relay {
+                leader: route.path[0],
+                parent: route.parent()?,
+                children: children.collect(),
+            })
+        });
+        let duty = Duty { serves: leadership.serves(), absent, relay };
+        // The table may be busy, so it is locked only for a change.
+        if self.duty != duty {
+            self.duty.clone_from(&duty);
+            cx.catalog.with(self.table, |table| table.set_duty(duty));
+        }
+        for to in self.leadership.take_untold(peers) {
+            let following = AtomicMessage::Following(self.leadership.following().clone());
+            self.send(to, following, &mut cx.effects);
+        }
+    }
+}

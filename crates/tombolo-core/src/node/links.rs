@@ -1,0 +1,83 @@
+//! The links that are up.
+
+use crate::id::{Incarnation, NodeId};
+use crate::message::JoinState;
+use crate::time::Millis;
+use alloc::collections::BTreeMap;
+
+/// A link that is up.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) peer: NodeId,
+    pub(super) since: Millis,
+    /// The peer's progress in joining a cluster. It reports this after its declarations.
+    pub(super) join: Option<JoinState>,
+}
+
+impl Link {
+    pub(super) fn has_joined(&self) -> bool {
+        self.join == Some(JoinState::Joined)
+    }
+}
+
+/// The links of this node, by peer.
+#[derive(Default, Debug)]
+pub(super) struct Links {
+    up: BTreeMap<Incarnation, Link>,
+    /// Time at which a link was last lost.
+    last_loss: Option<Millis>,
+}
+
+impl Links {
+    pub(super) fn add(&mut self, now: Millis, peer: NodeId) {
+        self.up.insert(peer.incarnation(), Link { peer, since: now, join: None });
+    }
+
+    /// Removes a link. Returns false if there was none.
+    pub(super) fn remove(&mut self, now: Millis, peer: Incarnation) -> bool {
+        let was_up = self.up.remove(&peer).is_some();
+        if was_up {
+            self.last_loss = Some(now);
+        }
+        was_up
+    }
+
+    pub(super) fn set_join(&mut self, peer: Incarnation, state: JoinState) {
+        self.up.entry(peer).and_modify(|link| link.join = Some(state));
+    }
+
+    pub(super) fn get(&self, peer: Incarnation) -> Option<&Link> {
+        self.up.get(&peer)
+    }
+
+    /// The name of a peer that is linked.
+    pub(super) fn name(&self, peer: Incarnation) -> &str {
+        &self.up[&peer].peer.name
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.up.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.up.is_empty()
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.up.keys().copied()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Incarnation, &Link)> {
+        self.up.iter().map(|(peer, link)| (*peer, link))
+    }
+
+    /// Returns true if a linked peer has joined, so that this node can be filled.
+    pub(super) fn any_joined(&self) -> bool {
+        self.up.values().any(Link::has_joined)
+    }
+
+    /// Returns true if the last link was lost less than `span` milliseconds ago.
+    pub(super) fn were_lost_within(&self, now: Millis, span: u64) -> bool {
+        self.up.is_empty() && self.last_loss.is_some_and(|lost| now.since(lost) < span)
+    }
+}

@@ -1,0 +1,267 @@
+//! Tables that are created, restored, altered and dropped, here or by a peer.
+
+use super::Node;
+use crate::declaration::{Declaration, DeclarationError, Epochs};
+use crate::error::{AlterError, DeclarationMismatch, DeclareError, DropError};
+use crate::fragment;
+use crate::id::{Incarnation, TableId};
+use crate::members::Member;
+use crate::message::{Dropped, Message};
+use crate::node::agreement::{Agreement, agree};
+use crate::node::event::{Effect, Notice};
+use crate::node::host::Tables;
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+/// Number of tables, fragments included, up to which this node creates the tables of its peers.
+const MOST_TABLES: usize = 32_768;
+
+impl<T: Tables> Node<T> {
+    /// Declares a table on this node, and so in the cluster. An existing table stays as it is if
+    /// its declaration, or one that it had before it was altered, is the same.
+    pub fn create(
+        &mut self,
+        now: Millis,
+        name: &str,
+        declaration: Declaration,
+    ) -> Result<(TableId, Vec<Effect>), DeclareError> {
+        declaration.check()?;
+        let id = self.id_of(name);
+        if let Some(known) = self.cx.catalog.get(id) {
+            let agrees = known.declaration == declaration || known.epochs.knew(&declaration);
+            // The id is a hash, so two names may have the same.
+            if known.name != name || !agrees {
+                return Err(self.refuse(id, declaration));
+            }
+            return Ok((id, Vec::new()));
+        }
+        // This limit applies only to local declarations. Peers' tables have a higher one, because
+        // all nodes need the same tables.
+        let is_full =
+            self.cx.catalog.len() + usize::from(declaration.fragments) > DeclareError::MOST;
+        if is_full || !self.cx.catalog.has_ids_for(name, &declaration) {
+            return Err(DeclareError::TooMany(name.into()));
+        }
+        self.add_table(now, name, &declaration, &Epochs::default());
+        let concerned = self.cx.attention.take_concerned();
+        self.open_tables(now, &concerned);
+        Ok((id, self.cx.effects.take()))
+    }
+
+    /// The error for a caller whose declaration differs from that of the table `id`.
+    fn refuse(&self, id: TableId, ours: Declaration) -> DeclareError {
+        let known = &self.cx.catalog[id];
+        DeclareError::Mismatch(Box::new(DeclarationMismatch {
+            table: known.name.clone(),
+            peer: self.cx.settings.id.name.clone(),
+            ours,
+            theirs: known.declaration.clone(),
+        }))
+    }
+
+    /// Creates a table as an earlier process had it. Its snapshot must be [replayed] before the
+    /// node handles any event. The table syncs only the difference from each peer, and opens for
+    /// writes after the first sync, or when no peer is found (rule 1).
+    ///
+    /// `members` are the members that the earlier process knew, itself included. They are treated
+    /// like a peer's gossip: processes that have been replaced since are superseded, and stability
+    /// waits for the others.
+    ///
+    /// [replayed]: crate::Table::replay
+    pub fn restore(
+        &mut self,
+        now: Millis,
+        name: &str,
+        declaration: Declaration,
+        epochs: Epochs,
+        members: &[Member],
+    ) -> Result<(TableId, Vec<Effect>), DeclareError> {
+        let (base, generation, fragment) = fragment::split(name);
+        check(&declaration, fragment)?;
+        if generation < self.generation(base) {
+            return Err(DeclareError::Dropped(base.into()));
+        }
+        self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
+        let id = TableId::of(name);
+        let home = self.id_of(base);
+        // The snapshot of another fragment may have created the whole table, perhaps with an older
+        // declaration.
+        if let Some(known) = self.cx.catalog.get(id) {
+            if !known.declaration.can_become(&declaration) {
+                return Err(self.refuse(id, declaration));
+            }
+            if epochs.outlasts(&declaration, &known.epochs, &known.declaration) {
+                self.cx.adopt(home, &declaration, &epochs);
+            }
+            return Ok((id, self.cx.effects.take()));
+        }
+        // Learn the members first: a table that hides refuses records of superseded processes.
+        self.membership.learn(
+            &mut self.cx,
+            &mut self.replication,
+            now,
+            Incarnation::NOBODY,
+            members,
+        );
+        self.add_table(now, base, &declaration, &epochs);
+        self.cx.catalog.settle(id);
+        self.cx.catalog.fragments(id).iter().for_each(|id| self.replication.on_restored(*id));
+        Ok((id, self.cx.effects.take()))
+    }
+
+    /// Alters a table on this node, and announces the change to the cluster. A node's writes belong
+    /// to the new epoch once the node has learned of the alteration. Earlier events follow the old
+    /// rules, wherever and whenever they arrive. Islands that alter one table differently agree
+    /// when they meet.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such table, or the alteration is not allowed.
+    pub fn alter(
+        &mut self,
+        name: &str,
+        declaration: Declaration,
+    ) -> Result<Vec<Effect>, AlterError> {
+        let home = self.cx.catalog.find(name).ok_or_else(|| AlterError::Unknown(name.into()))?;
+        let known = &self.cx.catalog[home];
+        known.check_alteration(&declaration)?;
+        if known.declaration != declaration {
+            let epochs = known.epochs.after(&known.declaration);
+            let epochs = epochs.ok_or_else(|| AlterError::TooOften(name.into()))?;
+            self.cx.adopt(home, &declaration, &epochs);
+        }
+        Ok(self.cx.effects.take())
+    }
+
+    /// Drops a table with all its records, and announces the drop to the cluster. A table that is
+    /// created later with the same name is a new, empty table.
+    ///
+    /// # Errors
+    ///
+    /// [`DropError`], if there is no such table or too many names were dropped.
+    pub fn drop_table(&mut self, name: &str) -> Result<Vec<Effect>, DropError> {
+        self.cx.catalog.find(name).ok_or_else(|| DropError::Unknown(name.into()))?;
+        if !self.cx.catalog.has_room_for_drop(name) {
+            return Err(DropError::TooMany(name.into()));
+        }
+        let generations = self.generation(name) + 1;
+        self.learn_drop(None, &Dropped { name: name.into(), generations });
+        Ok(self.cx.effects.take())
+    }
+
+    /// Restores the drops that an earlier process of this node saved with its snapshots.
+    pub fn restore_dropped(&mut self, dropped: Vec<Dropped>) -> Vec<Effect> {
+        dropped.iter().for_each(|dropped| self.learn_drop(None, dropped));
+        self.cx.effects.take()
+    }
+
+    /// Removes the generations that were dropped, and passes the news on: not every node is linked
+    /// with the one that dropped the table.
+    pub(super) fn learn_drop(&mut self, from: Option<Incarnation>, dropped: &Dropped) {
+        let Some(home) = self.cx.catalog.note_drop(dropped) else { return };
+        for to in self.cx.links.peers().filter(|to| Some(*to) != from) {
+            self.cx.effects.send(to, Message::Dropped(alloc::vec![dropped.clone()]));
+        }
+        if self.cx.catalog.has(home) {
+            self.remove_table(home);
+            self.cx.effects.notify(Notice::Dropped { table: dropped.name.clone() });
+        }
+    }
+
+    fn add_table(&mut self, now: Millis, name: &str, declaration: &Declaration, epochs: &Epochs) {
+        for id in self.cx.add_table(now, name, declaration, epochs).iter().copied() {
+            self.replication.add(id);
+            self.leaders.add(id);
+        }
+    }
+
+    /// Removes a table with all its fragments and their running syncs, and ends their requests.
+    fn remove_table(&mut self, home: TableId) {
+        for id in self.cx.catalog.fragments(home).iter().copied() {
+            self.leaders.remove(id, &mut self.cx.effects);
+            self.holds.remove(id);
+            self.replication.remove(id);
+            self.cx.attention.remove(id);
+            self.cx.catalog.remove(id);
+        }
+    }
+
+    pub(super) fn on_declare(
+        &mut self,
+        now: Millis,
+        from: Incarnation,
+        name: &str,
+        declaration: &Declaration,
+        epochs: &Epochs,
+    ) {
+        let (base, generation, fragment) = fragment::split(name);
+        if let Err(error) = check(declaration, fragment) {
+            return self.refuse_peer(from, base, error);
+        }
+        // The peer has not learned yet that the table was dropped.
+        if generation < self.generation(base) {
+            return;
+        }
+        self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
+        let home = self.id_of(base);
+        let is_new = !self.cx.catalog.has(home);
+        let is_full = self.cx.catalog.len() + usize::from(declaration.fragments) > MOST_TABLES;
+        if is_new && is_full || !self.cx.catalog.has_ids_for(base, declaration) {
+            return self.refuse_peer(from, base, DeclarationError::NoRoom { most: MOST_TABLES });
+        }
+        if is_new {
+            self.add_table(now, base, declaration, epochs);
+            let peer = self.cx.links.name(from).into();
+            self.cx.effects.notify(Notice::Adopted { table: base.into(), peer });
+        }
+        match agree(&mut self.cx, from, base, declaration, epochs) {
+            Agreement::Reached => {}
+            Agreement::Replace => {
+                self.remove_table(home);
+                self.add_table(now, base, declaration, epochs);
+            }
+            Agreement::Mismatch => {
+                // Report only a declaration that is in use: an unused one is soon replaced by ours.
+                return self.on_mismatch(
+                    from,
+                    home,
+                    declaration,
+                    fragment == 0 && epochs.is_settled(),
+                );
+            }
+        }
+        let id = TableId::of(name);
+        if self.cx.catalog.has(id) && !self.shares(from, id) {
+            self.cx.catalog.set_mismatch(id, from, None);
+            self.holding(now).meet(from, id);
+        }
+    }
+
+    fn refuse_peer(&mut self, from: Incarnation, table: &str, error: DeclarationError) {
+        let peer = self.cx.links.name(from).into();
+        self.cx.effects.notify(Notice::Refused { table: table.into(), peer, error });
+    }
+
+    /// Handles a peer whose declaration is incompatible with ours: no fragment is replicated
+    /// between the two nodes, and no write here waits for the peer.
+    fn on_mismatch(&mut self, from: Incarnation, home: TableId, theirs: &Declaration, tell: bool) {
+        for id in self.cx.catalog.fragments(home).iter().copied() {
+            if self.shares(from, id) {
+                self.part_from(from, id);
+            }
+            self.cx.catalog.set_mismatch(id, from, Some(theirs));
+        }
+        if tell {
+            let mismatch = self.cx.catalog[home].mismatch(self.cx.links.name(from), theirs);
+            self.cx.effects.notify(Notice::Mismatch(mismatch));
+        }
+    }
+}
+
+/// Checks the declaration of a fragment. Another version may name one that it excludes.
+fn check(declaration: &Declaration, fragment: u16) -> Result<(), DeclarationError> {
+    declaration.check()?;
+    let of = declaration.fragments;
+    if fragment < of { Ok(()) } else { Err(DeclarationError::NoFragment { fragment, of }) }
+}

@@ -1,0 +1,122 @@
+//! The moments at which tables are filled, the node joins, and tables open (rule 1).
+
+use super::Node;
+use crate::id::TableId;
+use crate::node::event::{Effect, Notice};
+use crate::node::host::Tables;
+use crate::node::view::Unready;
+use crate::time::Millis;
+use alloc::vec::Vec;
+
+impl<T: Tables> Node<T> {
+    /// Lists the reasons why the node does not serve clients; empty if the node is ready.
+    ///
+    /// A node that has joined stays ready when it loses its peers, and during the syncs with peers
+    /// that return.
+    pub fn unready(&self, now: Millis) -> Vec<Unready> {
+        let cx = &self.cx;
+        // Obstacles to beginning a cluster only matter without a joined peer that fills this node.
+        let searches = !cx.join.has_joined() && !cx.links.any_joined();
+        let mut missing = if searches { self.obstacles(now) } else { Vec::new() };
+        for (id, known) in cx.catalog.iter().filter(|(_, known)| known.fragment == 0) {
+            // A new table waits for all peers. A peer that hangs must not make the other nodes
+            // unready.
+            let is_new = || cx.join.has_joined() && self.is_silent(now, id);
+            if !known.mismatches.is_empty() {
+                missing.push(Unready::Mismatch(id));
+            }
+            if cx.is_paused(id) {
+                missing.push(Unready::Paused(id));
+            } else if !known.writable && !is_new() {
+                missing.push(Unready::Filling(id));
+            }
+        }
+        missing
+    }
+
+    fn obstacles(&self, now: Millis) -> Vec<Unready> {
+        self.cx.join.obstacles(now, &self.cx.settings, &self.cx.links, self.membership.dials())
+    }
+
+    /// Joins once a joined peer has filled every table, or begins a cluster if that is allowed.
+    /// Sends the new join state to the peers.
+    pub(super) fn drive_join(&mut self, now: Millis) {
+        if self.cx.join.is_pending() {
+            let begun = !self.cx.links.any_joined();
+            // A node that joins half filled would serve reads that miss records.
+            let may = if begun { self.obstacles(now).is_empty() } else { self.has_all_tables(now) };
+            if may {
+                self.cx.join.complete();
+                self.cx.wake_all();
+                self.cx.effects.notify(Notice::Joined { begun });
+            }
+        }
+        self.cx.join.tell(&self.cx.links, &mut self.cx.effects);
+    }
+
+    /// Returns true if every table may open.
+    fn has_all_tables(&mut self, now: Millis) -> bool {
+        let first = self.cx.join.lacking();
+        let lacking = self.cx.catalog.ids_from(first).find(|id| !self.may_open(now, *id));
+        lacking.inspect(|id| self.cx.join.wait_for(*id)).is_none()
+    }
+
+    /// Begins to fill the empty tables among `concerned`.
+    pub(super) fn fill_tables(&mut self, now: Millis, concerned: &[TableId]) {
+        if !self.cx.join.has_started() {
+            return;
+        }
+        for id in concerned.iter().copied() {
+            let is_empty = self.replication.is_empty(&self.cx, id);
+            if is_empty && !self.cx.is_paused(id) && !self.is_silent(now, id) {
+                self.replication.fill(&mut self.cx, now, id, self.leaders.open_copies(id));
+            }
+        }
+    }
+
+    /// Opens the filled tables of a node that has joined. Each peer first gets the time to say if
+    /// it has the table.
+    pub(super) fn open_tables(&mut self, now: Millis, concerned: &[TableId]) {
+        if !self.cx.join.has_joined() {
+            return;
+        }
+        for home in concerned.iter().copied() {
+            let known = &self.cx.catalog[home];
+            let is_closed = known.fragment == 0 && !known.writable;
+            if is_closed && known.fragments.iter().all(|id| self.may_open(now, *id)) {
+                // Opened in reverse order, so that fragment 0 is writable only when all others are.
+                for table in self.cx.catalog.fragments(home).iter().copied().rev() {
+                    self.cx.catalog.open(table);
+                    self.cx.effects.push(Effect::Writable { table });
+                }
+            }
+        }
+    }
+
+    fn may_open(&self, now: Millis, id: TableId) -> bool {
+        let state = &self.replication[id];
+        let silent = self.is_silent(now, id);
+        // No peer can fill the table: no peer was ever linked, all linked peers declare the table
+        // differently, or the link broke during the first sync and no peer came back.
+        let nobody =
+            !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
+        !silent && (state.is_filled(&self.cx) || nobody)
+    }
+
+    /// Returns true if some linked peer has not declared the table yet, and may still do so.
+    fn is_silent(&self, now: Millis, id: TableId) -> bool {
+        let known = &self.cx.catalog[id];
+        let state = &self.replication[id];
+        self.cx.links.iter().any(|(peer, link)| {
+            // While a hold is undecided, the peer may turn out to be the one that fills this table.
+            let has_declared = state.has_peer(peer)
+                || known.mismatches.contains_key(&peer)
+                || self.holds.is_apart(peer, id)
+                || self.holds.has(peer, id) && state.has_peers();
+            // A peer sends its join state after all its declarations, so until then it may have the
+            // table. A peer that sends nothing at all loses its link.
+            let since = link.since.max(known.created);
+            link.join.is_none() || !has_declared && now.since(since) < self.cx.settings.patience
+        })
+    }
+}

@@ -1,0 +1,120 @@
+//! The calls of programs and operators that change no declaration.
+
+use super::Node;
+use crate::atomic::{Asking, RequestId};
+use crate::id::TableId;
+use crate::members::ForgetError;
+use crate::node::event::Effect;
+use crate::node::hold::HoldError;
+use crate::node::host::Tables;
+use crate::time::Millis;
+use alloc::vec::Vec;
+
+impl<T: Tables> Node<T> {
+    /// Asks the leader of `table` to execute an operation. [`Effect::Answered`] follows once,
+    /// unless [`Node::give_up`] is called. By then this node has the write that the reply names.
+    pub fn request(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        asking: Asking,
+    ) -> (RequestId, Vec<Effect>) {
+        let id = self.leaders.request(&mut self.cx, &self.replication, now, table, asking);
+        (id, self.cx.effects.take())
+    }
+
+    /// Drops a request that no caller waits for any more. The request may have been executed, or
+    /// may still be.
+    pub fn give_up(&mut self, table: TableId, id: RequestId) {
+        self.leaders.give_up(table, id);
+    }
+
+    /// Makes the nodes choose a leader of `table`. Without this call, they do so for an `eventual`
+    /// table only at its first request.
+    pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {
+        if self.cx.catalog.has(table) {
+            self.leaders.want(&mut self.cx, &self.replication, now, table);
+        }
+        self.cx.effects.take()
+    }
+
+    /// Makes this node lead before all nodes that have not called this, whatever their names.
+    pub fn prefer_as_leader(&mut self, now: Millis) -> Vec<Effect> {
+        self.leaders.prefer();
+        self.lead_anew(now)
+    }
+
+    /// Updates the leadership of all tables, and returns the effects. After a merge, the leader of
+    /// one island must not lead both, even briefly, before it holds the leases of the other.
+    fn lead_anew(&mut self, now: Millis) -> Vec<Effect> {
+        self.cx.wake_all();
+        let concerned = self.cx.attention.take_concerned();
+        self.leaders.drive(&mut self.cx, &self.replication, now, &concerned);
+        self.cx.effects.take()
+    }
+
+    /// Applies an operator's approval: the table merges with every peer that it is held apart from.
+    pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
+        self.holding(now).approve(name)?;
+        Ok(self.lead_anew(now))
+    }
+
+    /// Applies an operator's choice of this node's side. The content of this island replaces that
+    /// of every peer from which the table is held apart.
+    pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
+        self.holding(now).choose(name)?;
+        Ok(self.cx.effects.take())
+    }
+
+    /// Starts or ends a rehearsal. During a rehearsal, every table is held apart from islands that
+    /// return, whatever its declaration, so that operators can see what a join would do.
+    /// Afterwards, tables with `merge=auto` join.
+    pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
+        self.holding(now).rehearse(on);
+        self.lead_anew(now)
+    }
+
+    /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). No peer counts as
+    /// synced any more.
+    pub fn pause(&mut self, id: TableId) {
+        if self.cx.catalog.has(id) {
+            self.replication.pause(&self.cx, id);
+            self.cx.wake(id);
+        }
+    }
+
+    /// Resumes a paused table, and requests a sync from every peer that carries the table.
+    pub fn unpause(&mut self, now: Millis, id: TableId) -> Vec<Effect> {
+        if self.cx.catalog.has(id) {
+            self.replication.unpause(&mut self.cx, now, id, self.leaders.open_copies(id));
+            self.cx.wake(id);
+        }
+        self.cx.effects.take()
+    }
+
+    /// Forgets a member that is down, on all nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`ForgetError`]: the member is unknown, is this node, or is up.
+    pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, ForgetError> {
+        self.membership.forget(&mut self.cx, &mut self.replication, name)?;
+        Ok(self.cx.effects.take())
+    }
+
+    /// Announces that this node leaves: the peers stop waiting for it, and do not count it as down.
+    pub fn leave(&mut self) -> Vec<Effect> {
+        self.membership.leave(&mut self.cx);
+        self.cx.effects.take()
+    }
+
+    /// Wakes all tables. Returns those that were at rest. The simulator checks that a tick then
+    /// finds nothing to do for them.
+    pub fn wake_resting(&mut self) -> Vec<TableId> {
+        self.cx.wake_stirred();
+        let awake = self.cx.attention.awake();
+        let resting = self.cx.catalog.ids().filter(|id| !awake.contains(id)).collect();
+        self.cx.wake_all();
+        resting
+    }
+}

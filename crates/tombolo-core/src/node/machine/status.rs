@@ -1,0 +1,191 @@
+//! Questions about the state of the node.
+
+use super::Node;
+use crate::clock::ClusterClock;
+use crate::id::{Incarnation, NodeId, TableId};
+use crate::members::{Known, MemberState, Members};
+use crate::message::{Dropped, JoinState, Message};
+use crate::node::catalog::Declared;
+use crate::node::host::Tables;
+use crate::node::view::{LinkView, TableView, Unshared};
+use crate::table::Sweep;
+use crate::time::Millis;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+impl<T: Tables> Node<T> {
+    /// The tables.
+    pub fn tables(&self) -> &T {
+        self.cx.catalog.host()
+    }
+
+    /// The members of the cluster.
+    pub fn members(&self) -> &Members {
+        &self.cx.members
+    }
+
+    /// The node's progress in joining a cluster.
+    pub fn join_state(&self) -> JoinState {
+        self.cx.join.state(&self.cx.links)
+    }
+
+    /// True once the node has joined, or has tried all its initial addresses for long enough.
+    pub fn has_started(&self) -> bool {
+        self.cx.join.has_joined() || self.cx.join.has_started()
+    }
+
+    /// Returns true if ticks may come at longer intervals: the tables are at rest, and each member
+    /// is linked or is known to be gone.
+    pub fn is_at_rest(&self) -> bool {
+        let missed = |known: &Known| known.state == MemberState::Up && !known.linked;
+        self.cx.join.has_joined()
+            && self.cx.attention.awake().is_empty()
+            && !self.cx.members.others().any(missed)
+            && self.membership.dials().is_patient()
+    }
+
+    /// Returns true during a rehearsal, in which every table is held apart from returning islands.
+    pub fn is_rehearsing(&self) -> bool {
+        self.holds.is_rehearsal()
+    }
+
+    /// Name of the node that writes outcomes, as far as this node knows.
+    pub fn leader_name(&self) -> &str {
+        &self.cx.resolver().name
+    }
+
+    /// The links that are up.
+    pub fn link_views(&self) -> Vec<LinkView> {
+        let links = self.cx.links.iter();
+        links.map(|(_, link)| LinkView { peer: link.peer.clone(), since: link.since }).collect()
+    }
+
+    /// The live peers that no writer waits for, and how often their links broke.
+    pub fn doubted_peers(&self) -> Vec<(String, u32)> {
+        let is_up =
+            |name| self.cx.members.named(name).is_some_and(|it| it.state == MemberState::Up);
+        let doubted = self.cx.paths.breaks_of_doubted().filter(|(name, _)| is_up(*name));
+        doubted.map(|(name, breaks)| (name.into(), breaks)).collect()
+    }
+
+    /// The time that the node goes by, and the clocks that it is derived from.
+    pub fn clock(&self) -> &ClusterClock {
+        self.cx.clocks.time()
+    }
+
+    /// The wall clocks of this node and the linked ones: how far each is ahead of the cluster time,
+    /// in milliseconds.
+    pub fn clock_errors(&self) -> Vec<(NodeId, i64)> {
+        self.cx.clocks.errors(&self.cx.links)
+    }
+
+    /// The expired values that may be removed. A process that knows other nodes and the clock of
+    /// none of them leaves theirs where they are: it may have begun from a snapshot on a machine
+    /// whose clock is wrong.
+    pub fn may_sweep(&self, now: Millis) -> Sweep {
+        if self.clock().is_compared() {
+            return Sweep::All;
+        }
+        if !self.cx.members.awaited().is_empty() {
+            return Sweep::Nothing;
+        }
+        // Nodes that said goodbye may be about to start again, when all were stopped in order.
+        let may_return = self.cx.join.age(now) < self.cx.settings.forget_after;
+        if self.cx.members.had_others() && may_return { Sweep::Own } else { Sweep::All }
+    }
+
+    /// The id of the first fragment of the table that users call `name`, if there is one.
+    pub fn id_of(&self, name: &str) -> TableId {
+        self.cx.catalog.id_of(name)
+    }
+
+    /// The generation of the table `name`: the number of times that the name was dropped.
+    pub fn generation(&self, name: &str) -> u32 {
+        self.cx.catalog.generation(name)
+    }
+
+    /// The dropped tables, to be saved for the next process of this node.
+    pub fn dropped(&self) -> Vec<Dropped> {
+        self.cx.catalog.dropped()
+    }
+
+    /// The `Declare` message of a table, with its current and earlier declarations.
+    pub fn declared(&self, id: TableId) -> Option<Message> {
+        self.cx.catalog.get(id).map(Declared::declare)
+    }
+
+    /// The views of all tables, one for each fragment.
+    pub fn table_views(&self) -> Vec<TableView> {
+        self.cx.catalog.ids().map(|id| self.view(id)).collect()
+    }
+
+    /// The fragments of the table called `name`; none if there is no such table.
+    pub fn views_of(&self, name: &str) -> Vec<TableView> {
+        self.cx.catalog.fragments(self.id_of(name)).iter().map(|id| self.view(*id)).collect()
+    }
+
+    fn view(&self, id: TableId) -> TableView {
+        let known = &self.cx.catalog[id];
+        let state = &self.replication[id];
+        TableView {
+            id,
+            name: known.name.clone(),
+            fragment: known.fragment,
+            declaration: known.declaration.clone(),
+            writable: known.writable,
+            missing: self.partners(id).filter(|peer| !state.is_synced_with(*peer)).collect(),
+            mismatches: known.mismatches.clone().into_iter().collect(),
+            held: self.holds.views(id),
+            epoch: known.epochs.current(),
+            carried_by: state.peers().chain(self.holds.peers(id)).collect(),
+            paused: self.cx.is_paused(id),
+        }
+    }
+
+    /// The linked peers that replicate a table or may do so soon: all but those with a mismatch or
+    /// on another island.
+    fn partners(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
+        let mismatches = &self.cx.catalog[id].mismatches;
+        let peers = self.cx.links.peers();
+        peers.filter(move |peer| !mismatches.contains_key(peer) && !self.holds.is_apart(*peer, id))
+    }
+
+    /// Returns true if a table is held apart from that of a peer.
+    pub fn is_apart_from(&self, table: TableId, peer: Incarnation) -> bool {
+        self.holds.has(peer, table)
+    }
+
+    /// The linked peers with which a table is not synced, for any reason. All linked peers if there
+    /// is no such table.
+    pub fn apart_from(&self, table: TableId) -> Vec<Incarnation> {
+        let is_synced =
+            |peer| self.cx.catalog.has(table) && self.replication[table].is_synced_with(peer);
+        self.cx.links.peers().filter(|peer| !is_synced(*peer)).collect()
+    }
+
+    /// The `seen` of every open table, for [`Node::drop_shared`]. After a split, a node that leaves
+    /// may have writes that no other node has.
+    ///
+    /// Call this only once: while other nodes write, no peer's report ever covers the latest
+    /// `seen`.
+    pub fn unshared(&self) -> Unshared {
+        let open = self.cx.catalog.iter().filter(|(_, known)| known.writable);
+        open.map(|(id, _)| (id, self.cx.catalog.with(id, |table| table.seen()))).collect()
+    }
+
+    /// Removes from `unshared` the tables that a linked peer has caught up with, and those that no
+    /// other node replicates. The remaining tables have writes that would be lost with this node.
+    pub fn drop_shared(&self, unshared: &mut Unshared) {
+        if self.cx.links.is_empty() {
+            // A link that broke may be up again in a moment.
+            let is_up = self.cx.members.others().any(|known| known.state == MemberState::Up);
+            unshared.retain(|_, _| is_up);
+            return;
+        }
+        unshared.retain(|id, seen| {
+            self.cx.catalog.has(*id)
+                && self.partners(*id).next().is_some()
+                && !self.cx.catalog.with(*id, |table| table.is_shared(seen))
+        });
+    }
+}

@@ -1,0 +1,540 @@
+//! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
+
+use super::context::Context;
+use super::event::{Effect, Notice};
+use super::filling::Filling;
+use super::host::Tables;
+use super::links::Link;
+use super::reports::Reports;
+use super::settings::Settings;
+use crate::id::{Incarnation, TableId};
+use crate::message::{Message, SyncBody};
+use crate::sync::{Aim, Answered, Finished};
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::ops::Index;
+
+/// The result of one step of the responses to a peer.
+#[derive(PartialEq, Debug)]
+pub enum Answer {
+    /// No response to the peer is under way.
+    Idle,
+    /// A part of a table was scanned. There is more to do, but nothing to send yet.
+    Walked,
+    /// A message to send to the peer.
+    Send(Message),
+}
+
+/// The replication of all tables.
+#[derive(Default, Debug)]
+pub(super) struct Replication {
+    tables: BTreeMap<TableId, Replicated>,
+    /// The responses that are being sent. The first of each peer is worked on next.
+    answering: BTreeSet<(Incarnation, TableId)>,
+    /// The responses that have arrived, and whose end is being applied.
+    finishing: BTreeSet<(Incarnation, TableId)>,
+}
+
+/// The replication of one table.
+#[derive(Default, Debug)]
+pub(super) struct Replicated {
+    /// The linked peers that replicate the table, each with true once a sync with the peer has
+    /// completed.
+    peers: BTreeMap<Incarnation, bool>,
+    filling: Filling,
+    reports: Reports,
+    /// The peers that have seen the same writes and yet have another fingerprint. For each, the
+    /// time at which this was noticed, and the number of values that had expired by then.
+    differs: BTreeMap<Incarnation, (Millis, u64)>,
+}
+
+impl Replicated {
+    pub(super) fn peers(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.peers.keys().copied()
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    pub(super) fn has_peer(&self, peer: Incarnation) -> bool {
+        self.peers.contains_key(&peer)
+    }
+
+    pub(super) fn is_synced_with(&self, peer: Incarnation) -> bool {
+        self.peers.get(&peer) == Some(&true)
+    }
+
+    /// Returns true if `peer` replicates the table, and no sync with it has completed.
+    pub(super) fn awaits_sync(&self, peer: Incarnation) -> bool {
+        self.peers.get(&peer) == Some(&false)
+    }
+
+    /// Returns true if `peer` was sent this node's whole `seen`.
+    pub(super) fn has_told(&self, peer: Incarnation) -> bool {
+        self.reports.has_told(peer)
+    }
+
+    /// Returns true if the table has the content of the whole cluster: it was synced with an open
+    /// copy, or with every peer that may fill it. When nodes begin a cluster together, none has an
+    /// open copy, and each may have records that the others lack.
+    pub(super) fn is_filled(&self, cx: &Context<impl Tables>) -> bool {
+        let mut sources = self.peers.iter().filter(|(peer, _)| cx.feeds(**peer)).peekable();
+        self.filling.has_synced_with_open()
+            || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
+    }
+
+    /// Splits the peers that may fill the table into those with an open copy and the others.
+    fn feeders(
+        &self,
+        cx: &Context<impl Tables>,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) -> (Vec<Incarnation>, Vec<Incarnation>) {
+        self.peers().filter(|peer| cx.feeds(*peer)).partition(|peer| is_open(*peer))
+    }
+
+    /// Abandons stalled syncs, and returns the peers to request a sync from.
+    fn take_due(
+        &mut self,
+        cx: &Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+    ) -> Vec<Incarnation> {
+        let Settings { removed_ahead, ask_timeout, sync_interval, .. } = cx.settings;
+        let Replicated { peers, filling, differs, .. } = self;
+        let mut due = Vec::new();
+        cx.catalog.with(id, |table| {
+            // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
+            let too_far = table.origins().removed_ahead_len() > removed_ahead;
+            let is_first = !filling.has_synced();
+            let is_busy = is_first && peers.keys().any(|peer| table.asking(*peer).is_some());
+            for (&peer, synced) in peers.iter().filter(|(peer, _)| cx.feeds(**peer)) {
+                let silent = table.asking(peer).map(|heard| now.since(heard));
+                let stuck = silent.is_some_and(|ms| ms >= ask_timeout);
+                // A sync in its final phase needs no more messages, so it cannot time out.
+                if stuck && !table.is_finishing(peer) {
+                    table.abandon(peer);
+                }
+                if table.asking(peer).is_none() {
+                    filling.end_part(peer);
+                }
+                if !table.differs(peer) {
+                    differs.remove(&peer);
+                }
+                let lag = table.behind(peer, now);
+                // Too many removed-ahead dots trigger a sync only if the peer is ahead: no peer can
+                // fill the gaps of an origin that died before sending its ops.
+                let behind = lag >= sync_interval || too_far && lag > 0;
+                // During its first filling, a table syncs with one peer at a time.
+                let waits = is_first && (is_busy || !filling.has_begun() || !due.is_empty());
+                if silent.is_none() && (behind || !synced) && !waits || stuck {
+                    due.push(peer);
+                }
+            }
+        });
+        due
+    }
+
+    /// Returns the peers whose fingerprint has long differed, although both have seen the same
+    /// writes. A brief difference is normal: one node removes expired values before the other. A
+    /// lasting one means that a node lacks dots of a process that died before it had linked with
+    /// every node. A sync repairs that.
+    fn take_differing(
+        &mut self,
+        cx: &Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+    ) -> Vec<Incarnation> {
+        let mut found = Vec::new();
+        for peer in self.peers.keys().copied() {
+            // A paused table removes no expired values, so its fingerprint is bound to differ.
+            if !cx.catalog.with(id, |table| table.differs(peer) && !table.is_paused()) {
+                continue;
+            }
+            let expired = cx.catalog.with(id, |table| table.expired());
+            let since = self.differs.entry(peer).or_insert((now, expired));
+            // While values expire, the fingerprints differ for a moment after each of them.
+            if since.1 != expired {
+                *since = (now, expired);
+            }
+            if now.since(since.0) >= 5 * cx.settings.sync_interval {
+                since.0 = now;
+                found.push(peer);
+            }
+        }
+        found
+    }
+}
+
+impl Index<TableId> for Replication {
+    type Output = Replicated;
+
+    fn index(&self, id: TableId) -> &Replicated {
+        &self.tables[&id]
+    }
+}
+
+/// Tables and their peers.
+impl Replication {
+    fn of(&mut self, id: TableId) -> &mut Replicated {
+        self.tables.get_mut(&id).expect("the table is declared")
+    }
+
+    pub(super) fn add(&mut self, id: TableId) {
+        self.tables.insert(id, Replicated::default());
+    }
+
+    /// Forgets a table, with its running syncs.
+    pub(super) fn remove(&mut self, id: TableId) {
+        self.tables.remove(&id);
+        self.answering.retain(|(_, table)| *table != id);
+        self.finishing.retain(|(_, table)| *table != id);
+    }
+
+    /// Starts replicating a table with `peer`.
+    pub(super) fn join(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        peer: Incarnation,
+        id: TableId,
+    ) {
+        self.add_peer(peer, id);
+        cx.effects.push(Effect::Attach { table: id, to: peer });
+        // A table that is still being filled asks one peer after the other.
+        if self.is_past_filling(cx, id) {
+            self.ask(cx, now, peer, id);
+        }
+    }
+
+    /// Makes `peer` one that replicates the table, without attaching it.
+    pub(super) fn add_peer(&mut self, peer: Incarnation, id: TableId) {
+        let before = self.of(id).peers.insert(peer, false);
+        assert!(before.is_none(), "a second attachment would skip acknowledgements");
+    }
+
+    /// Stops replicating a table with `peer`.
+    pub(super) fn detach(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
+        let state = self.of(id);
+        state.peers.remove(&peer);
+        state.filling.forget(peer);
+        state.reports.forget(peer);
+        state.differs.remove(&peer);
+        cx.catalog.with(id, |table| table.detach(peer));
+    }
+
+    /// Ends the running syncs with a peer whose link is gone.
+    pub(super) fn end_syncs(&mut self, peer: Incarnation) {
+        self.answering.retain(|(to, _)| *to != peer);
+        self.finishing.retain(|(from, _)| *from != peer);
+    }
+
+    /// Pauses a table. Ops are not taken in meanwhile, so each peer must be synced again.
+    pub(super) fn pause(&mut self, cx: &Context<impl Tables>, id: TableId) {
+        cx.catalog.with(id, |table| table.pause());
+        let state = self.of(id);
+        state.filling.end_all_parts();
+        state.peers.values_mut().for_each(|synced| *synced = false);
+        self.finishing.retain(|(_, table)| *table != id);
+    }
+
+    /// Resumes a paused table, and requests a sync from every peer.
+    pub(super) fn unpause(
+        &self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        cx.catalog.with(id, |table| table.unpause());
+        if self.is_past_filling(cx, id) {
+            self[id].peers().for_each(|peer| self.ask(cx, now, peer, id));
+        } else if self[id].filling.has_begun() {
+            self.ask_first(cx, now, id, is_open);
+        }
+    }
+
+    /// Returns true if only another event can give this part anything to do for a table.
+    pub(super) fn is_at_rest(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        let state = &self[id];
+        !state.filling.awaits_parts()
+            && state.differs.is_empty()
+            && state.peers.values().all(|synced| *synced)
+            && !cx.catalog.with(id, |table| {
+                state.peers().any(|peer| {
+                    table.asking(peer).is_some() || table.is_behind(peer) || table.differs(peer)
+                })
+            })
+    }
+}
+
+/// The first filling. `is_open` is true for a peer whose copy of the table is open.
+impl Replication {
+    fn is_past_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        self[id].filling.has_synced() || cx.catalog[id].writable
+    }
+
+    /// Returns true if the table has peers, but has neither completed a sync nor opened yet.
+    pub(super) fn is_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        !self.is_past_filling(cx, id) && self[id].has_peers()
+    }
+
+    /// Returns true if the filling of a table has not even begun.
+    pub(super) fn is_empty(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        !self.is_past_filling(cx, id) && !self[id].filling.has_begun()
+    }
+
+    /// Notes that a snapshot replaces the first filling.
+    pub(super) fn on_restored(&mut self, id: TableId) {
+        self.of(id).filling.begin(&[]);
+    }
+
+    /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
+    /// if no copy is open.
+    pub(super) fn fill(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        let (open, closed) = self[id].feeders(cx, &is_open);
+        let is_new = |link: &Link| now.since(link.since) < cx.settings.patience;
+        let may_open = |peer: &Incarnation| cx.links.get(*peer).is_some_and(is_new);
+        // Without waiting for more open copies, a new node would be filled by one peer alone, which
+        // takes longer.
+        if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
+            return;
+        }
+        match &(if open.is_empty() { closed } else { open })[..] {
+            [] => {}
+            // With a single peer, one ordinary sync brings all records and also advances `seen`.
+            [_] => {
+                self.of(id).filling.begin(&[]);
+                self.ask_first(cx, now, id, is_open);
+            }
+            sources => {
+                self.of(id).filling.begin(sources);
+                for (index, peer) in (0..).zip(sources) {
+                    cx.ask_for(now, *peer, id, Aim::Fill { index, of: sources.len() as u32 });
+                }
+            }
+        }
+    }
+
+    /// Asks one peer for the rest of a first filling, unless a sync is under way already.
+    pub(super) fn ask_first(
+        &self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        if self[id].peers().any(|peer| cx.catalog.with(id, |table| table.asking(peer).is_some())) {
+            return;
+        }
+        // A single sync with an open copy is enough, because it has the content of the whole
+        // cluster.
+        let (open, closed) = self[id].feeders(cx, is_open);
+        if let Some(peer) = open.first().or(closed.first()) {
+            self.ask(cx, now, *peer, id);
+        }
+    }
+}
+
+/// Syncs.
+impl Replication {
+    /// Requests a sync of a table from `peer`, unless one is under way. Does nothing before the
+    /// first filling has begun, or while peers are each sending a part of that filling: a full sync
+    /// would then transfer the other peers' parts again.
+    pub(super) fn ask(
+        &self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        peer: Incarnation,
+        id: TableId,
+    ) {
+        let state = &self[id];
+        let may = !self.is_empty(cx, id) && !state.filling.awaits_parts();
+        if may && state.has_peer(peer) && cx.feeds(peer) {
+            cx.ask_for(now, peer, id, Aim::Join);
+        }
+    }
+
+    /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
+    /// ahead of this node for too long, even without a gap.
+    pub(super) fn tick(&mut self, cx: &mut Context<impl Tables>, now: Millis, awake: &[TableId]) {
+        let mut wanted = Vec::new();
+        for id in awake.iter().copied() {
+            wanted.extend(self.of(id).take_due(cx, now, id).into_iter().map(|peer| (peer, id)));
+        }
+        for table in awake.iter().copied() {
+            for peer in self.of(table).take_differing(cx, now, table) {
+                cx.effects.notify(Notice::Differs { table, peer });
+                wanted.push((peer, table));
+            }
+        }
+        wanted.into_iter().for_each(|(peer, id)| self.ask(cx, now, peer, id));
+    }
+
+    /// Takes in a message of a sync. `is_open` is true if the copy of the peer `from` is open.
+    pub(super) fn on_sync(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        (from, table, session): (Incarnation, TableId, u64),
+        body: SyncBody,
+        is_open: bool,
+    ) {
+        match body {
+            SyncBody::Ask(ask) => {
+                let body = cx.catalog.with(table, |machine| machine.answer(from, session, ask));
+                if let SyncBody::Begin(begin) = &body {
+                    self.answering.insert((from, table));
+                    self.of(table).reports.note_told(from, begin.fingerprint);
+                }
+                cx.effects.send(from, Message::Sync { table, session, body });
+            }
+            // The response has not begun. Request the sync again, and name the origins that differ.
+            SyncBody::AskMore { parts } => {
+                let ask = cx.catalog.with(table, |machine| {
+                    machine.aim(from, session).map(|aim| machine.ask(from, aim, parts, now))
+                });
+                if let Some((session, body)) = ask {
+                    cx.effects.send(from, Message::Sync { table, session, body });
+                }
+            }
+            SyncBody::Begin(begin) => {
+                if is_open {
+                    self.of(table).filling.on_open_response(from);
+                }
+                let aim = cx.catalog.with(table, |machine| {
+                    machine.on_begin(from, session, &begin, now);
+                    machine.aim(from, session)
+                });
+                if aim == Some(Aim::Join) {
+                    cx.effects.notify(Notice::Syncing { table, peer: from });
+                }
+            }
+            SyncBody::Chunk(chunk) => {
+                let exclusive =
+                    cx.catalog.with(table, |it| it.on_chunk(from, session, &chunk, now));
+                cx.effects.override_writes(table, exclusive);
+            }
+            SyncBody::Done { live, removed_ahead } => {
+                cx.catalog.with(table, |it| it.on_done(from, session, live, removed_ahead, now));
+                // The end of the response is applied later in small steps, because that needs scans
+                // of the whole table.
+                self.finishing.insert((from, table));
+            }
+        }
+    }
+
+    pub(super) fn has_syncs(&self) -> bool {
+        !self.answering.is_empty() || !self.finishing.is_empty()
+    }
+
+    /// The table whose response to `to` is to be worked on next.
+    pub(super) fn next_answer(&self, to: Incarnation) -> Option<TableId> {
+        let mut tables = self.answering.range((to, TableId(0))..=(to, TableId(u64::MAX)));
+        tables.next().map(|(_, table)| *table)
+    }
+
+    /// Does a bounded step of the responses to `to`.
+    pub(super) fn answer_step(&mut self, cx: &Context<impl Tables>, to: Incarnation) -> Answer {
+        let Some(table) = self.next_answer(to) else { return Answer::Idle };
+        match cx.catalog.with(table, |machine| machine.answer_step(to)) {
+            Answered::Nothing => {
+                self.answering.remove(&(to, table));
+                Answer::Walked
+            }
+            Answered::Walked => Answer::Walked,
+            Answered::Send(session, body) => Answer::Send(Message::Sync { table, session, body }),
+        }
+    }
+
+    /// Does a bounded step of a sync whose response is complete, if there is one.
+    pub(super) fn finish_step(
+        &mut self,
+        cx: &Context<impl Tables>,
+    ) -> Option<(Incarnation, TableId, Finished)> {
+        let (peer, table) = *self.finishing.first()?;
+        let finished = cx.catalog.with(table, |machine| machine.finish_step(peer));
+        // `Walked` and `Exclusive` are intermediate steps. Every other result ends the sync.
+        if !matches!(finished, Finished::Walked | Finished::Exclusive(_)) {
+            self.finishing.remove(&(peer, table));
+        }
+        if matches!(finished, Finished::Filled(_)) {
+            self.of(table).filling.end_part(peer);
+        }
+        Some((peer, table, finished))
+    }
+
+    /// Notes a complete sync with `peer`. Returns true if it is the table's first.
+    pub(super) fn on_synced(&mut self, peer: Incarnation, id: TableId) -> bool {
+        let state = self.of(id);
+        state.peers.entry(peer).and_modify(|synced| *synced = true);
+        state.filling.on_synced(peer)
+    }
+}
+
+/// Reports.
+impl Replication {
+    /// Reports this node's complete `seen` to a held peer. Does nothing while the table is being
+    /// filled, because the table then has only a part of its island's content.
+    pub(super) fn tell_standing(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        to: Incarnation,
+        table: TableId,
+    ) {
+        if self.is_filling(cx, table) {
+            return;
+        }
+        let (seen, fingerprint) = cx.catalog.with(table, |it| (it.seen(), it.fingerprint()));
+        self.of(table).reports.note_told(to, fingerprint);
+        cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
+    }
+
+    /// Reports to every peer which writes this node has seen, as far as that has changed. A peer
+    /// also gets the reports of members that it has no link to, so that deletes become stable in a
+    /// partial split.
+    pub(super) fn report(&mut self, cx: &mut Context<impl Tables>, awake: &[TableId]) {
+        // Most ticks find all tables at rest. They must not look at each peer for that.
+        if awake.is_empty() {
+            return;
+        }
+        for id in awake.iter().copied() {
+            let is_filling = self.is_filling(cx, id);
+            let Replicated { peers, reports, .. } = self.of(id);
+            if is_filling {
+                // A held peer gets the whole `seen` once this table speaks for an island.
+                reports.keep_told(|peer| peers.contains_key(&peer));
+            }
+            reports.send_news(cx, id);
+        }
+        // This includes reports that came from other nodes. So the two ends of a chain of nodes
+        // hear of each other.
+        let awaited = cx.members.awaited();
+        let mut apart: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
+        for known in cx.members.others().filter(|known| known.linked) {
+            let to = known.member.id.incarnation();
+            let is_unheard =
+                |about: &Incarnation| *about != to && !known.member.linked_to.contains(about);
+            apart.insert(to, awaited.iter().copied().filter(is_unheard).collect());
+        }
+        for (to, unheard) in apart.into_iter().filter(|(_, unheard)| !unheard.is_empty()) {
+            for id in awake.iter().copied() {
+                if self[id].has_peer(to) {
+                    self.of(id).reports.relay(cx, id, to, &unheard);
+                }
+            }
+        }
+    }
+
+    /// Forgets the reports that were relayed about processes which are not `awaited`.
+    pub(super) fn keep_members(&mut self, awaited: &BTreeSet<Incarnation>) {
+        self.tables.values_mut().for_each(|state| state.reports.keep_members(awaited));
+    }
+}
