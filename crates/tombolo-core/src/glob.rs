@@ -142,6 +142,8 @@ fn match_class(pattern: &[u8], mut p: usize, byte: u8) -> (usize, bool) {
 
 #[cfg(test)]
 mod tests {
+    use alloc::borrow::ToOwned;
+    use alloc::vec::Vec;
     use proptest::prelude::*;
 
     use super::{Matcher, matches};

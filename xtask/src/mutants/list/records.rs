@@ -369,8 +369,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         seeds: 0,
         file: "node/context.rs",
         right: "            self.declare_to_all(table);\n",
-        wrong: "            let early = declaration.clone();\n\
-                self.effects.push(Effect::Adopt { table, declaration: early, epochs: epochs.clone() });\n\
+        wrong: "let (d, e) = (declaration.clone(), epochs.clone());\n\
+                self.effects.push(Effect::Adopt { table, declaration: d, epochs: e });\n\
                 self.declare_to_all(table);\n",
     },
     Mutant {
