@@ -9,13 +9,11 @@ use libfuzzer_sys::fuzz_target;
 use memory::{Memory, NOW, me, peer};
 use tombolo_core::{
     Answer, Change, Declaration, Effect, Epochs, Event, JoinState, Message, Millis, Node,
-    Operation, Policy, Request, Room, Settings, TableId, Tables,
+    Policy, Request, Settings, TableId, Tables,
 };
 use tombolo_wire::{Frame, decode_frame};
 
 const TABLE: &str = "t";
-const ROOM: Room = Room { most: 1 << 20, may_grow: true };
-
 /// Messages that begin with the table that they are about, and the ops.
 const ABOUT_A_TABLE: [u8; 6] = [3, 4, 5, 6, 11, 13];
 const OP: u8 = 1;
@@ -140,11 +138,13 @@ impl Victim {
     }
 
     fn serve(&self, table: TableId, request: &Request) {
-        let Operation::Key(operation) = &request.operation else { return };
         self.node.tables().with(table, |table| {
-            let shown = table.visible(&operation.key, self.now).pop();
-            let shown = shown.as_ref().map(|entry| entry.as_ref());
-            table.serve(self.now, request, operation, shown, ROOM, None);
+            if table.early_result(request).is_some() {
+                return;
+            }
+            let put = Change::Put { value: b"", expires: None, owner: Some(request.id.origin) };
+            let written = table.write(self.now, &request.call, put).map(|written| written.dot);
+            table.note_executed(written.expect("a put writes"), request, request.call.clone());
         });
     }
 

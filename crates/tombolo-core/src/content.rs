@@ -175,22 +175,6 @@ impl<S: Store> Content<S> {
         Some(self.replica.written(&event))
     }
 
-    /// Executes a request by a change of `key`, and remembers the request with the answer `told`.
-    /// Returns `None`, and does nothing, for a delete of a key that has no value.
-    pub fn execute(
-        &mut self,
-        now: Millis,
-        request: (RequestId, u64),
-        key: &[u8],
-        change: Change<'_>,
-        told: Option<Arc<[u8]>>,
-    ) -> Option<Written<'_>> {
-        let event = self.replica.write(now, key, change)?;
-        self.follow_event(key, &event);
-        self.executed_by(event.dot, request, told);
-        Some(self.replica.written(&event))
-    }
-
     /// Remembers that the write `dot` executed the request `id`, with the result `told`.
     pub fn executed_by(
         &mut self,

@@ -6,9 +6,7 @@ use crate::content::Content;
 use crate::executed::Execution;
 use crate::id::Incarnation;
 use crate::progress::Peers;
-use crate::replica::Written;
 use crate::store::Store;
-use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -36,19 +34,10 @@ pub struct Relay {
 
 /// The result of a request at the leader.
 #[derive(Debug)]
-pub enum Served<'a> {
-    /// The request was executed by a write, which must be sent and waited for.
-    Wrote {
+pub enum Served {
+    /// The request was executed, now or earlier. The reply must wait until the write is acknowledged.
+    Done {
         /// The write that executed the request.
-        written: Written<'a>,
-        /// The value that was written; none for a delete.
-        value: Option<Box<[u8]>>,
-        /// The result to return to the asker.
-        told: Option<Arc<[u8]>>,
-    },
-    /// The request was executed earlier. The reply must wait until that write is acknowledged.
-    Known {
-        /// The earlier write that executed the request.
         dot: Dot,
         /// The result to return to the asker.
         told: Option<Arc<[u8]>>,
@@ -59,21 +48,6 @@ pub enum Served<'a> {
     Reply(Reply),
     /// The asker no longer waits for the request.
     Stale,
-}
-
-/// The result of committing the changes of a procedure.
-#[derive(Debug)]
-pub enum Committed {
-    /// The changes were written. Carries the last write, whose acknowledgement the reply must wait
-    /// for.
-    Wrote(Dot),
-    /// Nothing was to be written, so the answer can go out at once.
-    Unwritten,
-    /// A key that the procedure read has changed since. Nothing was written: run the procedure
-    /// again.
-    Changed,
-    /// The request has an answer already, or must not be executed here.
-    Served(Served<'static>),
 }
 
 impl Duty {
@@ -93,7 +67,7 @@ impl Duty {
         request: &Request,
         content: &Content<S>,
         peers: &Peers,
-    ) -> Option<Served<'static>> {
+    ) -> Option<Served> {
         let id = request.id;
         let asker = id.origin;
         let executed = content.executed();
@@ -107,7 +81,7 @@ impl Duty {
             if !peers.has_taken_in(*dot, content.replica()) {
                 return Some(Served::Reply(Reply::Uncertain));
             }
-            return Some(Served::Known { dot: *dot, told: told.clone(), lost: *lost });
+            return Some(Served::Done { dot: *dot, told: told.clone(), lost: *lost });
         }
         if !self.may_execute(request.handover) {
             return Some(Served::Reply(Reply::Uncertain));

@@ -56,7 +56,7 @@ pub use feed::{ChangeKind, KeyChange, TooOld};
 pub use fragment::{fragment_of, full_name, is_full_name, is_table_name};
 pub use id::{Incarnation, NodeId, TableId};
 
-pub use lease::{Committed, Duty, Relay, Served};
+pub use lease::{Duty, Relay, Served};
 pub use members::{
     DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members,
     latest_believed_start,
@@ -71,8 +71,7 @@ pub use node::{
 };
 
 pub use atomic::{
-    Asking, Decision, Done, Edit, Expect, Expiry, FLOAT, Handover, INTEGER, KeyOperation,
-    Operation, Refused, Remembered, Reply, Request, RequestId, RequestRef, Room, TOLD_BYTES,
+    Asking, Done, Handover, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
 pub use progress::Progress;
 pub use replica::Written;

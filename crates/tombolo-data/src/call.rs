@@ -11,6 +11,7 @@ use crate::rules::Pressure;
 use crate::transaction::{Draft, Transaction};
 use crate::writes::Kind;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use tombolo_core::{Incarnation, Millis, Refused};
 
 /// A function that executes a call. It gets the argument, and returns the answer.
@@ -80,12 +81,8 @@ impl<'a> Call<'a> {
     }
 
     /// Encodes the call as the content of a request.
-    pub fn encode(&self) -> Box<[u8]> {
-        let head = postcard::experimental::serialized_size(self).expect("a call has a size");
-        let bytes = Vec::with_capacity(head + self.argument.len());
-        let mut bytes = postcard::to_extend(self, bytes).expect("a vector takes any size");
-        bytes.extend_from_slice(self.argument);
-        bytes.into()
+    pub fn encode(&self) -> Arc<[u8]> {
+        encode(self).into_iter().chain(self.argument.iter().copied()).collect()
     }
 
     /// Decodes the content of a request. `None` if the bytes are no call.

@@ -40,6 +40,12 @@ impl Keyspace {
         }
     }
 
+    /// The rules of the table.
+    #[inline]
+    pub fn rules(&self) -> Rules {
+        self.rules
+    }
+
     /// Applies the rules of an altered declaration.
     pub fn adopt(&mut self, rules: Rules) {
         self.rules = rules;

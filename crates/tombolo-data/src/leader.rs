@@ -8,9 +8,7 @@ use crate::subject::Subject;
 use crate::transaction::Draft;
 use crate::upkeep::{Knowledge, Upkeep};
 use std::sync::Arc;
-use tombolo_core::{Done, Dot, Refused, Reply, Request, Store};
-
-type Served = tombolo_core::Served<'static>;
+use tombolo_core::{Done, Dot, Refused, Reply, Request, Served, Store};
 
 impl<S: Store> Writer<'_, '_, S> {
     /// Executes a request under the table's lock.
@@ -71,7 +69,7 @@ impl<S: Store> Writer<'_, '_, S> {
         match written {
             Ok(Some(seq)) => {
                 let dot = Dot { origin: self.table.me(), seq };
-                Some(Served::Known { dot, told: Some(told), lost: false })
+                Some(Served::Done { dot, told: Some(told), lost: false })
             }
             Ok(None) => {
                 Some(Served::Reply(Reply::Done(Done { told: Some(told), ..Done::nothing() })))

@@ -68,7 +68,7 @@ impl Members {
 
     /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
     pub fn shows(&self, member: Member<'_>) -> bool {
-        member.lives_at(self.now)
+        member.is_visible(self.now)
     }
 
     /// The rank of a member, from 0: by its score in a sorted set, by its place in a list.

@@ -181,17 +181,7 @@ impl<'a> Member<'a> {
         self.expires.map(moment)
     }
 
-    /// OLD
-    pub fn is_visible(self, now: SystemTime) -> bool {
-        self.expires().is_none_or(|at| now < at)
-    }
-
-    /// OLD
-    pub fn stamp(self) -> Stamp {
-        self.stamp
-    }
-
-    pub(crate) fn lives_at(self, now: Millis) -> bool {
+    pub(crate) fn is_visible(self, now: Millis) -> bool {
         self.expires.is_none_or(|at| now < at)
     }
 }

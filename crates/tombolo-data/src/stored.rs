@@ -48,7 +48,7 @@ pub fn members(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, 
     members.map(|(part, entry)| (part.to_bytes(), entry.to_entry())).collect()
 }
 
-/// Writes the value and the expiry of `entry` to a record again, for `owner`. Without a value it
+/// Writes a value from the conflict ledger to a record again, for `owner`. Without a value it
 /// deletes the record.
 ///
 /// # Errors
@@ -61,6 +61,8 @@ pub fn rewrite(
     expires: Option<Millis>,
     owner: Option<Incarnation>,
 ) -> Result<(), TransactionError> {
+    // The read makes the commit depend on what the record holds.
+    transaction.record(record, |_| ());
     let kind = if value.is_some() { Kind::Put(owner) } else { Kind::Delete };
     transaction.write(record, kind, value.unwrap_or_default(), expires)?;
     if !transaction.is_reserved(record) {
@@ -116,10 +118,16 @@ impl<'a> Saved<'a> {
         is_shown.then_some(Saved { deadline: members.deadline(), ..saved })
     }
 
+    /// Returns the state in which a restore at `now` finds the record in an empty table.
+    pub fn in_new_table(&self, now: Millis) -> Found {
+        let has_expired = self.expires.into_iter().chain(self.deadline).any(|at| at <= now);
+        if has_expired { Found::Expired } else { Found::Missing }
+    }
+
     /// Compares the record with what the table has.
     pub fn compare(&self, transaction: &mut Transaction<'_>) -> Found {
         let now = transaction.start.now;
-        if self.expires.into_iter().chain(self.deadline).any(|at| at <= now) {
+        if self.in_new_table(now) == Found::Expired {
             return Found::Expired;
         }
         // A record without an expiry of its own gets the table's time to live.

@@ -25,3 +25,4 @@ pub use execute::{
 pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
 pub use spec::Executed;
 pub use table::CommandTable;
+pub use tombolo_core::glob;

@@ -1,7 +1,8 @@
 //! Readable form of collections: the name of the type, and the members as JSON.
 
 use serde_json::{Map, Value, json};
-use tombolo::raw::{CollectionType, Member, Members};
+use tombolo::raw::RawTable;
+use tombolo_data::{CollectionType, Member, Members};
 
 /// Returns the name that Redis has for a type.
 pub(crate) fn type_name(of: CollectionType) -> &'static str {
@@ -50,4 +51,9 @@ pub(crate) fn to_json(members: &Members, most: usize) -> (String, usize) {
 
 fn text(bytes: &[u8]) -> Value {
     String::from_utf8_lossy(bytes).into()
+}
+
+/// Returns the members under a key, if it holds a collection.
+pub(crate) fn members(table: &RawTable, key: &[u8]) -> Option<Members> {
+    table.look(|at| at.value(key, |value| value.members()))
 }

@@ -6,17 +6,13 @@
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{Consistency, CreateError, Declaration, Node};
+use tombolo::{Consistency, CreateError, Declaration, Kind, Node};
+use tombolo_redis::DATABASES;
 
 use crate::declare::declare;
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";
-/// Number of databases that SELECT accepts.
-pub(crate) const DATABASES: u8 = 16;
-/// Name prefix of Tombolo's internal tables. A user who can write these tables can change the
-/// rights and scripts of other users.
-pub(crate) const OWN_TABLES: &str = "tombolo:";
 /// Table of the assigned database numbers. Its keys are numbers, and its values are table names.
 pub(crate) const NUMBERS: &str = "tombolo:databases";
 /// Table of the users and their rights.
@@ -72,4 +68,18 @@ fn name_in(numbers: Option<&RawTable>, database: u8) -> String {
     // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
     given.unwrap_or_else(|| usual_name(database))
+}
+
+/// A table that a client has selected.
+#[derive(Clone)]
+pub(crate) struct Selected {
+    pub(crate) table: RawTable,
+    /// Number by which the table was selected. `None` if it was selected by its name.
+    pub(crate) number: Option<u8>,
+}
+
+/// True if a table can serve as a database: each key has one value, and one transaction can reach
+/// all keys.
+pub(crate) fn has_keys(table: &RawTable) -> bool {
+    table.kind() != Kind::Bag && table.declaration().fragments == 1
 }

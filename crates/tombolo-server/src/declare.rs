@@ -9,7 +9,8 @@ use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Merge, Node, O
 
 use crate::time::unix_millis;
 
-/// Longest wait for a new table whose content has to come from peers first.
+/// Longest wait for a new table whose content has to come from peers first, and for an
+/// operator's write that goes through the leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A field of a declaration that clients give as a word.

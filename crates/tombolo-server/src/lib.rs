@@ -22,6 +22,7 @@ mod collections;
 mod conflicts;
 mod databases;
 mod declare;
+mod lock;
 mod operate;
 
 pub mod http;

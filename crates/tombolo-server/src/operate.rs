@@ -1,15 +1,17 @@
 //! Operator's actions on conflicts and merges, shared by RESP and HTTP.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tombolo::admin::{AlterError, DropError, ForgetError, HoldError};
 use tombolo::conflict::{Choice, ResolveError};
 use tombolo::raw::RawTable;
 use tombolo::status::LedgerStatus;
-use tombolo::{Kind, Node, Receipt, WriteError};
+use tombolo::{Ack, AtomicError, Kind, Node, Receipt, Refused, WriteError};
+use tombolo_redis::acl::OWN_TABLES;
 
 use crate::conflicts::ConflictsView;
-use crate::databases::{self, DEFAULT_TABLE, OWN_TABLES, USERS};
+use crate::databases::{self, DEFAULT_TABLE, USERS};
 use crate::declare::DeclarationChanges;
 
 /// Default limit of entries in a list of conflicts.
@@ -33,15 +35,29 @@ pub(crate) enum OperationError {
     Bad(String),
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The leader has not made the write, or has not confirmed it within this time. Unlike the other
+    /// variants, this one says itself whether something has changed.
+    #[error("{0}")]
+    Leader(AtomicError, Duration),
 }
 
-impl From<ResolveError> for OperationError {
-    fn from(error: ResolveError) -> OperationError {
+impl OperationError {
+    /// Returns the error of a write that was given `timeout`.
+    pub(crate) fn of_request(error: AtomicError, timeout: Duration) -> OperationError {
+        match error {
+            AtomicError::Write(error) => OperationError::Write(error),
+            AtomicError::Refused(Refused::Memory) => OperationError::Write(WriteError::MemoryFull),
+            other => OperationError::Leader(other, timeout),
+        }
+    }
+
+    fn of_resolution(error: ResolveError, timeout: Duration) -> OperationError {
         match error {
             ResolveError::NoSibling { .. } | ResolveError::NoEntry { .. } => {
                 OperationError::Missing(error.to_string())
             }
             ResolveError::Write(error) => OperationError::Write(error),
+            ResolveError::Unconfirmed(error) => OperationError::of_request(error, timeout),
             other => OperationError::Conflict(other.to_string()),
         }
     }
@@ -213,28 +229,36 @@ fn fit<T>(listed: &mut Vec<T>, limit: usize, bytes: impl Fn(&T) -> usize) {
 }
 
 /// Resolves a conflict: decides what its key holds.
-pub(crate) fn resolve(
+pub(crate) async fn resolve(
     table: &RawTable,
     key: &[u8],
     choice: Choice<'_>,
-) -> Result<Receipt, OperationError> {
+    ack: Ack,
+    timeout: Duration,
+) -> Result<Option<Receipt>, OperationError> {
     if table.kind() == Kind::Bag && matches!(choice, Choice::Value(_)) {
         // A bag stores each object under a key made from the object, so that another value cannot
         // be stored there.
         let text = "in a bag one of the siblings is taken, or the object deleted; others are added";
         return Err(OperationError::Conflict(text.to_owned()));
     }
-    Ok(table.resolve(key, choice)?)
+    let resolved = table.resolve(key, choice, ack, timeout).await;
+    Ok(resolved.map_err(|error| OperationError::of_resolution(error, timeout))?.receipt)
 }
 
 /// Reverts the merge with this identifier, in the first table whose ledger has it.
-pub(crate) fn undo(tables: &[RawTable], id: &str) -> Result<(RawTable, Receipt), OperationError> {
+pub(crate) async fn undo(
+    tables: &[RawTable],
+    id: &str,
+    ack: Ack,
+    timeout: Duration,
+) -> Result<(RawTable, Option<Receipt>), OperationError> {
     for table in tables {
-        match table.undo(id) {
+        match table.undo(id, ack, timeout).await {
             // Identifiers do not name a table, so each ledger is asked in turn.
             Err(ResolveError::NoEntry { .. }) => {}
-            Err(other) => return Err(other.into()),
-            Ok(receipt) => return Ok((table.clone(), receipt)),
+            Err(other) => return Err(OperationError::of_resolution(other, timeout)),
+            Ok(acked) => return Ok((table.clone(), acked.receipt)),
         }
     }
     // A cluster can have thousands of tables, too many for an error message.

@@ -7,8 +7,8 @@ use crate::violation::{Checked, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Asking, AtomicMessage, Dot, Event, Incarnation, Kind, Message, Operation, Reply, Request,
-    RequestId, Served, TableId,
+    Asking, AtomicMessage, Dot, Event, Incarnation, Kind, Message, Reply, Request, RequestId,
+    Served, TableId,
 };
 use tombolo_data::{AtomicOp, Call, Edit, Expect, Expiry};
 
@@ -66,10 +66,10 @@ impl World {
             return false;
         }
         let now = self.steady();
-        let operation = Operation::Call(call.encode());
         let after = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
         let may_kill = call.is_long;
-        let asking = Asking { operation, copies: None, timeout: u32::MAX, after, may_kill };
+        let asking =
+            Asking { call: call.encode(), copies: None, timeout: u32::MAX, after, may_kill };
         let (id, effects) = self.procs[process].node.request(now, table, asking);
         self.sight(Sight::Request);
         let mut asked = RequestState {
@@ -119,11 +119,11 @@ impl World {
     }
 
     /// Replies to a request, or queues the reply until the peers have the write.
-    fn conclude(&mut self, process: usize, received: &ReceivedRequest, served: Served<'_>) {
+    fn conclude(&mut self, process: usize, received: &ReceivedRequest, served: Served) {
         let ReceivedRequest { table, asker, request: Request { id, attempt, .. }, .. } = *received;
         self.trace.say(self.now, &[self.procs[process].slot], || format!("serves {served:?}"));
         match served {
-            Served::Known { dot, told, lost } => {
+            Served::Done { dot, told, lost } => {
                 let serving = UnansweredRequest { table, asker, id, dot, told, lost, attempt };
                 self.procs[process].serving.push(serving);
             }

@@ -7,7 +7,7 @@ use crate::sight::Sight;
 use crate::violation::Violation;
 use crate::world::World;
 use std::cell::RefCell;
-use tombolo_core::{Dot, Entry, Millis, Operation, Refused, Reply, Request, Served, TableId};
+use tombolo_core::{Dot, Entry, Millis, Refused, Reply, Request, Served, TableId};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Call, Draft, Transaction};
 
@@ -43,9 +43,9 @@ impl World {
         &mut self,
         process: usize,
         received: &mut ReceivedRequest,
-    ) -> Option<Served<'static>> {
+    ) -> Option<Served> {
         let ReceivedRequest { table, ref request, ref mut running, .. } = *received;
-        let Operation::Call(bytes) = &request.operation else { unreachable!() };
+        let bytes = &request.call;
         let call = Call::decode(bytes).expect("a call of ours");
         if self.procs[process].look(table, |_| ()).is_none() {
             return Some(Served::Reply(Reply::Again));
@@ -85,11 +85,11 @@ impl World {
         process: usize,
         table: TableId,
         request: &Request,
-        work: impl FnOnce(&mut crate::tables::SimWriter<'_>) -> Option<Served<'static>>,
-    ) -> Option<Served<'static>> {
+        work: impl FnOnce(&mut crate::tables::SimWriter<'_>) -> Option<Served>,
+    ) -> Option<Served> {
         let by = (Cause::Client, Some(request.id.origin));
         let (served, packets) = self.with_writer(process, table, by, work)?;
-        if let Some(Served::Known { dot, told: Some(told), .. }) = &served
+        if let Some(Served::Done { dot, told: Some(told), .. }) = &served
             && let Some(dots) = packets.last().filter(|dots: &&Vec<Dot>| dots.contains(dot))
         {
             self.note_executed(process, request.id, dots);
@@ -106,7 +106,7 @@ impl World {
         table: TableId,
         request: &Request,
         call: &Call<'_>,
-    ) -> Result<Running, Served<'static>> {
+    ) -> Result<Running, Served> {
         self.local(process);
         let tables = self.procs[process].node.tables();
         let begun = tables.write(table, |writer| match writer.early_result(request, call) {

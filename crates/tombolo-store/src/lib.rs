@@ -31,7 +31,7 @@ mod sync;
 mod view;
 mod walk;
 
-pub use collections::{Collection, Collections, Members};
+pub use collections::{Collection, Collections};
 pub use heap::{
     Compaction, CountedSystem, allocated_elsewhere, allocated_records, give_back, note_growth,
 };

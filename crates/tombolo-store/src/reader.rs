@@ -1,6 +1,6 @@
 //! The read handle of a table.
 
-use crate::collections::{Collection, Collections};
+use crate::collections::Collections;
 use crate::kept::Kept;
 use crate::page::Page;
 use crate::record::Record;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
 use tombolo_core::{EntryRef, Incarnation, Millis};
-use tombolo_data::encoding::{PartKey, Sum};
+use tombolo_data::encoding::PartKey;
 
 /// Number of keys of a range that are looked up in parallel.
 const BATCH: usize = 8;
@@ -111,49 +111,10 @@ impl Reader {
         self.records.collections.record_in_page(PartKey::parse(key)?)
     }
 
-    /// The value of the counter under `key`, with its increments added. `None` if there are no
-    /// increments, so that the plain record is the value.
-    #[inline]
-    pub fn number(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<Kept> {
-        // Read the base value under the index lock: a new base value becomes visible together with
-        // the resets of the increments.
-        let number = |found: &Arc<Collection>| {
-            let set = found.is_number().then(|| self.get(key, &now))?;
-            found.number(set.as_ref().map(Kept::entry))
-        };
-        self.records.collections.look(key, &now, number).flatten().map(Kept)
-    }
-
-    /// The value of the counter under `key`, with the name and the sum that `writer` may extend.
-    /// `None` if the writer must start a new sum.
-    pub fn own_sum(
-        &self,
-        key: &[u8],
-        now: Millis,
-        writer: Incarnation,
-    ) -> Option<(Kept, Vec<u8>, Sum)> {
-        let found = |found: &Arc<Collection>| {
-            let sums = found.members().filter(|_| found.is_number())?;
-            let parsed = sums.iter().filter_map(|it| Some((it.name(), Sum::parse(it.value())?)));
-            let (name, sum) = Sum::open_of(writer, parsed)?;
-            let set = self.get(key, || now);
-            let number = found.number(set.as_ref().map(Kept::entry))?;
-            Some((Kept(number), name.to_vec(), sum))
-        };
-        self.records.collections.look(key, || now, found).flatten()
-    }
-
     #[inline]
     fn note_use(&self, record: Option<&Record>) {
-        if self.records.notes_use.load(Relaxed) {
+        if self.notes_use() {
             record.into_iter().for_each(Record::note_use);
-        }
-    }
-
-    /// Notes the use of a collection, for [`Reader::review`].
-    pub fn note_use_of(&self, collection: &Collection) {
-        if self.records.notes_use.load(Relaxed) {
-            collection.note_use();
         }
     }
 

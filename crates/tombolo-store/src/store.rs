@@ -153,9 +153,7 @@ impl ConcurrentStore {
             Some(record) => place.put(record),
             None => place.remove(),
         }
-        if is_part {
-            self.records.collections.count_record(was, is);
-        } else if was != is {
+        if !is_part && was != is {
             let strings = self.records.strings.load(Ordering::Relaxed) + usize::from(is);
             self.records.strings.store(strings - usize::from(was), Ordering::Relaxed);
         }
@@ -243,12 +241,8 @@ impl ConcurrentStore {
 
     /// Replaces a page, atomically for readers.
     fn put_page(&mut self, key: &[u8], before: Option<&Record>, after: Option<Record>) {
-        let is_there = after.is_some();
         self.records.collections.count_page(key, before, after.as_ref());
         self.change_page(key, |_| after);
-        if is_there {
-            self.records.collections.tell(key);
-        }
     }
 
     /// Splits the changes of a batch into changes of records and changes of pages.
@@ -393,9 +387,6 @@ impl Store for ConcurrentStore {
         }
         for key in page_keys {
             self.change_page(&key, |page| page.and_then(Record::settled));
-            if self.pages.get(&key).is_some() {
-                records.collections.tell(&key);
-            }
         }
     }
 

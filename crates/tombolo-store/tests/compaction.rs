@@ -42,7 +42,7 @@ fn expect_every_tenth(reader: &Reader) {
     });
     assert_eq!(count, RECORDS / 10);
     let large = reader.collections().get(b"large", || NOW).unwrap();
-    assert_eq!(large.members().unwrap().len(), RECORDS / 30);
+    assert_eq!(tombolo_data::Collection::count(&*large), RECORDS / 30);
 }
 
 #[test]

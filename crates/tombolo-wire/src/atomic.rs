@@ -1,7 +1,6 @@
 //! Encoding of atomic operations: leases, requests and replies.
 
 use crate::error::Problem;
-use crate::frame::MAX_RECORD;
 use crate::op::{Answered, read_answered, write_answered};
 use crate::parts::{LEAST_DOT, read_dot, read_name, read_option, write_dot, write_option};
 use crate::read::{Read, Reader};
@@ -9,8 +8,8 @@ use crate::route::{read_following, read_path, write_following, write_path};
 use crate::write;
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, Done, Edit, Expect, Expiry, FLOAT, Handover, INTEGER, Incarnation, KeyOperation,
-    Millis, Operation, Refused, Remembered, Reply, Request, RequestId, RequestRef,
+    AtomicMessage, Done, Handover, Incarnation, Refused, Remembered, Reply, Request, RequestId,
+    RequestRef,
 };
 
 // Tags of the atomic messages.
@@ -21,45 +20,22 @@ const ECHO: u8 = 4;
 const RELAYED: u8 = 5;
 const REQUEST: u8 = 6;
 const REPLY: u8 = 7;
-const CALL: u8 = 8;
 
 // Tags of a request's handover.
 const FIRST_LEADER: u8 = 0;
 const REPEAT: u8 = 1;
 const RECALL: u8 = 2;
 
-// Tags of a request's conditions.
-const ANYTHING: u8 = 1;
-const ABSENT: u8 = 2;
-const PRESENT: u8 = 3;
-const VALUE: u8 = 4;
-
-// Tags of a request's edits.
-const PUT: u8 = 1;
-const DELETE: u8 = 2;
-const APPEND: u8 = 3;
-const ADD: u8 = 4;
-const ADD_FLOAT: u8 = 5;
-
-// Tags for the expiry of a written value.
-const DEFAULT: u8 = 1;
-const KEEP: u8 = 2;
-const AT: u8 = 3;
-
 // Tags of the replies.
 const DONE: u8 = 1;
-const UNMET: u8 = 2;
-const NOT_AN_INTEGER: u8 = 3;
-const NOT_A_FLOAT: u8 = 4;
-const OUT_OF_RANGE: u8 = 5;
-const TOO_LARGE: u8 = 6;
-const AGAIN: u8 = 8;
-const UNCERTAIN: u8 = 9;
-const NO_PROCEDURE: u8 = 10;
-const PANICKED: u8 = 11;
-const CONTENDED: u8 = 12;
-const CHANGED: u8 = 31;
-const MEMORY: u8 = 13;
+const AGAIN: u8 = 2;
+const UNCERTAIN: u8 = 3;
+const NO_PROCEDURE: u8 = 4;
+const PANICKED: u8 = 5;
+const CONTENDED: u8 = 6;
+const CHANGED: u8 = 7;
+const FRAGMENTS: u8 = 8;
+const MEMORY: u8 = 9;
 
 /// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
 const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
@@ -87,10 +63,7 @@ pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
             write_atomic(out, body);
         }
         AtomicMessage::Request(request) => {
-            out.push(match request.operation {
-                Operation::Key(_) => REQUEST,
-                Operation::Call(_) => CALL,
-            });
+            out.push(REQUEST);
             write_request(out, request);
         }
         AtomicMessage::Reply { id, attempt, reply } => {
@@ -129,13 +102,7 @@ fn read_relayable(reader: &mut Reader<'_>, what: u8) -> Read<AtomicMessage> {
         // messages.
         REQUEST => {
             reader.rename("request");
-            read_request(reader, read_key_operation).map(AtomicMessage::Request)
-        }
-        CALL => {
-            reader.rename("call");
-            let argument =
-                |reader: &mut Reader<'_>| Ok(Operation::Call(reader.bytes("argument")?.into()));
-            read_request(reader, argument).map(AtomicMessage::Request)
+            read_request(reader).map(AtomicMessage::Request)
         }
         REPLY => {
             reader.rename("reply");
@@ -175,18 +142,12 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
         Handover::Recall => out.push(RECALL),
     }
     write::varint(out, request.after);
-    match &request.operation {
-        Operation::Key(operation) => write_key_operation(out, operation),
-        Operation::Call(argument) => write::bytes(out, argument),
-    }
+    write::bytes(out, &request.call);
     write_option(out, request.copies, write::u32);
     write::u32(out, request.patience);
 }
 
-fn read_request(
-    reader: &mut Reader<'_>,
-    read_operation: impl FnOnce(&mut Reader<'_>) -> Read<Operation>,
-) -> Read<Request> {
+fn read_request(reader: &mut Reader<'_>) -> Read<Request> {
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
     let attempt = read_attempt(reader)?;
@@ -197,96 +158,10 @@ fn read_request(
         other => return Err(reader.error("handover", Problem::Unknown(other.into()))),
     };
     let after = reader.varint("after")?;
-    let operation = read_operation(reader)?;
+    let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
     let patience = reader.u32("patience")?;
-    Ok(Request { id, floor, attempt, handover, after, operation, copies, patience })
-}
-
-fn write_key_operation(out: &mut Vec<u8>, operation: &KeyOperation) {
-    write::bytes(out, &operation.key);
-    match &operation.expect {
-        Expect::Anything => out.push(ANYTHING),
-        Expect::Absent => out.push(ABSENT),
-        Expect::Present => out.push(PRESENT),
-        Expect::Value(value) => {
-            out.push(VALUE);
-            write::bytes(out, value);
-        }
-    }
-    match &operation.edit {
-        Edit::Put { value, expiry } => {
-            out.push(PUT);
-            write::bytes(out, value);
-            match expiry {
-                Expiry::Default => out.push(DEFAULT),
-                Expiry::Keep => out.push(KEEP),
-                Expiry::At(at) => {
-                    out.push(AT);
-                    write::varint(out, at.0);
-                }
-            }
-        }
-        Edit::Delete => out.push(DELETE),
-        Edit::Append(bytes) => {
-            out.push(APPEND);
-            write::bytes(out, bytes);
-        }
-        // Fixed width, because a negative number would take ten bytes as a varint.
-        Edit::Add(by) => {
-            out.push(ADD);
-            write::u64(out, *by as u64);
-        }
-        Edit::AddFloat(by) => {
-            out.push(ADD_FLOAT);
-            write::u64(out, by.to_bits());
-        }
-    }
-    write::flag(out, operation.tell_previous);
-}
-
-fn read_key_operation(reader: &mut Reader<'_>) -> Read<Operation> {
-    let key: Box<[u8]> = reader.bytes("key")?.into();
-    let expect = match reader.u8("condition")? {
-        ANYTHING => Expect::Anything,
-        ABSENT => Expect::Absent,
-        PRESENT => Expect::Present,
-        VALUE => Expect::Value(reader.bytes("expected value")?.into()),
-        other => return Err(reader.error("condition", Problem::Unknown(other.into()))),
-    };
-    let edit = match reader.u8("edit")? {
-        PUT => {
-            let value: Box<[u8]> = reader.bytes("value")?.into();
-            // The leader forwards the record as an op, so the size limit of ops applies.
-            let length = key.len() + value.len();
-            let limit = MAX_RECORD;
-            if length > limit {
-                return Err(reader.error("value", Problem::Length { length, limit }));
-            }
-            let expiry = match reader.u8("expiry")? {
-                DEFAULT => Expiry::Default,
-                KEEP => Expiry::Keep,
-                AT => Expiry::At(Millis(reader.varint("expires")?)),
-                other => return Err(reader.error("expiry", Problem::Unknown(other.into()))),
-            };
-            Edit::Put { value, expiry }
-        }
-        DELETE => Edit::Delete,
-        APPEND => Edit::Append(reader.bytes("appended bytes")?.into()),
-        ADD => Edit::Add(reader.u64("number")? as i64),
-        ADD_FLOAT => {
-            let bits = reader.u64("number")?;
-            let number = f64::from_bits(bits);
-            // Reject NaN, which would make every later sum NaN too.
-            if number.is_nan() {
-                return Err(reader.error("number", Problem::Unknown(bits)));
-            }
-            Edit::AddFloat(number)
-        }
-        other => return Err(reader.error("edit", Problem::Unknown(other.into()))),
-    };
-    let tell_previous = reader.flag("tell previous")?;
-    Ok(Operation::Key(KeyOperation { key, expect, edit, tell_previous }))
+    Ok(Request { id, floor, attempt, handover, after, call, copies, patience })
 }
 
 fn write_told(out: &mut Vec<u8>, told: Option<&Arc<[u8]>>) {
@@ -309,10 +184,6 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
                 names.iter().for_each(|name| write::string(out, name));
             }
         }
-        Reply::Unmet(holds) => {
-            out.push(UNMET);
-            write_told(out, holds.as_ref());
-        }
         Reply::Refused(refused) => write_refused(out, refused),
         Reply::Again => out.push(AGAIN),
         Reply::Uncertain => out.push(UNCERTAIN),
@@ -322,17 +193,12 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
 #[deny(clippy::wildcard_enum_match_arm)]
 fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
     match refused {
-        Refused::NotANumber(kind) => {
-            // Only the number type is sent: both sides have the error text.
-            out.push(if *kind == FLOAT { NOT_A_FLOAT } else { NOT_AN_INTEGER });
-        }
-        Refused::OutOfRange => out.push(OUT_OF_RANGE),
-        Refused::TooLarge => out.push(TOO_LARGE),
         Refused::Memory => out.push(MEMORY),
         Refused::NoProcedure => out.push(NO_PROCEDURE),
         Refused::Panicked => out.push(PANICKED),
         Refused::Contended => out.push(CONTENDED),
         Refused::Changed => out.push(CHANGED),
+        Refused::Fragments => out.push(FRAGMENTS),
         _ => unreachable!("clippy refuses a reason without an arm"),
     }
 }
@@ -348,16 +214,12 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
             by: read_names(reader)?.into(),
             missing: read_names(reader)?,
         })),
-        UNMET => read_told(reader).map(Reply::Unmet),
-        NOT_AN_INTEGER => refused(Refused::NotANumber(INTEGER)),
-        NOT_A_FLOAT => refused(Refused::NotANumber(FLOAT)),
-        OUT_OF_RANGE => refused(Refused::OutOfRange),
-        TOO_LARGE => refused(Refused::TooLarge),
         MEMORY => refused(Refused::Memory),
         NO_PROCEDURE => refused(Refused::NoProcedure),
         PANICKED => refused(Refused::Panicked),
         CONTENDED => refused(Refused::Contended),
         CHANGED => refused(Refused::Changed),
+        FRAGMENTS => refused(Refused::Fragments),
         AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.error("answer", Problem::Unknown(other.into()))),

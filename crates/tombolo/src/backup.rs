@@ -6,23 +6,22 @@
 
 pub use crate::snapshot::Damage;
 
-use crate::clock::{cluster_time, millis_at, moment, now};
+use crate::clock::now;
+use crate::model::atomic::AtomicError;
 use crate::model::debug_as;
-use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
-use crate::model::record::{RawRecord, record};
 use crate::node::{CreateError, Node};
 use crate::snapshot::{Content, Reader, Writer, content, message};
 use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::time::Duration;
 use tombolo_core::Millis;
-use tombolo_core::{Change as CoreChange, Declaration, EntryRef, Epochs, Kind, Message};
-use tombolo_data::encoding::Lifetime;
-use tombolo_data::encoding::{PartKey, Role};
-use tombolo_wire::MAX_RECORD;
+use tombolo_core::{Declaration, Epochs, Message};
+use tombolo_data::Transaction;
+use tombolo_data::stored::{Found, Saved};
 
 /// Tags that precede a table and a record.
 const TABLE: u8 = 1;
@@ -33,9 +32,6 @@ const RECORDS: usize = 512;
 
 /// Size in bytes at which a piece of a backup ends.
 const PIECE: usize = 64 << 10;
-
-/// Bytes of records after which a restore waits for the acknowledgements of the peers.
-const WINDOW: usize = 2 << 20;
 
 /// Time limit for each wait for acknowledgements during a restore. A slower peer gets the records
 /// by a sync.
@@ -90,17 +86,17 @@ impl Backup {
         let out = &mut self.out;
         let mut records = 0;
         let mut bytes = 0;
-        self.cursor = table.scan_while(self.cursor, |stored, found| {
+        self.cursor = table.scan_while(self.cursor, |part, stored, entry| {
             // Save a number with its increments folded in. Restoring them separately would change
             // the number.
-            table.part(stored).copied(stored, found, |key, RawRecord { value, expires }| {
-                if let Some(ends) = end_of_collection(table, key) {
-                    write_record(writer.raw(), &Saved { key, value, expires, ends });
+            part.fold(stored, entry, |record, entry| {
+                if let Some(saved) = table.look(|at| Saved::of(at, record, entry)) {
+                    write_record(writer.raw(), &saved);
                     writer.settle(out);
                 }
             });
             records += 1;
-            bytes += stored.len() + found.value.len();
+            bytes += stored.len() + entry.value.map_or(0, <[u8]>::len);
             let is_full = records >= RECORDS || bytes >= PIECE;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -113,59 +109,29 @@ impl Backup {
     }
 }
 
-/// Parses the key of a record that belongs to a collection.
-fn part_key<'k>(table: &RawTable, key: &'k [u8]) -> Option<PartKey<'k>> {
-    PartKey::parse(key).filter(|_| table.declaration().kind != Kind::Bag)
-}
-
-/// Returns the deadline to save with a record. `None` for records that are not saved: lifetimes,
-/// and members that have expired.
-fn end_of_collection(table: &RawTable, key: &[u8]) -> Option<Millis> {
-    let Some(part) = part_key(table, key) else { return Some(Lifetime::NEVER) };
-    let records = &table.part(key).records;
-    let lifetime = records.get(&PartKey::lifetime(part.key).to_bytes(), now);
-    let lifetime = lifetime.and_then(|found| lifetime_in(&found.entry())).unwrap_or_default();
-    let written = records.get(key, now)?.entry().stamp.millis();
-    (part.role != Role::Lifetime && written >= lifetime.cutoff(now())).then_some(lifetime.deadline)
-}
-
-fn lifetime_in(entry: &EntryRef<'_>) -> Option<Lifetime> {
-    Lifetime::parse(record(entry)?.value)
-}
-
 /// Appends a record. The key of a bag's record includes the identity of its object, so that a
 /// restore replaces the same object.
-fn write_record(out: &mut Vec<u8>, &Saved { key, value, expires, ends }: &Saved<'_>) {
+fn write_record(out: &mut Vec<u8>, &Saved { record: key, value, expires, deadline }: &Saved<'_>) {
     out.push(RECORD);
     // 0 stands for no expiry: a record that expired in 1970 is not saved.
-    out.extend_from_slice(&expires.map_or(0, |at| millis_at(at).0).to_le_bytes());
-    out.extend_from_slice(&ends.0.to_le_bytes());
+    out.extend_from_slice(&expires.unwrap_or_default().0.to_le_bytes());
+    out.extend_from_slice(&deadline.unwrap_or_default().0.to_le_bytes());
     out.extend_from_slice(&(key.len() as u32).to_le_bytes());
     out.extend_from_slice(&(value.len() as u32).to_le_bytes());
     out.extend_from_slice(key);
     out.extend_from_slice(value);
 }
 
-/// A record in a backup.
-struct Saved<'a> {
-    key: &'a [u8],
-    value: &'a [u8],
-    expires: Option<SystemTime>,
-    /// Deadline of the collection that the record is a member of. Each member carries it, because
-    /// the records of a collection lie anywhere in the file.
-    ends: Millis,
-}
-
 /// Decodes the record after a tag. Returns it with the remaining bytes.
 fn read_record(bytes: &[u8]) -> Option<(Saved<'_>, &[u8])> {
     let (expires, rest) = bytes.split_first_chunk()?;
-    let (ends, rest) = rest.split_first_chunk()?;
+    let (deadline, rest) = rest.split_first_chunk()?;
     let (key, rest) = rest.split_first_chunk()?;
     let (value, rest) = rest.split_first_chunk()?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key) as usize)?;
     let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value) as usize)?;
-    let expires = Some(u64::from_le_bytes(*expires)).filter(|at| *at > 0).map(Millis).map(moment);
-    Some((Saved { key, value, expires, ends: Millis(u64::from_le_bytes(*ends)) }, rest))
+    let time = |bytes: &[u8; 8]| Some(u64::from_le_bytes(*bytes)).filter(|at| *at > 0).map(Millis);
+    Some((Saved { record: key, value, expires: time(expires), deadline: time(deadline) }, rest))
 }
 
 /// Result of a restore, or of its dry run, for one table.
@@ -210,7 +176,7 @@ pub enum RestoreError {
         /// Name of the table.
         table: String,
         /// Reason why the write failed.
-        error: WriteError,
+        error: AtomicError,
     },
 }
 
@@ -229,7 +195,6 @@ pub struct Restore {
     /// Table of the next records. `None` if they are skipped, or if a dry run finds no such table.
     table: Option<RawTable>,
     wanted: bool,
-    unsent: usize,
 }
 
 debug_as!(Restore, restore, only: restore.only, dry_run: restore.dry_run);
@@ -267,10 +232,12 @@ impl Restore {
             self.begun = true;
             rest = after;
         }
+        let mut records = Vec::new();
         while let Some((tag, after)) = rest.split_first() {
             rest = match *tag {
                 TABLE => match message(after)? {
                     Some((Message::Declare { name, declaration, .. }, after)) => {
+                        self.restore(&std::mem::take(&mut records)).await?;
                         self.begin(name, declaration).await?;
                         after
                     }
@@ -280,18 +247,16 @@ impl Restore {
                     // Records never span two blocks. So a damaged block harms no other.
                     let cut = || content("a record does not end with its block");
                     let (record, after) = read_record(after).ok_or_else(cut)?;
-                    self.restore(&record).await?;
+                    records.push(record);
                     after
                 }
                 _ => return Err(content("something is neither a table nor a record").into()),
             };
         }
-        Ok(())
+        self.restore(&records).await
     }
 
     async fn begin(&mut self, name: String, declaration: Declaration) -> Result<(), RestoreError> {
-        // First wait for the acknowledgements of the previous table's last records.
-        self.settle().await;
         self.wanted = self.only.as_ref().is_none_or(|only| *only == name);
         self.table = None;
         if !self.wanted {
@@ -321,94 +286,52 @@ impl Restore {
         Ok(())
     }
 
-    async fn restore(&mut self, saved: &Saved<'_>) -> Result<(), RestoreError> {
-        if !self.wanted {
+    /// Restores records of the present table: in one transaction for each fragment.
+    async fn restore(&mut self, records: &[Saved<'_>]) -> Result<(), RestoreError> {
+        if !self.wanted || records.is_empty() {
             return Ok(());
         }
         let Some(report) = self.report.last_mut() else {
             return Err(content("a record is of no table").into());
         };
-        if saved.expires.is_some_and(|at| at <= cluster_time()) || saved.ends <= now() {
-            report.expired += 1;
-            return Ok(());
-        }
-        let done = match &self.table {
-            Some(table) => merge(table, saved, self.dry_run)
-                .map_err(|error| RestoreError::Write { table: table.name().to_owned(), error })?,
+        let found = match &self.table {
             // Only a dry run has no table here: a restore would create it.
-            None => Merged::Added,
+            None => records.iter().map(|saved| saved.in_new_table(now())).collect(),
+            Some(table) if self.dry_run => {
+                table.look(|at| records.iter().map(|saved| saved.compare(at)).collect())
+            }
+            Some(table) => write(table, records)
+                .await
+                .map_err(|error| RestoreError::Write { table: table.name().to_owned(), error })?,
         };
-        match done {
-            Merged::Same => report.same += 1,
-            Merged::Added => report.added += 1,
-            Merged::Changed => report.changed += 1,
-        }
-        if done != Merged::Same {
-            // Allow 64 bytes for the other fields of an op.
-            self.unsent += saved.key.len() + saved.value.len() + 64;
-        }
-        if self.unsent >= WINDOW {
-            self.settle().await;
+        for found in found {
+            *match found {
+                Found::Same => &mut report.same,
+                Found::Missing => &mut report.added,
+                Found::Different => &mut report.changed,
+                Found::Expired => &mut report.expired,
+            } += 1;
         }
         Ok(())
     }
+}
 
-    /// Waits until the peers have the writes, so that no send queue overflows.
-    async fn settle(&mut self) {
-        self.unsent = 0;
-        let Some(table) = self.table.as_ref().filter(|_| !self.dry_run) else { return };
-        for part in table.parts() {
-            part.mesh.schedule_flush();
-            let receipt = part.receipt(part.written());
-            // A peer that is too slow gets the rest by a sync.
+/// Writes the records that a table lacks, and returns the state in which each was found.
+async fn write(table: &RawTable, records: &[Saved<'_>]) -> Result<Vec<Found>, AtomicError> {
+    let mut all = Vec::new();
+    for part in table.parts() {
+        let own = records.iter().filter(|saved| Arc::ptr_eq(table.part(saved.record), part));
+        let restore = |at: &mut Transaction<'_>| {
+            own.clone().map(|saved| Ok(saved.restore(at)?)).collect::<Result<Vec<_>, AtomicError>>()
+        };
+        let (acked, found) = table.write_with(part, Ack::Local, WAIT, restore).await?;
+        all.extend(found);
+        // Wait, so that no send queue overflows. A peer that is too slow gets the rest by a sync.
+        if let Some(receipt) = acked.receipt {
             let _ = table.acknowledged(receipt, Ack::All, WAIT).await;
         }
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Merged {
-    Same,
-    Added,
-    Changed,
-}
-
-/// Writes a record unless the table has it with the same value and expiry.
-fn merge(table: &RawTable, saved: &Saved<'_>, dry_run: bool) -> Result<Merged, WriteError> {
-    let size = saved.key.len() + saved.value.len();
-    if !dry_run {
-        table.check(size)?;
-    } else if size > MAX_RECORD {
-        return Err(WriteError::TooLarge { size, limit: MAX_RECORD });
-    }
-    let part = table.part(saved.key);
-    if let Some(member) = part_key(table, saved.key).filter(|_| !dry_run) {
-        let key = PartKey::lifetime(member.key).to_bytes();
-        let old = part.records.get(&key, now).and_then(|found| lifetime_in(&found.entry()));
-        let old = old.unwrap_or_default();
-        if old.deadline != saved.ends {
-            let value = &old.renewed(now(), Some(saved.ends)).to_bytes();
-            let put = CoreChange::Put { value, expires: None, owner: None };
-            part.decide(&key, |_| (Some(put), ()))?;
-        }
-    }
-    let has_ttl = table.declaration().ttl.is_some();
-    let (_, done) = part.decide(saved.key, |entry| {
-        let there = entry.as_ref().and_then(record);
-        let done = match there {
-            None => Merged::Added,
-            Some(there) => {
-                // A record without an expiry of its own gets the table's TTL.
-                let expires = there.expires == saved.expires || saved.expires.is_none() && has_ttl;
-                let same = there.value == saved.value && expires;
-                if same { Merged::Same } else { Merged::Changed }
-            }
-        };
-        let expires = saved.expires.map(millis_at);
-        let put = CoreChange::Put { value: saved.value, expires, owner: None };
-        ((done != Merged::Same && !dry_run).then_some(put), done)
-    })?;
-    Ok(done)
+    Ok(all)
 }
 
 impl Node {
@@ -465,7 +388,6 @@ impl Node {
             report: Vec::new(),
             table: None,
             wanted: false,
-            unsent: 0,
         }
     }
 }

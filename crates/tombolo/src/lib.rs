@@ -47,8 +47,8 @@ pub use tombolo_discovery as discovery;
 pub use tombolo_store::CountedSystem;
 pub use topics::{PublishError, Published, SubscribeError, Subscriber};
 pub use typed::{
-    Bag, BagKeys, Batch, BatchWriteError, BeginsWith, Compared, Insert, InsertError, Iter, Range,
-    RangeError, Record, Records, Replaced, Table, UpdateError, Write,
+    Bag, BagKeys, Batch, BeginsWith, Compared, Insert, InsertError, Iter, Range, RangeError,
+    Record, Records, Replaced, Table, UpdateError, Write,
 };
 pub use watch::{Cursor, TableWatch, WatchEvent};
 
@@ -72,25 +72,22 @@ pub mod conflict {
 /// Tables of bytes, on which the tables of Rust types are built.
 ///
 /// Use them for records that other languages read and write, and for what typed tables do not have:
-/// conflicts, digests, and decisions under the table's lock.
+/// conflicts, digests, transactions and calls.
 ///
 /// A table stores times in whole milliseconds, and rounds an expiry down to them.
 pub mod raw {
     pub use crate::clock::cluster_time;
-    pub use crate::model::atomic::{AtomicOp, AtomicResult, Edit, Expiry};
-    pub use crate::model::record::{Lifetime, RawRecord};
-    pub use crate::shared::plan::Plan;
-    pub use crate::shared::pops::PopWait;
-    pub use crate::shared::transaction::{Savepoint, Transaction, TransactionError};
-    pub use crate::table::batch::{BatchError, RawBatch, Renamed};
+    pub use crate::model::record::RawRecord;
+    pub use crate::table::batch::RawBatch;
     pub use crate::table::convergence::{DIGEST_PARTS, Digest};
     pub use crate::table::info::TableInfo;
+    pub use crate::table::key_watch::KeyWatch;
     pub use crate::table::pause::Turn;
-    pub use crate::table::{Change, RawTable, Value, Version};
+    pub use crate::table::transact::Call;
+    pub use crate::table::{RawTable, Value, Version};
     pub use crate::watch::{CursorError, Filter, Watch};
-    pub use tombolo_core::glob;
-    pub use tombolo_core::{Expect, INTEGER};
-    pub use tombolo_data::Member;
-    pub use tombolo_data::encoding::{CollectionType, PartKey, Place, RESERVED, Role, Sum, Total};
-    pub use tombolo_store::{Collection, Collections, Members};
+    pub use tombolo_data::{
+        AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,
+        Transaction, TransactionError,
+    };
 }

@@ -186,6 +186,9 @@ pub enum DeclarationError {
          by the node that is asked; declare consistency=eventual"
     )]
     BagOrdered,
+    /// A table with fragments cannot be ordered: each fragment would have an order of its own.
+    #[error("a table with consistency=ordered has one order, and so one fragment; leave one out")]
+    FragmentsOrdered,
     /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,
@@ -260,6 +263,9 @@ impl Declaration {
         }
         if self.consistency == Consistency::Ordered && self.kind == Kind::Bag {
             return Err(DeclarationError::BagOrdered);
+        }
+        if self.consistency == Consistency::Ordered && self.fragments > 1 {
+            return Err(DeclarationError::FragmentsOrdered);
         }
         if self.max_memory == Some(0) {
             return Err(DeclarationError::NoMemory);

@@ -231,12 +231,11 @@ impl Requests {
     pub(super) fn add(&mut self, now: Millis, id: RequestId, asking: Asking, out: &mut Effects) {
         let is_newest = |last: &Pending| last.request.id.number < id.number;
         assert!(self.queue.back().is_none_or(is_newest), "the floor relies on growing numbers");
-        let Asking { operation, copies, timeout, after, may_kill } = asking;
+        let Asking { call, copies, timeout, after, may_kill } = asking;
         // A fifth of the time is left for the reply to come back.
         let patience = timeout - timeout / 5;
         let handover = Handover::None;
-        let request =
-            Request { id, floor: 0, attempt: 0, handover, after, operation, copies, patience };
+        let request = Request { id, floor: 0, attempt: 0, handover, after, call, copies, patience };
         self.queue.push_back(Pending {
             request,
             timeout: timeout.into(),
@@ -267,7 +266,7 @@ impl Requests {
 
     fn close(&mut self, number: u64) -> Option<Pending> {
         let pending = self.open.remove(&number)?;
-        self.open_bytes -= pending.request.operation.size();
+        self.open_bytes -= pending.request.call.len();
         Some(pending)
     }
 
@@ -368,7 +367,7 @@ impl Requests {
                 _ if pending.is_over(now) => pending.unanswered(),
                 _ => return true,
             });
-            self.open_bytes -= pending.request.operation.size();
+            self.open_bytes -= pending.request.call.len();
             false
         });
         self.queue.retain_mut(|pending| {
@@ -414,7 +413,7 @@ impl Requests {
             let floor = self.open.keys().next().copied().unwrap_or(number);
             pending.place = self.admitted;
             self.admitted += 1;
-            self.open_bytes += pending.request.operation.size();
+            self.open_bytes += pending.request.call.len();
             out.push(pending.send(now, self.table, way, floor));
             self.open.insert(number, pending);
         }

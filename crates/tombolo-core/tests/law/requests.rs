@@ -6,8 +6,7 @@ use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Op, Replica};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    Aim, Change, Committed, Duty, Edit, Expect, Expiry, Handover, Incarnation, KeyOperation,
-    Millis, OpRef, Operation, Request, RequestId, RequestRef, Room, Served,
+    Aim, Change, Duty, Handover, Incarnation, Millis, OpRef, Request, RequestId, RequestRef, Served,
 };
 
 const NOW: Millis = Millis(1_000);
@@ -17,7 +16,7 @@ fn put(value: &[u8]) -> Change<'_> {
 }
 
 /// The first request of `asker`.
-fn request(asker: Incarnation, operation: Operation) -> Request {
+fn request(asker: Incarnation) -> Request {
     let id = RequestId { origin: asker, number: 1 };
     Request {
         id,
@@ -25,7 +24,7 @@ fn request(asker: Incarnation, operation: Operation) -> Request {
         attempt: 1,
         handover: Handover::None,
         after: 0,
-        operation,
+        call: b"".as_slice().into(),
         copies: None,
         patience: 0,
     }
@@ -33,17 +32,16 @@ fn request(asker: Incarnation, operation: Operation) -> Request {
 
 /// Has a leader write `k` for `asker`. Returns the op, unless the leader knows that this was done.
 fn write_for(asker: Incarnation, leader: &mut Replica) -> Option<Op> {
-    let edit = Edit::Put { value: b"v"[..].into(), expiry: Expiry::Default };
-    let write =
-        KeyOperation { key: b"k"[..].into(), expect: Expect::Anything, edit, tell_previous: false };
-    let request = request(asker, Operation::Key(write.clone()));
-    let room = Room { most: 1_000, may_grow: true };
+    let request = request(asker);
     leader.table.set_duty(Duty { serves: true, ..Duty::default() });
-    match leader.table.serve(NOW, &request, &write, None, room, None) {
-        Served::Wrote { written, value, .. } => Some(Op::of(b"k", &written, value.as_deref())),
-        Served::Known { .. } => None,
-        served => panic!("{served:?}"),
+    if let Some(served) = leader.table.early_result(&request) {
+        assert!(matches!(served, Served::Done { .. }), "{served:?}");
+        return None;
     }
+    let op =
+        leader.write(NOW, b"k", Change::Put { value: b"v", expires: None, owner: Some(asker) })?;
+    leader.table.note_executed(op.entry.dot, &request, b"".as_slice().into());
+    Some(op)
 }
 
 #[test]
@@ -62,28 +60,6 @@ fn the_next_leader_does_not_execute_again_what_it_took_in() {
     for next in [&mut told, &mut synced] {
         assert!(write_for(asker, next).is_none());
     }
-}
-
-/// A procedure read `read`, and wrote what follows from it.
-#[test]
-fn a_call_writes_once_and_only_if_what_it_read_still_holds() {
-    let mut leader = Replica::new(ORIGINS[0], &Setup::siblings());
-    leader.table.set_duty(Duty { serves: true, ..Duty::default() });
-    let call = request(ORIGINS[1], Operation::Call(b""[..].into()));
-    let mut read = Vec::new();
-    for value in [b"old", b"new"] {
-        leader.write(NOW, b"read", put(value));
-        read.extend(leader.table.visible(b"read", NOW));
-    }
-    let mut commit = |before: usize| {
-        let reads = [(Some(read[before].as_ref()), Some(read[1].as_ref()))];
-        let changes = [(&b"k"[..], put(b"v"))];
-        leader.table.commit(NOW, &call, reads.into_iter(), changes, None, |_, _| ())
-    };
-    assert!(matches!(commit(0), Committed::Changed));
-    let Committed::Wrote(wrote) = commit(1) else { panic!("nothing has changed") };
-    let again = commit(1);
-    assert!(matches!(again, Committed::Served(Served::Known { dot, .. }) if dot == wrote));
 }
 
 #[test]

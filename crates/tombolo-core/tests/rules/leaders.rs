@@ -4,8 +4,8 @@ use crate::memory::{Memory, NOW, me, peer};
 use crate::peers::{begun, declares, links, receives, session, tick, told};
 use tombolo_core::{
     Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, Handover,
-    JoinState, Member, Message, Met, Node, NodeId, Operation, Refused, Reply, Request, Route,
-    Standing, SyncBody, TableId, Tables,
+    JoinState, Member, Message, Met, Node, NodeId, Refused, Reply, Request, Route, Standing,
+    SyncBody, TableId, Tables,
 };
 
 fn named(name: &str) -> NodeId {
@@ -62,8 +62,8 @@ fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec
 }
 
 fn asks(node: &mut Node<Memory>, may_kill: bool) -> Vec<Effect> {
-    let operation = Operation::Call(b"call"[..].into());
-    let asking = Asking { operation, copies: None, timeout: 5_000, after: 0, may_kill };
+    let call = b"call"[..].into();
+    let asking = Asking { call, copies: None, timeout: 5_000, after: 0, may_kill };
     node.request(NOW, table(), asking).1
 }
 

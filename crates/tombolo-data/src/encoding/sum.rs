@@ -166,35 +166,6 @@ impl Sum {
         Sum { latest: Versioned { version, total }, ..self }
     }
 
-    /// Returns the name and the sum of the record that `writer` must write to increment a counter.
-    /// `seen` are the names and sums of the counter's records. `member` is the prefix of their
-    /// names, and `version` is higher than any before.
-    pub fn add<'s>(
-        member: &[u8],
-        seen: impl Iterator<Item = (&'s [u8], Sum)>,
-        writer: Incarnation,
-        version: u64,
-        by: Total,
-    ) -> (Vec<u8>, Sum) {
-        let (name, sum) = match Sum::open_of(writer, seen) {
-            Some((name, sum)) => (name.to_vec(), sum),
-            None => {
-                let writer = writer.0.to_be_bytes();
-                ([member, &writer, &version.to_be_bytes()].concat(), Sum::default())
-            }
-        };
-        (name, sum.increased(by, version))
-    }
-
-    /// Finds the sum that `writer` may extend. After a reset the writer starts a new sum, so that
-    /// the reset can be dropped.
-    pub fn open_of<'s>(
-        writer: Incarnation,
-        mut seen: impl Iterator<Item = (&'s [u8], Sum)>,
-    ) -> Option<(&'s [u8], Sum)> {
-        seen.find(|(name, sum)| Sum::is_of(writer, name) && sum.total().is_some())
-    }
-
     /// Returns true if the sum with this name belongs to `writer`.
     pub fn is_of(writer: Incarnation, name: &[u8]) -> bool {
         name[..name.len().saturating_sub(8)].ends_with(&writer.0.to_be_bytes())
@@ -255,17 +226,8 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_extends_only_its_own_open_sum() {
-        let add = |seen: &[(Vec<u8>, Sum)], writer: u64, version: u64| {
-            let seen = seen.iter().map(|(name, sum)| (&name[..], *sum));
-            Sum::add(b"field", seen, Incarnation(writer), version, ONE)
-        };
-        let first = add(&[], 7, 1);
-        let second = add(core::slice::from_ref(&first), 7, 2);
-        assert_eq!((&second.0, whole(second.1)), (&first.0, Some(2)));
-        assert_ne!(add(core::slice::from_ref(&first), 8, 2).0, first.0);
-        let reset = (second.0.clone(), second.1.reset());
-        let next = add(&[reset], 7, 3);
-        assert_eq!((next.0 != first.0, whole(next.1)), (true, Some(1)));
+    fn the_name_of_a_sum_tells_its_writer() {
+        let name = Sum::name(b"field", Incarnation(7), 8);
+        assert!(Sum::is_of(Incarnation(7), &name) && !Sum::is_of(Incarnation(8), &name));
     }
 }

@@ -14,12 +14,14 @@ use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tombolo::Node;
+use tombolo_redis::acl::User;
 
 use super::idle::Connection;
 use super::response::ApiError;
 use super::rights::{Caller, Origin};
 use crate::password::Password;
-use crate::resp::acl::{AclFile, DEFAULT_USER, Log, User, Users};
+use crate::resp::acl::{AclFile, DEFAULT_USER, Log, Users};
+use crate::resp::commands::TABLE;
 
 /// Public paths for health probes and metrics scrapers. None of them exposes a record.
 const PUBLIC: [&str; 3] = ["/health", "/ready", "/metrics"];
@@ -58,7 +60,7 @@ pub(super) struct Gate {
 impl Gate {
     pub(super) fn new(node: &Node, access: Access) -> Gate {
         let password = access.password.as_deref();
-        let users = Arc::new(Users::new(node.clone(), password, access.acl_file.clone()));
+        let users = Arc::new(Users::new(node.clone(), &TABLE, password, access.acl_file.clone()));
         Gate { access, users, node: node.clone() }
     }
 

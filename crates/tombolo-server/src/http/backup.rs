@@ -10,18 +10,11 @@ use axum::response::{IntoResponse, Response};
 use serde::de::DeserializeOwned;
 use tombolo::backup::RestoreError;
 
-use super::ApiState;
 use super::response::{self, ApiError};
+use super::state::{ApiState, BACKUPS, RESTORES};
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
 use crate::operate;
-
-/// Maximum number of concurrent backups. If a client stops reading, its backup keeps the latest
-/// chunks in memory until the connection closes.
-pub(super) const BACKUPS: usize = 8;
-
-/// Maximum number of concurrent restores. Each keeps the incoming record in memory.
-pub(super) const RESTORES: usize = 2;
 
 /// Streams a backup of all tables, or of one.
 pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Response, ApiError> {

@@ -3,13 +3,16 @@
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use tombolo::Ack;
 use tombolo::conflict::Choice;
 
-use super::ApiState;
 use super::params::{Params, one_of};
 use super::response::{self, ApiError};
 use super::rights::Caller;
-use super::view::{ConflictsQuery, ResolveQuery, UndoQuery, WrittenView};
+use super::state::ApiState;
+use super::view::{ConflictsQuery, ResolveQuery, UndoQuery};
+use super::writes::written;
+use crate::declare::PATIENCE;
 use crate::operate::{self, LISTED, MOST_LISTED};
 
 pub(super) async fn list(
@@ -48,8 +51,8 @@ pub(super) async fn resolve(
     };
     caller.check(Some(&query.table), Some(&key))?;
     let table = operate::table(&state.node, &query.table)?;
-    let receipt = operate::resolve(&table, &key, choice)?;
-    Ok(response::json(StatusCode::OK, &WrittenView { receipt }))
+    let receipt = operate::resolve(&table, &key, choice, Ack::Local, PATIENCE).await?;
+    written(&table, receipt)
 }
 
 pub(super) async fn undo(
@@ -61,8 +64,8 @@ pub(super) async fn undo(
     let is_unrestricted = caller.user.is_unrestricted();
     let name = query.table.as_deref();
     let tables = operate::tables_in_conflict(&state.node, name, is_unrestricted)?;
-    let (_, receipt) = operate::undo(&tables, &query.id)?;
-    Ok(response::json(StatusCode::OK, &WrittenView { receipt }))
+    let (table, receipt) = operate::undo(&tables, &query.id, Ack::Local, PATIENCE).await?;
+    written(&table, receipt)
 }
 
 fn bad(error: String) -> ApiError {

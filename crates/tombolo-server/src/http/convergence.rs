@@ -3,12 +3,13 @@
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use tombolo::raw::{DIGEST_PARTS, PartKey};
+use tombolo::raw::DIGEST_PARTS;
+use tombolo_data::Subject;
 
-use super::ApiState;
 use super::params::Params;
 use super::response::{self, ApiError};
 use super::rights::Caller;
+use super::state::ApiState;
 use super::view::{ConvergedView, DigestPartView, DigestQuery, DigestView, TableQuery};
 use crate::operate;
 use crate::time::moment;
@@ -48,10 +49,7 @@ pub(super) async fn digest(
             Some(part) => {
                 let mut keys = table.digest_part(part, moment(query.lasting));
                 // The digest reveals key names, so omit the keys that the user may not read.
-                keys.retain(|(record, _)| {
-                    let key = PartKey::parse(record).map_or(&record[..], |member| member.key);
-                    caller.may_read(table.name(), key)
-                });
+                keys.retain(|(record, _)| caller.may_read(table.name(), Subject::of(record).key));
                 response::json(StatusCode::OK, &DigestPartView::new(&keys))
             }
         };

@@ -5,9 +5,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use super::ApiState;
 use super::params::Params;
 use super::response::{self, ApiError};
+use super::state::ApiState;
 use super::view::{CutQuery, DrillView, RehearseQuery};
 
 /// Closes the links with one member and refuses new ones, until [`heal`].

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tombolo::status::TableStatus;
 use tombolo::{Node, Status};
 
-use super::ApiState;
 use super::response::{self, ApiError};
 use super::rights::Caller;
+use super::state::ApiState;
 use super::stream::stream;
 use super::view::{LiveTable, LiveView, Sample, UserView};
 use crate::time::millis;

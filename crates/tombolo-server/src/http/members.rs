@@ -4,9 +4,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use super::ApiState;
 use super::params::Params;
 use super::response::{self, ApiError};
+use super::state::ApiState;
 use super::view::{ForgottenView, NameQuery};
 use crate::operate::OperationError;
 

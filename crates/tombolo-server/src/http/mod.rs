@@ -22,6 +22,8 @@ mod records;
 mod response;
 mod rights;
 mod scrapes;
+mod settings;
+mod state;
 mod stream;
 mod tables;
 pub mod view;
@@ -41,47 +43,16 @@ use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-use tombolo::status::{CertificateStatus, Latencies};
-use tombolo::{Node, Status};
 
-use tombolo_tls::Tls;
+use tokio_util::sync::CancellationToken;
+use tombolo::Node;
 
 pub use access::Access;
 use metrics::Times;
 use response::ApiError;
+pub use settings::Settings;
+use state::ApiState;
 use view::ReadyView;
-
-/// Options of the HTTP interface.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// Rules for requests other than those for health, readiness and metrics.
-    pub access: Access,
-    /// Certificate for clients. With one, clients on other machines must use TLS.
-    pub tls: Option<Tls>,
-    /// Allows drills: requests that cut and restore links.
-    pub drills: bool,
-    /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
-    /// make room for a new one.
-    pub max_connections: usize,
-    /// Times for which Redis clients waited for acknowledgements, shown in the metrics.
-    pub ack_latencies: Arc<Latencies>,
-}
-
-impl Default for Settings {
-    /// Returns settings without a password or drills, and with enough connections for probes,
-    /// scrapers and dashboards.
-    fn default() -> Settings {
-        Settings {
-            access: Access::default(),
-            tls: None,
-            drills: false,
-            max_connections: 256,
-            ack_latencies: Arc::default(),
-        }
-    }
-}
 
 /// Serves HTTP on `listener` until `shutdown`, then ends the open connections.
 ///
@@ -101,50 +72,6 @@ pub async fn run(
     // viewer.
     tokio::spawn(state.history.clone().record(state.node.clone(), shutdown.clone()));
     accept::serve(listener, router(state), tls, most, shutdown).await
-}
-
-/// State shared by all handlers.
-#[derive(Clone)]
-struct ApiState {
-    node: Node,
-    settings: Arc<Settings>,
-    /// Admits one walk over a whole table at a time.
-    walk: Arc<Semaphore>,
-    /// Limits the number of concurrent backups.
-    backups: Arc<Semaphore>,
-    /// Limits the number of concurrent restores.
-    restores: Arc<Semaphore>,
-    /// Limits the number of clients of the live status.
-    viewers: Arc<Semaphore>,
-    history: live::History,
-    scrapes: scrapes::Scrapes,
-    /// Limits the number of clients that watch a table.
-    watches: Arc<Semaphore>,
-}
-
-impl ApiState {
-    fn new(node: Node, settings: Settings) -> ApiState {
-        ApiState {
-            node,
-            settings: Arc::new(settings),
-            walk: Arc::new(Semaphore::new(1)),
-            backups: Arc::new(Semaphore::new(backup::BACKUPS)),
-            restores: Arc::new(Semaphore::new(backup::RESTORES)),
-            viewers: Arc::new(Semaphore::new(live::VIEWERS)),
-            history: live::History::default(),
-            scrapes: scrapes::Scrapes::default(),
-            watches: Arc::new(Semaphore::new(watch::WATCHES)),
-        }
-    }
-
-    /// Returns the node's status, including the TLS certificate that is presented to clients.
-    fn status(&self) -> Status {
-        let mut status = self.node.status();
-        if let Some(tls) = &self.settings.tls {
-            status.certificates.extend(CertificateStatus::list("clients", tls.ends()));
-        }
-        status
-    }
 }
 
 fn router(state: ApiState) -> Router {

@@ -9,7 +9,6 @@ use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 
-use super::ApiState;
 use super::response::ApiError;
 
 /// Longest body of a request. Larger values can be written over the Redis protocol.
@@ -20,10 +19,10 @@ const BODY_WITHIN: Duration = Duration::from_secs(10);
 /// Extractor for the parameters of a request.
 pub(super) struct Params<T>(pub(super) T);
 
-impl<T: DeserializeOwned> FromRequest<ApiState> for Params<T> {
+impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Params<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, _: &ApiState) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
         let body = read(body).await?;
         let has_query = parts.uri.query().is_some_and(|query| !query.is_empty());

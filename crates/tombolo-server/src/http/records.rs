@@ -7,14 +7,16 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tombolo::Kind;
-use tombolo::raw::glob::{Matcher, literal_prefix};
-use tombolo::raw::{Collection, RawRecord, RawTable};
+use tombolo::raw::{RawRecord, RawTable};
+use tombolo_data::Members;
+use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::ApiState;
 use super::params::{Params, one_of};
 use super::response::{self, ApiError};
 use super::rights::Caller;
+use super::state::ApiState;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
+use crate::collections::members;
 use crate::operate;
 
 /// Default number of records on a page. `MOST` is the maximum.
@@ -93,9 +95,9 @@ pub(super) async fn one(
         Some(may_read.map(|()| RecordView::new(&id, &key, value, record.expires, LONGEST)))
     });
     let found = found.or_else(|| {
-        let collection = table.collection(&id)?;
-        let view = RecordView::of_collection(&collection, LONGEST)?;
-        Some(caller.check_members(table.name(), &collection).map(|()| view))
+        let members = members(&table, &id)?;
+        let may_read = caller.check_members(table.name(), &id, members.of());
+        Some(may_read.map(|()| RecordView::of_collection(&id, &members, LONGEST)))
     });
     let gone = || {
         let error = format!("table {:?} has no such record now", query.table);
@@ -131,17 +133,23 @@ impl<'t> Page<'t> {
         }
     }
 
-    fn see_collection(&mut self, found: &Collection) {
-        self.searched += 1;
-        let key = found.key();
-        let may_read = || self.caller.check_members(self.table.name(), found).is_ok();
-        let is_wanted = self.matcher.matches(key) && may_read();
-        // Skip counters: the scan of plain records has already listed them.
-        if !found.is_number() && is_wanted {
-            let view = RecordView::of_collection(found, BEGINNING);
-            self.bytes += view.iter().map(|view| view.key.len() + view.value.len()).sum::<usize>();
-            self.records.extend(view);
+    /// Continues the scan of the collections. Returns its next cursor.
+    fn see_collections(&mut self, cursor: u64) -> u64 {
+        let (next, found) = self.table.look(|at| {
+            let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
+            (at.survey(cursor, STEP, |key, members| found.push((key.to_vec(), members))), found)
+        });
+        // Counters and expired collections are searched too, but not passed.
+        self.searched += found.len().max(usize::from(next > 0));
+        for (key, members) in found {
+            let may_read = || self.caller.may_read_members(self.table.name(), &key, members.of());
+            if self.matcher.matches(&key) && may_read() {
+                let view = RecordView::of_collection(&key, &members, BEGINNING);
+                self.bytes += view.key.len() + view.value.len();
+                self.records.push(view);
+            }
         }
+        next
     }
 
     fn is_full(&self) -> bool {
@@ -163,10 +171,10 @@ impl<'t> Page<'t> {
             let table = self.table;
             cursor = match has_records {
                 true => table.scan(cursor, STEP, |id, record| self.see(id, record)),
-                false => table.scan_collections(cursor, STEP, |found| self.see_collection(found)),
+                false => self.see_collections(cursor),
             };
             if cursor == 0 {
-                if !has_records || table.collections().is_empty() {
+                if !has_records || !table.takes_collections() {
                     return Ok(None);
                 }
                 // Collections are scanned last, and their scan also begins with cursor 0.

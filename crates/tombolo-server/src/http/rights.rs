@@ -7,13 +7,16 @@ use std::time::Instant;
 
 use axum::http::StatusCode;
 use tombolo::Node;
-use tombolo::raw::{Collection, CollectionType, Members};
+use tombolo_data::CollectionType;
+use tombolo_redis::acl::{Denied, Request, User};
+use tombolo_redis::protocol::Command;
+use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
 use super::response::ApiError;
 use crate::databases;
-use crate::resp::acl::{Context, Denied, Log, Request, User, Users, log};
-use crate::resp::command::{Spec, named};
-use crate::resp::parser::Command;
+use crate::resp::acl::log::{self, Context};
+use crate::resp::acl::{Log, Users};
+use crate::resp::commands::TABLE;
 
 /// Prefix of all paths that read or change data.
 const API: &str = "/api/v1/";
@@ -96,7 +99,7 @@ impl Caller {
         let known = path.strip_prefix(API).and_then(|path| {
             COMMANDS.iter().find(|(known, _)| *known == path).map(|(_, command)| *command)
         });
-        let command = known.and_then(|command| named(command.as_bytes()));
+        let command = known.and_then(|command| TABLE.named(command.as_bytes()));
         Caller { name, user, users, node, origin, command }
     }
 
@@ -113,7 +116,8 @@ impl Caller {
     /// Checks that the user may use this path at all. Handlers check the table and the key.
     pub(super) fn check_path(&self, path: &str, is_joining: bool) -> Result<(), ApiError> {
         // The cluster may have revoked the credentials that this node still knows from its files.
-        let works = !path.starts_with(API) || self.command.is_some_and(Spec::works_while_joining);
+        let works =
+            !path.starts_with(API) || self.command.is_some_and(|spec| spec.has(WHILE_JOINING));
         if is_joining && !works {
             let error = "this node has not joined its cluster yet; /ready says what it waits for";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
@@ -163,16 +167,21 @@ impl Caller {
     }
 
     /// Checks that the user may read all members of a collection.
-    pub(super) fn check_members(&self, table: &str, found: &Collection) -> Result<(), ApiError> {
-        let may_read = |it: &Members| self.may_read_members(table, found.key(), it.of());
-        match found.members().is_none_or(may_read) {
+    pub(super) fn check_members(
+        &self,
+        table: &str,
+        key: &[u8],
+        of: CollectionType,
+    ) -> Result<(), ApiError> {
+        match self.may_read_members(table, key, of) {
             true => Ok(()),
             false => Err(self.refusal("the command that reads all members of this type")),
         }
     }
 
     fn may_call(&self, command: &str, table: &str, key: &[u8]) -> bool {
-        named(command.as_bytes())
+        TABLE
+            .named(command.as_bytes())
             .is_some_and(|spec| self.permits(spec, Some(table), Some(key)).is_ok())
     }
 
@@ -201,8 +210,9 @@ impl Caller {
 
     /// Returns the classes of requests that the user may make. The dashboard offers only these.
     pub(super) fn classes(&self) -> Vec<String> {
-        let may =
-            |command: &str| named(command.as_bytes()).is_some_and(|spec| self.user.may_run(spec));
+        let may = |command: &str| {
+            TABLE.named(command.as_bytes()).is_some_and(|spec| self.user.may_run(spec))
+        };
         let classes = [
             ("read", may("get") && may("scan")),
             ("write", may("set") && may("del") && may("tombolo|resolve")),
@@ -223,12 +233,12 @@ impl Caller {
 
 #[cfg(test)]
 mod tests {
-    use super::{COMMANDS, named};
+    use super::{COMMANDS, TABLE};
 
     #[test]
     fn every_command_exists() {
         for (path, command) in COMMANDS {
-            assert!(named(command.as_bytes()).is_some(), "{path}");
+            assert!(TABLE.named(command.as_bytes()).is_some(), "{path}");
         }
     }
 }

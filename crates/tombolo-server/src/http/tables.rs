@@ -5,10 +5,10 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::json;
 
-use super::ApiState;
 use super::params::Params;
 use super::response::{self, ApiError};
 use super::rights::Caller;
+use super::state::ApiState;
 use super::view::{DeclareQuery, NameQuery, TablesView};
 use crate::declare::{self, DeclarationChanges, Field, PATIENCE};
 use crate::operate::{self, OperationError};

@@ -8,20 +8,18 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-use tombolo::raw::glob::{Matcher, literal_prefix};
-use tombolo::raw::{Filter, PartKey, RawTable, Watch};
+use tombolo::raw::{Filter, RawTable, Watch};
 use tombolo::{Cursor, WatchEvent};
+use tombolo_data::{Aspect, Subject};
+use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::ApiState;
 use super::params::Params;
 use super::response::{self, ApiError};
 use super::rights::Caller;
+use super::state::{ApiState, WATCHES};
 use super::stream::stream;
 use super::view::{ChangeView, WatchQuery};
 use crate::operate;
-
-/// Largest number of watches. Each holds up to 1 MiB of changes for a slow client.
-pub(super) const WATCHES: usize = 64;
 
 /// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
 /// cursor.
@@ -94,19 +92,19 @@ async fn follow(
             Ok(Some(event)) => {
                 // Reset the matcher's work limit, which applies to each event separately.
                 matcher.go_on();
-                let key = key_of(&event);
+                let subject = key_of(&event).map(Subject::of);
                 // A member is visible to users who may read its collection.
-                let part = key.and_then(PartKey::parse);
-                let may_read = |key| match part.and_then(|part| part.role.of()) {
-                    Some(of) => caller.may_read_members(table.name(), key, of),
-                    None => caller.may_read(table.name(), key),
+                let may_read = |Subject { key, aspect }| match aspect {
+                    Aspect::Member(of, _) | Aspect::Increments(of, _) => {
+                        caller.may_read_members(table.name(), key, of)
+                    }
+                    Aspect::String | Aspect::Lifetime => caller.may_read(table.name(), key),
                 };
-                let is_hidden = |key| !matcher.matches(key) || !may_read(key);
-                if part.map(|part| part.key).or(key).is_some_and(is_hidden) {
+                if subject.is_some_and(|it| !matcher.matches(it.key) || !may_read(it)) {
                     continue;
                 }
-                let view = match part {
-                    Some(part) => ChangeView::of_member(table, part),
+                let view = match subject.filter(|it| it.aspect != Aspect::String) {
+                    Some(subject) => ChangeView::of_member(table, subject),
                     None => Some(ChangeView::from(&event)),
                 };
                 let Some(view) = view else { continue };

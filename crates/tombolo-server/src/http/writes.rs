@@ -3,14 +3,15 @@
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use tombolo::Kind;
-use tombolo::raw::RESERVED;
+use tombolo::raw::{AtomicOp, Edit, Expiry, RawTable};
+use tombolo::{Ack, Kind, Receipt};
 
-use super::ApiState;
 use super::params::{Params, one_of};
 use super::response::{self, ApiError};
 use super::rights::Caller;
+use super::state::ApiState;
 use super::view::{DeleteQuery, SetQuery, WrittenView};
+use crate::declare::PATIENCE;
 use crate::operate::{self, OperationError};
 use crate::time::{moment, unix_millis};
 
@@ -23,18 +24,20 @@ pub(super) async fn set(
     Extension(caller): Extension<Caller>,
     Params(query): Params<SetQuery>,
 ) -> Result<Response, ApiError> {
-    let key = writable(given(one_of(query.key, query.key_base64, KEY)?, KEY)?)?;
+    let key = given(one_of(query.key, query.key_base64, KEY)?, KEY)?;
     let value = given(one_of(query.value, query.value_base64, VALUE)?, VALUE)?;
     caller.check(Some(&query.table), Some(&key))?;
     let table = operate::table(&state.node, &query.table)?;
     let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
-    let written = match table.kind() {
+    let receipt = match table.kind() {
         // A bag has no single value that could be replaced.
-        Kind::Bag => table.add(&key, &value, expires),
-        Kind::Set | Kind::OrderedSet => table.put(&key, &value, expires),
+        Kind::Bag => Some(table.add(&key, &value, expires).map_err(OperationError::from)?),
+        Kind::Set | Kind::OrderedSet => {
+            let expiry = expires.map_or(Expiry::Default, Expiry::At);
+            write(&table, key, Edit::Put { value: value.into(), expiry }).await?
+        }
     };
-    let receipt = written.map_err(OperationError::from)?;
-    Ok(response::json(StatusCode::OK, &WrittenView { receipt }))
+    written(&table, receipt)
 }
 
 /// Deletes a record. In a bag it deletes all objects of the key.
@@ -43,24 +46,29 @@ pub(super) async fn delete(
     Extension(caller): Extension<Caller>,
     Params(query): Params<DeleteQuery>,
 ) -> Result<Response, ApiError> {
-    let key = writable(given(one_of(query.key, query.key_base64, KEY)?, KEY)?)?;
+    let key = given(one_of(query.key, query.key_base64, KEY)?, KEY)?;
     caller.check(Some(&query.table), Some(&key))?;
     let table = operate::table(&state.node, &query.table)?;
-    let deleted = table.delete(&key).map_err(OperationError::from)?;
-    let nothing = || {
-        let error = format!("table {:?} has no such key", query.table);
-        ApiError::new(StatusCode::NOT_FOUND, error)
+    let receipt = match table.kind() {
+        Kind::Bag => table.delete(&key).map_err(OperationError::from)?,
+        Kind::Set | Kind::OrderedSet => write(&table, key, Edit::Delete).await?,
     };
-    Ok(response::json(StatusCode::OK, &WrittenView { receipt: deleted.ok_or_else(nothing)? }))
+    written(&table, receipt)
 }
 
-/// Refuses the keys of members of collections, as the Redis protocol does.
-fn writable(key: Vec<u8>) -> Result<Vec<u8>, ApiError> {
-    if key.starts_with(&RESERVED) {
-        let error = "no key can begin with the bytes FF 54 FF, which mark members of collections";
-        return Err(ApiError::new(StatusCode::BAD_REQUEST, error));
-    }
-    Ok(key)
+/// Changes a key, through the leader if the table is `ordered`.
+async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Receipt>, ApiError> {
+    let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, PATIENCE).await;
+    Ok(done.map_err(|error| OperationError::of_request(error, PATIENCE))?.0.receipt)
+}
+
+/// Responds with the receipt of a write. There is none only after the delete of a missing key.
+pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> Result<Response, ApiError> {
+    let nothing = || {
+        let error = format!("table {:?} has no such key", table.name());
+        ApiError::new(StatusCode::NOT_FOUND, error)
+    };
+    Ok(response::json(StatusCode::OK, &WrittenView { receipt: receipt.ok_or_else(nothing)? }))
 }
 
 fn given(bytes: Option<Vec<u8>>, what: &str) -> Result<Vec<u8>, ApiError> {

@@ -1,147 +1,73 @@
-//! Error replies of commands. Where Redis has the same error, its text is used.
+//! The errors of the library as error replies.
 
-use thiserror::Error;
-use tombolo::raw::TransactionError;
-use tombolo::{CreateError, NotOrdered, WriteError};
+use std::time::Duration;
+
+use tombolo::raw::RawTable;
+use tombolo::{AckTimeout, AtomicError, CreateError, Refused, WriteError};
+use tombolo_redis::protocol::Failure;
 
 use crate::operate::OperationError;
 
-/// Error reply of a command, beginning with the error code. A command that fails has changed
-/// nothing, unless the variant says otherwise.
-#[derive(Debug, Error)]
-pub(crate) enum Failure {
-    #[error("ERR syntax error")]
-    Syntax,
-    #[error("ERR wrong number of arguments for '{0}' command")]
-    Arity(&'static str),
-    #[error("ERR value is not an integer or out of range")]
-    NotInteger,
-    #[error("ERR invalid expire time in '{0}' command")]
-    ExpireTime(&'static str),
-    #[error("ERR unknown subcommand '{got}'. Try {command} HELP.")]
-    UnknownSubcommand { command: String, got: String },
-    #[error("NOAUTH Authentication required.")]
-    NotAuthenticated,
-    /// The user lacks a right. Contains the action that was refused.
-    #[error("NOPERM this user has no permissions to {0}")]
-    NoPermission(String),
-    #[error("WRONGPASS invalid username-password pair or user is disabled.")]
-    WrongPassword,
-    #[error(
-        "ERR Can't execute '{0}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
-         allowed in this context"
-    )]
-    Listening(&'static str),
-    #[error("LOADING Tombolo is joining its cluster or loading the table; try again shortly")]
-    Loading,
-    #[error("ERR a value of {size} bytes is over the limit of {limit} bytes; nothing was written")]
-    TooLarge { size: usize, limit: usize },
-    #[error("ERR {size} bytes in one request are over the limit of {limit}; nothing was done")]
-    RequestTooLarge { size: usize, limit: usize },
-    #[error("ERR the pattern takes too long to match; use a shorter one, or fewer stars")]
-    Pattern,
-    #[error("ERR the reply is over the limit of {0} bytes; ask for less at a time")]
-    ReplyTooLarge(usize),
-    #[error("ERR no key can begin with the bytes FF 54 FF, which mark members of collections")]
-    Reserved,
-    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
-    WrongType,
-    #[error(
-        "WRONGTYPE the table holds plain strings only; TOMBOLO ALTER it to policy=newest, or \
-         SELECT a database. It must be kind=set without fragments, ttl and owner_down=hide"
-    )]
-    NeedsDatabase,
-    #[error(
-        "WRONGTYPE the table is kind=bag, which has no single values; use SADD, SREM, SMEMBERS, \
-         SISMEMBER, SCARD and DEL, or SELECT a table of another kind"
-    )]
-    NeedsValues,
-    #[error("OOM command not allowed when used memory > 'maxmemory'.")]
-    MemoryFull,
-    #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
-    Paused,
-    #[error("ERR this node has stopped and accepts no more writes")]
-    Stopped,
-    /// An error that makes the whole transaction or script fail.
-    #[error("ERR {0}; nothing was written")]
-    Transaction(TransactionError),
-    #[error("ERR the transaction is too large; split it into several")]
-    TransactionTooLarge,
-    #[error("ERR '{0}' cannot be part of a transaction or script")]
-    NotInside(&'static str),
-    /// A script selected another database before using any key, and must be run again there.
-    #[error(
-        "ERR a transaction works in one database; SELECT {0} before it, or call the script alone"
-    )]
-    Elsewhere(u8),
-    #[error("ERR a transaction or script works in one database; make one for each")]
-    OneDatabase,
-    #[error("NOSCRIPT No matching script. Please use EVAL.")]
-    NoScript,
-    /// Errors that occur in a single place.
-    #[error("{0}")]
-    Other(String),
-}
-
-impl Failure {
-    /// A syntax error at `word`: an unknown option, or one without its value. `known` lists the
-    /// options.
-    pub(crate) fn option(word: &[u8], known: &str) -> Failure {
-        let word = quoted(word, 128);
-        Failure::Other(format!("ERR syntax error at '{word}': expected {known}"))
-    }
-
-    pub(crate) fn other(text: impl Into<String>) -> Failure {
-        Failure::Other(text.into())
+pub(crate) fn of_write(error: WriteError) -> Failure {
+    match error {
+        // A dropped table may have been created again, which the next command checks.
+        WriteError::NotReady | WriteError::Withdrawn => Failure::Loading,
+        WriteError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
+        kind @ WriteError::Kind(_) => Failure::Other(format!("WRONGTYPE {kind}")),
+        WriteError::Invalid(error) => error.into(),
+        WriteError::MemoryFull => Failure::MemoryFull,
+        WriteError::Paused => Failure::Paused,
+        WriteError::Stopped => Failure::Stopped,
+        other => Failure::Other(format!("ERR {other}")),
     }
 }
 
-impl From<WriteError> for Failure {
-    fn from(error: WriteError) -> Failure {
-        match error {
-            // A dropped table may have been recreated. The next command checks that
-            // (`Session::open_again`).
-            WriteError::NotReady | WriteError::Withdrawn => Failure::Loading,
-            WriteError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
-            kind @ WriteError::Kind(_) => Failure::Other(format!("WRONGTYPE {kind}")),
-            WriteError::MemoryFull => Failure::MemoryFull,
-            WriteError::Paused => Failure::Paused,
-            WriteError::Stopped => Failure::Stopped,
-            other => Failure::Other(format!("ERR {other}")),
+pub(crate) fn of_create(error: CreateError) -> Failure {
+    Failure::Other(format!("ERR {error}"))
+}
+
+/// Returns the reply to a request to the leader that was given `waited` in all.
+pub(crate) fn of_call(error: AtomicError, waited: Duration) -> Failure {
+    match error {
+        AtomicError::Write(error) => of_write(error),
+        AtomicError::Timeout(lacking) => unacknowledged(&lacking, waited),
+        AtomicError::Refused(Refused::Memory) => Failure::MemoryFull,
+        AtomicError::NoLeader => Failure::Other(format!("TRYAGAIN {error}")),
+        AtomicError::Uncertain { .. } | AtomicError::Lost => {
+            Failure::Other(format!("UNCERTAIN {error}"))
         }
+        other => Failure::Other(format!("ERR {other}")),
     }
+}
+
+/// Returns the reply to a write that too few nodes acknowledged within `waited`.
+pub(crate) fn unacknowledged(lacking: &AckTimeout, waited: Duration) -> Failure {
+    let shortfall = lacking.shortfall().map(|text| text + "; ").unwrap_or_default();
+    Failure::Other(format!(
+        "NOACK applied here, but acknowledged only by [{}] within {} ms, missing [{}]; \
+         {shortfall}replication continues",
+        lacking.by.join(", "),
+        waited.as_millis(),
+        lacking.missing.join(", "),
+    ))
 }
 
 impl From<OperationError> for Failure {
     fn from(error: OperationError) -> Failure {
         match error {
-            OperationError::Write(error) => error.into(),
+            OperationError::Write(error) => of_write(error),
+            OperationError::Leader(error, waited) => of_call(error, waited),
             other => Failure::Other(format!("ERR {other}")),
         }
     }
 }
 
-impl From<CreateError> for Failure {
-    fn from(error: CreateError) -> Failure {
-        Failure::Other(format!("ERR {error}"))
-    }
+/// Returns the reply to a command on a table that was dropped.
+pub(crate) fn dropped(table: &RawTable) -> Failure {
+    Failure::Other(format!("ERR the table {} was dropped; SELECT another", table.name()))
 }
 
-impl From<NotOrdered> for Failure {
-    fn from(error: NotOrdered) -> Failure {
-        Failure::Other(format!("WRONGTYPE {error}"))
-    }
-}
-
-/// Bytes from a client for use in an error message: at most `limit` of them, and as in Redis only
-/// up to the first zero byte.
-pub(crate) fn quoted(bytes: &[u8], limit: usize) -> String {
-    let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()).min(limit);
-    String::from_utf8_lossy(&bytes[..end]).into_owned()
-}
-
-/// Returns a client's word as the name of a table or a node. Unlike [`quoted`], it cuts nothing
-/// off: the rights were checked for the whole word.
-pub(crate) fn whole_name(word: &[u8]) -> String {
-    String::from_utf8_lossy(word).into_owned()
+/// True if a request to the leader is known to have had no effect.
+pub(crate) fn has_done_nothing(error: &AtomicError) -> bool {
+    matches!(error, AtomicError::Write(_) | AtomicError::Refused(_) | AtomicError::NoLeader)
 }

@@ -1,62 +1,54 @@
 //! The Redis protocol: Redis clients read and write Tombolo's tables.
 //!
-//! [`run`] accepts connections. On each, `connection` reads the input, `parser` finds the commands
-//! in it without copying them, and `command` executes each on the selected table and writes its
-//! reply. Once per batch, the connection waits until the writes are acknowledged and sends all
+//! [`run`] accepts connections. On each, `connection` finds the commands in the input without
+//! copying them, and gives each to `dispatch`. That checks rights and pauses, and hands a command on
+//! data to `data`, which runs it here or on the leader. The commands about the server are in
+//! `commands`. Once per batch, the connection waits until the writes are acknowledged and sends all
 //! replies. Commands never access the socket, and reads of a table never wait.
 
-use std::{
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
-
-use socket2::{SockRef, TcpKeepalive};
-use tokio::{
-    io::AsyncWriteExt,
-    net::{TcpListener, TcpStream},
-    task::JoinSet,
-};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use tombolo::{Ack, Consistency, CreateError, Node, status::Latencies};
-
-use crate::accept::Failures;
-use crate::databases::{self, DEFAULT_TABLE};
-use crate::password::Password;
-use crate::socket::Socket;
-use tombolo_tls::Tls;
-
-use self::{acl::AclFile, connection::Connection, registry::ClientInfo, shared::Shared};
-
 pub mod acl;
-mod changes;
-pub(crate) mod command;
+mod clients;
+pub(crate) mod commands;
 mod connection;
-pub(crate) mod failure;
+mod data;
+mod dispatch;
+mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
-mod inline;
-mod listening;
-mod login;
-mod lua;
-mod meter;
-mod monitors;
-pub(crate) mod number;
+mod notify;
 mod numbering;
-pub(crate) mod parser;
-mod pending;
-mod prefetch;
-mod rdb;
-mod read_buffer;
-mod registry;
-mod reply;
+mod own_tables;
 mod session;
+mod settings;
 mod shared;
-mod stale;
-mod stall;
+mod sources;
 mod statistics;
 mod tuning;
-mod wanted;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tombolo::{CreateError, Node};
+use tombolo_redis::{PROCEDURE, serve as serve_call};
+
+use self::acl::{AclFile, AclFileError};
+use self::clients::registry::ClientInfo;
+use self::commands::TABLE;
+use self::connection::Connection;
+use self::shared::Shared;
+use crate::accept::Failures;
+use crate::databases::{DEFAULT_TABLE, open};
+use crate::socket::Socket;
+
+pub use settings::Settings;
 
 /// Time that connections have to finish their work when the server stops.
 const GRACE: Duration = Duration::from_secs(2);
@@ -67,74 +59,14 @@ const PROBE_AFTER: Duration = Duration::from_secs(300);
 /// Reply to a client on another machine that does not use TLS.
 const NEEDS_TLS: &str = "-ERR this node takes only TLS from other machines: use rediss://\r\n";
 
-/// Options of the Redis server.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// Password of the user `default`. Without one, every client on this machine has full access,
-    /// unless a user was changed.
-    pub password: Option<Password>,
-    /// ACL file. Its users apply until the first change of a user in the cluster.
-    pub acl_file: Option<AclFile>,
-    /// True if clients on other machines are also served without a password.
-    pub open: bool,
-    /// Certificate for clients. With one, clients on other machines must use TLS.
-    pub tls: Option<Tls>,
-    /// Maximum number of open connections. At the limit, an unauthenticated connection is closed to
-    /// make room. If there is none, the new connection is refused.
-    pub max_connections: usize,
-    /// Longest bulk string that a request may announce. A longer one closes the connection.
-    pub max_bulk: usize,
-    /// Longest value. A longer one is skipped while it arrives, and its command refused.
-    pub max_value: usize,
-    /// Maximum size of a reply, unless it is a single value. A command that exceeds this size gets
-    /// an error.
-    pub max_reply: usize,
-    /// Maximum bytes of messages queued for a subscriber. A subscriber that exceeds them is
-    /// disconnected.
-    pub max_unread: usize,
-    /// Consistency of the numbered databases that this node creates. An existing database keeps
-    /// its own.
-    pub consistency: Consistency,
-    /// Nodes that must have acknowledged a write before its reply is sent.
-    pub ack: Ack,
-    /// Time limit for these acknowledgements. After it the reply is a NOACK error.
-    pub ack_timeout: Duration,
-    /// Time after which a connection without requests is closed. By default, connections stay open.
-    pub idle_timeout: Option<Duration>,
-    /// Time after which a connection is closed whose client does not read its replies, or does not
-    /// finish a request.
-    pub stall_timeout: Duration,
-    /// Time after which an unauthenticated connection is closed, if a password is required.
-    pub login_timeout: Duration,
-    /// Histogram of the times that write replies waited for acknowledgements. Share it with
-    /// [`http::Settings`](crate::http::Settings), which exports it.
-    pub ack_latencies: Arc<Latencies>,
-    /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
-    /// adds the refused HTTP requests.
-    pub refusals: Arc<acl::Log>,
-}
-
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            password: None,
-            acl_file: None,
-            open: false,
-            tls: None,
-            max_connections: 16_384,
-            max_bulk: 512 << 20,
-            max_value: 64 << 20,
-            max_reply: 256 << 20,
-            max_unread: 32 << 20,
-            consistency: Consistency::Ordered,
-            ack: Ack::All,
-            ack_timeout: Duration::from_secs(5),
-            idle_timeout: None,
-            stall_timeout: Duration::from_secs(60),
-            login_timeout: Duration::from_secs(10),
-            ack_latencies: Arc::default(),
-            refusals: Arc::default(),
-        }
+impl AclFile {
+    /// Reads an ACL file.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or has a wrong line.
+    pub fn open(path: &Path) -> Result<AclFile, AclFileError> {
+        AclFile::read(path, &TABLE)
     }
 }
 
@@ -152,15 +84,14 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
     // Every node registers the procedure for calls, because any node may become the leader.
-    node.set_procedure(command::procedure);
+    node.set_procedure(PROCEDURE, |transaction, call| serve_call(transaction, &TABLE, call));
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
     // Do not wait for the table's first sync: clients get LOADING until it completes.
-    let table = databases::open(&node, DEFAULT_TABLE, settings.consistency, Duration::ZERO).await?;
+    let table = open(&node, DEFAULT_TABLE, settings.consistency, Duration::ZERO).await?;
     let port = listener.local_addr().map_or(0, |address| address.port());
-    let shared = Arc::new(Shared::new(node, table, settings, port));
-    let cleaning = tokio::spawn(command::clean(Arc::clone(&shared)));
-    let _cleaning = AbortOnDropHandle::new(cleaning);
+    let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port));
+
     let mut connections = JoinSet::new();
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
@@ -170,7 +101,7 @@ pub async fn run(
         tokio::select! {
             _ = seconds.tick() => {
                 commands = shared.counters.end_second(commands);
-                shared.refresh_notices();
+                shared.notifier.refresh();
                 // Users can be changed on any node, and idle connections do not notice that by
                 // themselves.
                 let latest = shared.users.refresh();

@@ -1,11 +1,13 @@
 //! Database numbers that clients give to tables.
 
-use tombolo::Declaration;
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
+use tombolo_redis::protocol::Failure;
 
-use super::{failure::Failure, shared::Shared};
+use super::failure;
+use super::own_tables::own_table;
+use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
-use crate::declare::{PATIENCE, declare};
+use crate::declare::PATIENCE;
 
 impl Shared {
     /// Returns the table name for each database number, starting at 0.
@@ -21,7 +23,10 @@ impl Shared {
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         self.numbers_known().await?;
-        Ok(open(&self.node, &self.table_name(number), self.settings.consistency, PATIENCE).await?)
+        let name = self.table_name(number);
+        open(&self.node, &name, self.settings.consistency, PATIENCE)
+            .await
+            .map_err(failure::of_create)
     }
 
     /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another
@@ -39,13 +44,14 @@ impl Shared {
         if self.node.raw_table(&usual).is_some() {
             return if usual == name { Ok(()) } else { Err(taken(&usual)) };
         }
-        let numbers = declare(&self.node, NUMBERS, Declaration::default(), PATIENCE).await?;
+        let numbers = own_table(&self.node, NUMBERS).await?;
         let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
         let key = database.to_string().into_bytes();
         // Atomic, so that two clients on different nodes cannot both take the number.
         let op = AtomicOp { key, expect: Expect::Absent, edit: put, tell_previous: false };
         let settings = &self.settings;
-        match numbers.execute(op, settings.ack, settings.ack_timeout).await? {
+        let answer = numbers.execute(op, settings.ack, settings.ack_timeout).await;
+        match answer.map_err(|error| self.failure_of(error))? {
             // If the same table already has the number, succeed, so that the command is idempotent.
             (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
                 Err(taken(&String::from_utf8_lossy(&other)))
@@ -66,7 +72,9 @@ impl Shared {
                 None => Ok(()),
             }
         };
-        tokio::time::timeout(PATIENCE, known).await.map_err(|_| Failure::Loading)??;
-        Ok(())
+        tokio::time::timeout(PATIENCE, known)
+            .await
+            .map_err(|_| Failure::Loading)?
+            .map_err(failure::of_write)
     }
 }

@@ -1,57 +1,56 @@
 //! State shared by all connections of a server.
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::hash::{BuildHasher, RandomState};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
-use tombolo::Node;
 use tombolo::raw::RawTable;
+use tombolo::{AtomicError, Node};
+use tombolo_redis::CommandTable;
+use tombolo_redis::acl::User;
+use tombolo_redis::protocol::Failure;
 
-use crate::resp::acl::Users;
+use super::acl::Users;
+use super::clients::client_pause::ClientPause;
+use super::clients::monitors::Monitors;
+use super::clients::pause_budget::PauseBudget;
+use super::clients::registry::Registry;
+use super::failure;
+use super::notify::Notifier;
+use super::settings::Settings;
+use super::statistics::Statistics;
+use super::tuning::Tuning;
 
-use super::command::{ClientPause, LargeCommand, PauseBudget};
-use super::{
-    Settings, changes::Changes, monitors::Monitors, registry::Registry, statistics::Statistics,
-    tuning::Tuning,
-};
-
-/// Version of Redis that this server is compatible with, and reports to clients.
-pub(crate) const REDIS_VERSION: &str = "7.0.15";
-/// The same version as a number, as scripts see it.
-pub(crate) const REDIS_VERSION_NUMBER: u32 = 0x0007_000f;
-
-/// Number of read-only transactions and scripts that run at the same time on this node.
+/// Number of long reads, such as read-only scripts, that run at the same time on this node.
 const READERS: usize = 4;
 
 pub(crate) struct Shared {
     pub(crate) node: Node,
+    pub(crate) commands: &'static CommandTable,
     pub(crate) default_table: RawTable,
     pub(crate) settings: Settings,
     /// Milliseconds without a request after which a client is disconnected. 0 turns the timeout
     /// off.
     idle_timeout: AtomicU64,
     pub(crate) port: u16,
-    pub(crate) registry: Registry,
+    pub(crate) registry: Arc<Registry>,
     pub(crate) started: Instant,
     /// Random identifier of this run of the server, as in Redis.
     pub(crate) run_id: String,
     pub(crate) counters: Counters,
     pub(crate) blocked: Blocked,
-    pub(crate) changes: Changes,
+    pub(crate) notifier: Arc<Notifier>,
     pub(crate) statistics: Statistics,
     pub(crate) users: Users,
     pub(crate) tuning: Tuning,
     pub(crate) client_pause: ClientPause,
     pub(crate) pause_budget: PauseBudget,
-    pub(crate) large: LargeCommand,
+
     pub(crate) monitors: Monitors,
-    /// Admits read-only transactions and scripts.
+    /// Admits the reads that take long, such as scripts.
     pub(crate) readers: Semaphore,
 }
 
@@ -113,31 +112,73 @@ impl Blocked {
 }
 
 impl Shared {
-    pub(crate) fn new(node: Node, default_table: RawTable, settings: Settings, port: u16) -> Self {
-        let users =
-            Users::new(node.clone(), settings.password.as_deref(), settings.acl_file.clone());
+    pub(crate) fn new(
+        node: Node,
+        commands: &'static CommandTable,
+        default_table: RawTable,
+        settings: Settings,
+        port: u16,
+    ) -> Self {
+        let users = Users::new(
+            node.clone(),
+            commands,
+            settings.password.as_deref(),
+            settings.acl_file.clone(),
+        );
         let idle_timeout = settings.idle_timeout.map_or(0, |limit| limit.as_millis() as u64);
+        let registry = Arc::<Registry>::default();
         Shared {
+            notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
             node,
+            commands,
             default_table,
             settings,
             idle_timeout: idle_timeout.into(),
             port,
-            registry: Registry::default(),
+            registry,
             started: Instant::now(),
             run_id: run_id(),
             counters: Counters::default(),
             blocked: Blocked::default(),
-            changes: Changes::default(),
-            statistics: Statistics::default(),
+
+            statistics: Statistics::new(commands),
             users,
             tuning: Tuning::default(),
             client_pause: ClientPause::default(),
             pause_budget: PauseBudget::default(),
-            large: LargeCommand::default(),
+
             monitors: Monitors::default(),
             readers: Semaphore::new(READERS),
         }
+    }
+
+    /// Returns true if a client may act as `user`. A user without a password is limited to this
+    /// machine, unless the node is open. So a change of users cannot expose the node by accident.
+    pub(crate) fn admits(&self, user: &User, password: Option<&[u8]>, client: SocketAddr) -> bool {
+        if user.needs_no_password() {
+            return self.settings.open || client.ip().to_canonical().is_loopback();
+        }
+        password.is_some_and(|password| user.accepts(password))
+    }
+
+    /// Closes the connections of deleted users, except `own`. Wakes all other connections to
+    /// recheck their rights.
+    pub(crate) fn enforce_rights(&self, own: Option<u64>) {
+        let users = self.users.all();
+        for client in self.registry.clients() {
+            let is_deleted = !users.contains_key(&client.details().user);
+            if is_deleted && Some(client.id) != own {
+                client.kill();
+            } else {
+                // A connection rechecks its user whenever it wakes.
+                client.stale.wake();
+            }
+        }
+    }
+
+    /// Returns the reply to a request that the leader has not answered with success.
+    pub(crate) fn failure_of(&self, error: AtomicError) -> Failure {
+        failure::of_call(error, self.settings.ack_timeout)
     }
 
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {

@@ -1,10 +1,8 @@
 //! Settings of how Redis stores small collections, and of its housekeeping. They have no effect
 //! here, but tools and test suites set them and read them back.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 /// The settings with Redis's defaults.
 const DEFAULTS: &[(&str, &str)] = &[

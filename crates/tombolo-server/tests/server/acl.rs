@@ -7,20 +7,13 @@ use std::{
 };
 
 use crate::support::{
-    Client, Server, cut, heal, pair, until,
+    Client, Server, cut, heal, pair, server, until,
     web::{self, request},
     whole,
 };
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 use tombolo_server::resp::{Settings, acl::AclFile};
-
-/// A server and a client that may do everything.
-fn server() -> (Server, Client) {
-    let server = Server::start(Settings::default());
-    let client = server.connect();
-    (server, client)
-}
 
 /// An ACL file that is deleted at the end of the test.
 struct File(PathBuf);

@@ -87,32 +87,14 @@ const STRINGS: &[&str] = &[
     "nonsense KEY VALUE",
 ];
 
-const BAGS: &[&str] = &[
-    "sadd KEY VALUE VALUE",
-    "sadd KEY VALUE",
-    "srem KEY VALUE VALUE",
-    "smembers KEY",
-    "sismember KEY VALUE",
-    "smismember KEY VALUE VALUE",
-    "scard KEY",
-    "exists KEY KEY",
-    "type KEY",
-    "del KEY KEY",
-    "keys *",
-    "sadd KEY",
-];
-
-/// A connection has one transaction, so that all commands go to one node. The watched key is never
-/// deleted: one that is absent, written and deleted again counts as unchanged here.
+/// A connection has one transaction, so that all commands go to one node.
 const TRANSACTIONS: &[&str] = &[
     "multi",
     "multi",
     "exec",
     "exec",
     "discard",
-    "watch kept",
-    "set kept VALUE",
-    "set kept VALUE OPTION",
+    "watch KEY",
     "unwatch",
     "get KEY",
     "mget KEY KEY",
@@ -267,7 +249,7 @@ fn receive(client: &mut Client, step: &Step) -> Vec<String> {
 }
 
 /// Compares three nodes with a Redis, if that is wanted.
-fn compare_all(table: &str, commands: &'static [&str]) {
+fn compare_all(commands: &'static [&str]) {
     if !is_wanted() {
         eprintln!("SKIPPED: neither TOMBOLO_TEST_PYTHON nor TOMBOLO_TEST_CLIENTS=1 is set");
         return;
@@ -278,50 +260,42 @@ fn compare_all(table: &str, commands: &'static [&str]) {
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
     whole(&servers);
-    if table != "default" {
-        servers[0].connect().ask(&format!("tombolo create {table} kind bag"), "+OK|");
-    }
-    compare(&redis, &servers, table, commands);
+    compare(&redis, &servers, commands);
 }
 
 #[test]
 fn strings_are_those_of_redis() {
-    compare_all("default", STRINGS);
-}
-
-#[test]
-fn bags_are_sets_of_redis() {
-    compare_all("sets", BAGS);
+    compare_all(STRINGS);
 }
 
 #[test]
 fn types_meet_as_in_redis() {
-    compare_all("default", MIXED);
+    compare_all(MIXED);
 }
 
 #[test]
 fn hashes_are_those_of_redis() {
-    compare_all("default", HASHES);
+    compare_all(HASHES);
 }
 
 #[test]
 fn sets_are_those_of_redis() {
-    compare_all("default", SETS);
+    compare_all(SETS);
 }
 
 #[test]
 fn sorted_sets_are_those_of_redis() {
-    compare_all("default", SORTED_SETS);
+    compare_all(SORTED_SETS);
 }
 
 #[test]
 fn lists_are_those_of_redis() {
-    compare_all("default", LISTS);
+    compare_all(LISTS);
 }
 
 #[test]
 fn bitmaps_are_those_of_redis() {
-    compare_all("default", BITS);
+    compare_all(BITS);
 }
 
 #[test]
@@ -410,10 +384,10 @@ fn carry(value: &str, from: &mut Client, to: &mut Client) {
 
 #[test]
 fn every_transaction_replies_as_in_redis() {
-    compare_all("default", TRANSACTIONS);
+    compare_all(TRANSACTIONS);
 }
 
-fn compare(redis: &Redis, servers: &[Server; 3], table: &str, commands: &'static [&str]) {
+fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str]) {
     let config = Config {
         cases: 100,
         rng_seed: RngSeed::Fixed(7),
@@ -426,7 +400,6 @@ fn compare(redis: &Redis, servers: &[Server; 3], table: &str, commands: &'static
         model.ask("flushall", "+OK|");
         let mut nodes = servers.each_ref().map(Server::connect);
         for node in &mut nodes {
-            until("the table is there", || node.call(&format!("select {table}")) == "OK");
             until("the table is loaded", || node.call("dbsize").is_number());
         }
         nodes[0].ask("flushdb", "+OK|");

@@ -39,18 +39,15 @@ fn a_client_is_told_once_of_a_key_that_it_has_read() {
 }
 
 #[test]
-fn a_client_is_told_of_a_key_of_a_bag() {
-    let server = Server::start(Settings::default());
-    let mut other = server.connect();
-    other.ask("tombolo create rooms kind bag", "+OK|");
-    other.ask("select rooms", "+OK|");
-    let mut client = tracking(&server, "");
-    client.ask("select rooms", "+OK|");
-    for member in ["ada", "bob"] {
-        client.call("smembers hall");
-        other.ask(&format!("sadd hall {member}"), ":1|");
-        client.expect(stale("hall"));
+fn a_noloop_client_of_a_follower_is_told_only_of_the_writes_of_others() {
+    let servers = crate::support::pair();
+    let mut other = servers[0].connect();
+    let mut client = tracking(&servers[1], "bcast noloop");
+    for write in ["set k 1", "hset h f 1", "del k", "incr n"] {
+        assert!(!client.call(write).is_array(), "an invalidation came for {write}");
     }
+    other.ask("set k 2", "+OK|");
+    client.expect(stale("k"));
 }
 
 #[test]

@@ -179,16 +179,16 @@ fn one_side_of_a_held_table_is_chosen() {
 #[test]
 fn bags_of_two_islands_are_united() {
     let (servers, mut clients) = declared("kind bag policy newest");
-    clients[0].ask("sadd k common", ":1|");
+    let bags = servers.each_ref().map(|server| server.node.raw_table("t").unwrap());
+    bags[0].add(b"k", b"common", None).unwrap();
+    until("both have the object", || bags[1].contains_object(b"k", b"common"));
     cut(&servers);
-    clients[0].ask("sadd k one", ":1|");
-    clients[1].ask("sadd k two", ":1|");
-    clients[1].ask("srem k common", ":1|");
+    bags[0].add(b"k", b"one", None).unwrap();
+    bags[1].add(b"k", b"two", None).unwrap();
+    bags[1].delete_object(b"k", b"common").unwrap();
     heal(&servers);
     whole(&servers);
-    until("both are united", || {
-        clients.iter_mut().all(|client| client.call("smembers k") == json!(["one", "two"]))
-    });
+    until("both are united", || bags.iter().all(|bag| bag.objects(b"k") == [b"one", b"two"]));
     clients[0].refused("tombolo resolve t k VALUE x", &["in a bag", "others are added"]);
 }
 

@@ -1,14 +1,7 @@
 //! Tables of all kinds over the Redis protocol, and errors of commands for another kind.
 
-use crate::support::{Client, Server, pair};
+use crate::support::{Client, Server, pair, server};
 use serde_json::json;
-use tombolo_server::resp::Settings;
-
-fn server() -> (Server, Client) {
-    let server = Server::start(Settings::default());
-    let client = server.connect();
-    (server, client)
-}
 
 #[test]
 fn ordered_tables_are_read_by_ranges() {
@@ -71,43 +64,8 @@ fn a_long_range_is_read_in_steps() {
 }
 
 #[test]
-fn bags_are_sets_of_redis() {
-    let (_server, mut client) = server();
-    client.ask("tombolo create b KIND bag", "+OK|");
-    client.ask("select b", "+OK|");
-    client.ask("sadd k one two one", ":2|");
-    client.ask("sadd k two three", ":1|");
-    client.ask("sadd other x", ":1|");
-    client.ask("smembers k", "*3|$3|one|$5|three|$3|two|");
-    client.ask("smembers nothing", "*0|");
-    client.ask("scard k", ":3|");
-    client.ask("scard nothing", ":0|");
-    client.ask("sismember k two", ":1|");
-    client.ask("smismember k two four", "*2|:1|:0|");
-    client.ask("srem k two four", ":1|");
-    client.ask("type k", "+set|");
-    client.ask("type nothing", "+none|");
-    client.ask("exists k other nothing", ":2|");
-    client.ask("keys *", "*2|$1|k|$5|other|");
-    client.ask("scan 0 match o*", "*2|$1|0|*1|$5|other|");
-    client.ask("scan 0 type string", "*2|$1|0|*0|");
-    client.ask("scan 0 type set", "*2|$1|0|*2|$1|k|$5|other|");
-    client.ask("del k nothing", ":1|");
-    client.ask("exists k", ":0|");
-    client.ask("dbsize", ":1|");
-    client.ask("flushdb", "+OK|");
-    client.ask("dbsize", ":0|");
-    client.ask("hello 3", "");
-    client.reply();
-    client.ask("sadd k x", ":1|");
-    client.ask("smembers k", "~1|$1|x|");
-}
-
-#[test]
 fn members_may_have_any_bytes() {
     let (_server, mut client) = server();
-    client.ask("tombolo create b KIND bag", "+OK|");
-    client.ask("select b", "+OK|");
     let key: Vec<u8> = (0..=255).collect();
     client.command(&[b"SADD", &key, b"\0\xff", b""]);
     client.expect(":2\r\n");
@@ -123,7 +81,7 @@ fn commands_for_another_kind_say_what_to_do() {
     client.ask("tombolo create t", "+OK|");
     client.ask("select t", "+OK|");
     for line in ["sadd k x", "hset k f v", "zadd k 1 x", "lpush k x", "setbit k 1 1"] {
-        client.refused(line, &["WRONGTYPE", "policy=newest", "TOMBOLO ALTER"]);
+        client.refused(line, &["WRONGTYPE", "policy=newest"]);
     }
     client.ask("incr n", ":1|");
     client.ask("select 0", "+OK|");
@@ -133,28 +91,12 @@ fn commands_for_another_kind_say_what_to_do() {
     client.refused("tombolo previous k", &["WRONGTYPE", "declare it kind=ordered_set"]);
     client.ask("get k", "$1|v|");
     client.ask("select b", "+OK|");
-    client.ask("sadd k x", ":1|");
-    for line in [
-        "get k",
-        "set k v",
-        "mset k v",
-        "mget k",
-        "setnx k v",
-        "setex k 1 v",
-        "psetex k 1 v",
-        "getset k v",
-        "getdel k",
-        "getex k",
-        "strlen k",
-        "expire k 1",
-        "ttl k",
-        "persist k",
-        "randomkey",
-    ] {
-        client.refused(line, &["WRONGTYPE", "kind=bag", "SADD"]);
+    for line in ["get k", "set k v", "sadd k x", "smembers k", "watch k", "keys *", "eval return 0"]
+    {
+        client.refused(line, &["WRONGTYPE", "kind=bag", "SELECT another"]);
     }
     client.refused("tombolo first", &["WRONGTYPE", "kind=bag"]);
-    client.ask("smembers k", "*1|$1|x|");
+    client.ask("echo still", "$5|still|");
 }
 
 #[test]
@@ -212,36 +154,20 @@ fn a_ttl_counts_in_milliseconds() {
 }
 
 #[test]
-fn a_table_of_several_fragments_is_one_to_its_clients() {
-    let (_server, mut client) = server();
+fn a_table_of_several_fragments_is_read_by_ranges_only() {
+    let (server, mut client) = server();
     client.ask("tombolo create f KIND ordered_set FRAGMENTS 4", "+OK|");
     client.refused("tombolo create f KIND ordered_set", &["fragments=4", "declare it the same"]);
     client.refused("tombolo alter f FRAGMENTS 2", &["fragments=4, which cannot be altered"]);
     client.refused("tombolo create g FRAGMENTS 65", &["1 to 64 fragments, not 65"]);
     client.ask("select f", "+OK|");
     let numbers = (0..40).map(|n| format!("{n:02}"));
-    let words: Vec<String> = numbers.clone().map(|n| format!("{n} v")).collect();
-    client.ask(&format!("mset {}", words.join(" ")), "+OK|");
-    client.ask("dbsize", ":40|");
+    let table = server.node.raw_table("f").unwrap();
+    numbers.clone().for_each(|key| _ = table.put(key.as_bytes(), b"v", None).unwrap());
     let read = client.call("tombolo range - +");
     let read: Vec<_> = read.as_array().unwrap().iter().map(|pair| pair[0].clone()).collect();
     assert_eq!(read, numbers.clone().map(|n| json!(n)).collect::<Vec<_>>());
-    let mut found = Vec::new();
-    let mut cursor = "0".to_owned();
-    loop {
-        let step = client.call(&format!("scan {cursor} COUNT 3"));
-        found
-            .extend(step[1].as_array().unwrap().iter().map(|key| key.as_str().unwrap().to_owned()));
-        step[0].as_str().unwrap().clone_into(&mut cursor);
-        if cursor == "0" {
-            break;
-        }
-    }
-    found.sort();
-    assert_eq!(found, numbers.clone().collect::<Vec<_>>());
-    client.ask(&format!("del {}", numbers.collect::<Vec<_>>().join(" ")), ":40|");
-    client.ask("dbsize", ":0|");
-    client.ask("wait 0 100", ":0|");
+    client.refused("mget 01 02", &["WRONGTYPE", "fragments"]);
 }
 
 #[test]

@@ -30,9 +30,9 @@ fn a_command_cannot_collect_more_than_the_limit() {
     client.expect("+OK\r\n");
     client.ask("mget large large", refused);
     client.ask("getdel large", &format!("$50000|{}|", "v".repeat(50_000)));
-    client.ask("tombolo create bag kind bag", "+OK|");
+
     client.ask("tombolo create ordered kind ordered_set", "+OK|");
-    for (table, put) in [("0", "set"), ("ordered", "set"), ("bag", "sadd")] {
+    for (table, put) in [("ordered", "set"), ("0", "sadd")] {
         client.ask(&format!("select {table}"), "+OK|");
         for number in 0..1_000 {
             let key = if put == "set" { "" } else { "key " };

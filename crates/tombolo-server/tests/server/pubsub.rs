@@ -1,14 +1,8 @@
 //! Channels over the Redis protocol, on one node and across nodes.
 
-use crate::support::{Client, Server, pair, until, whole};
+use crate::support::{Server, has_only_strings, pair, server, until, whole};
 use serde_json::json;
 use tombolo_server::resp::Settings;
-
-fn server() -> (Server, Client) {
-    let server = Server::start(Settings::default());
-    let client = server.connect();
-    (server, client)
-}
 
 #[test]
 fn a_message_reaches_the_subscribers_on_every_node() {
@@ -181,7 +175,7 @@ fn the_expiry_of_a_collection_or_counter_is_told_once() {
         client.ask("pexpire k 1000", ":1|");
         assert_eq!(subscriber.reply()[2], "expire");
         assert_eq!(subscriber.reply()[2], "expired");
-        crate::support::until("its records are gone", || table.collections().is_empty());
+        crate::support::until("its records are gone", || has_only_strings(&table));
     }
     subscriber.ask("ping", "*2|$4|pong|$0||");
 }
@@ -250,7 +244,7 @@ fn increments_that_are_taken_away_are_told_once() {
     for (commands, events) in cases {
         commands.iter().for_each(|command| drop(client.call(command)));
         events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{events}"));
-        until("the increments are cleaned up", || table.collections().is_empty());
+        until("the increments are cleaned up", || has_only_strings(&table));
         // The reply to a write follows the events of all earlier changes.
         client.ask("set other 1", "+OK|");
         client.ask("publish __keyspace@0__:k end", ":1|");

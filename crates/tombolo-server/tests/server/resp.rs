@@ -2,15 +2,9 @@
 
 use std::{io::Write, thread, time::Duration};
 
-use crate::support::{Client, Server, encode, pair, until};
+use crate::support::{Server, encode, pair, server, until};
 use tombolo::Ack;
 use tombolo_server::resp::Settings;
-
-fn server() -> (Server, Client) {
-    let server = Server::start(Settings::default());
-    let client = server.connect();
-    (server, client)
-}
 
 #[test]
 fn strings_are_set_read_and_deleted() {

@@ -53,8 +53,8 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
     whole(&servers);
-    servers[0].connect().ask("tombolo create spread fragments 4", "+OK|");
-    for table in ["default", "spread"] {
+    servers[0].connect().ask("tombolo create plain", "+OK|");
+    for table in ["default", "plain"] {
         let mut clients = servers.each_ref().map(Server::connect);
         until("the table is on every node", || {
             clients.iter_mut().all(|client| client.call(&format!("select {table}")) == "OK")
@@ -83,7 +83,7 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
 fn a_program_may_begin_keys_with_any_bytes() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
-    client.ask("tombolo create bytes fragments 2", "+OK|");
+    client.ask("tombolo create bytes", "+OK|");
     client.ask("select bytes", "+OK|");
     server.node.raw_table("bytes").unwrap().put(b"\xffT\xffkey", b"v", None).unwrap();
     client.send("keys *\r\n");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::{
     Client, Server,
     redis::{Redis, is_wanted, reply},
-    until, whole,
+    trio, until,
 };
 use tombolo_server::resp::Settings;
 
@@ -181,15 +181,6 @@ fn every_script_replies_as_in_redis() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-fn trio() -> [Server; 3] {
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), false);
-    let three = Server::named("n3", &[&one], Settings::default(), false);
-    let servers = [one, two, three];
-    whole(&servers);
-    servers
-}
-
 fn clients(servers: &[Server; 3]) -> [Client; 3] {
     let mut clients = servers.each_ref().map(Server::connect);
     for client in &mut clients {
@@ -226,10 +217,6 @@ fn a_script_that_fails_or_takes_too_long_has_changed_nothing() {
     client.refused(r#"eval "redis.call('set', 'k', 'x'); while true do end" 0"#, &["too long"]);
     let stubborn = "while true do pcall(function() while true do end end) end";
     client.refused(&format!(r#"eval "redis.call('set', 'k', 'x'); {stubborn}" 0"#), &["too long"]);
-    client.refused(
-        r#"eval "for i = 1, 20000 do redis.call('set', i, i) end" 0"#,
-        &["more than 16384 keys", "nothing was written"],
-    );
     client.ask("get k", "$6|before|");
     client.ask("dbsize", ":1|");
     client.ask(r#"eval "return 'goes on'" 0"#, "$7|goes on|");
@@ -333,20 +320,6 @@ fn watched_keys_of_several_databases_are_compared() {
         client.ask("multi", "+OK|");
         client.ask("incr n", "+QUEUED|");
         client.ask("exec", if changes { "*-1|" } else { "*1|:1|" });
-    }
-}
-
-#[test]
-fn watched_keys_say_in_which_fragment_they_are_compared() {
-    let server = Server::start(Settings::default());
-    let mut client = server.connect();
-    client.ask("tombolo create parts fragments 8", "+OK|");
-    client.ask("select parts", "+OK|");
-    for number in 0..20 {
-        client.ask(&format!("watch k{number}"), "+OK|");
-        client.ask("multi", "+OK|");
-        client.ask("ping", "+QUEUED|");
-        client.ask("exec", "*1|+PONG|");
     }
 }
 

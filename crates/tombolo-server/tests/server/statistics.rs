@@ -2,15 +2,9 @@
 
 use std::net::TcpListener;
 
-use crate::support::{Client, Server, pair, until};
+use crate::support::{Client, Server, pair, server, until};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
-
-fn server() -> (Server, Client) {
-    let server = Server::start(Settings::default());
-    let client = server.connect();
-    (server, client)
-}
 
 /// The value of a field of INFO.
 #[track_caller]

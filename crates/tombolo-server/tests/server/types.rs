@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, Server, cut, heal, pair, until, whole};
+use crate::support::{Client, Server, cut, has_only_strings, heal, pair, until, whole};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 
@@ -243,7 +243,7 @@ fn nothing_is_left_of_expired_collections_in_any_table() {
     }
     for table in ["default", "sessions"] {
         let table = server.node.raw_table(table).unwrap();
-        until("all are gone", || table.collections().is_empty());
+        until("all are gone", || has_only_strings(&table));
     }
 }
 
@@ -416,7 +416,7 @@ fn a_large_collection_is_deleted_whole() {
     fill(&mut client, "large");
     client.ask("set small 1", "+OK|");
     client.ask("unlink small large nothing large", ":2|");
-    assert!(server.node.raw_table("default").unwrap().collections().is_empty());
+    assert!(has_only_strings(&server.node.raw_table("default").unwrap()));
 }
 
 /// Adds 600 members to a set, with more bytes than one batch holds.
@@ -504,7 +504,7 @@ fn a_large_collection_that_loses_its_key_is_dropped() {
     accepted(&mut split.clients[1], "set k text");
     split.join();
     let table = split.servers[1].node.raw_table("default").unwrap();
-    until("the members are dropped", || table.collections().is_empty());
+    until("the members are dropped", || has_only_strings(&table));
     split.clients[0].ask("get k", "$4|text|");
 }
 

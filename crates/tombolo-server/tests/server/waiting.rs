@@ -1,43 +1,25 @@
 //! Commands that wait: WAIT for writes of the leader, and blocking pops.
 
-use std::sync::mpsc;
-use std::thread;
-
-use crate::support::{Server, whole};
+use crate::support::trio_with;
 use tombolo::Ack;
-use tombolo::raw::Change;
+
 use tombolo_server::resp::Settings;
 
 #[test]
 fn wait_counts_the_nodes_that_have_an_increment_of_the_leader() {
-    let settings = Settings { ack: Ack::Local, ..Settings::default() };
-    let first = Server::start(settings.clone());
-    let second = Server::named("n2", &[&first], settings.clone(), false);
-    let third = Server::named("n3", &[&first], settings, false);
-    let servers = [first, second, third];
-    whole(&servers);
+    let servers = trio_with(&Settings { ack: Ack::Local, ..Settings::default() });
     let mut client = servers[1].connect();
     client.ask("tombolo receipt", "$-1|");
     client.ask("incr count", ":1|");
     client.ask("wait 2 20000", ":2|");
     assert!(client.call("tombolo receipt").is_array(), "it is the connection's write");
 
-    // While its table is locked, the third node takes in nothing.
+    // While its table is paused, the third node takes in nothing.
     let table = servers[2].node.raw_table("default").unwrap();
-    let (holds, held) = mpsc::channel();
-    let (release, released) = mpsc::channel::<()>();
-    let holder = thread::spawn(move || {
-        table.decide(b"held", |_| {
-            holds.send(()).unwrap();
-            released.recv().unwrap();
-            (Change::Keep, ())
-        })
-    });
-    held.recv().unwrap();
+    let pause = table.pause();
     client.ask("incr count", ":2|");
     client.ask("wait 2 50", ":1|");
-    release.send(()).unwrap();
-    holder.join().unwrap().unwrap();
+    drop(pause);
     client.ask("wait 2 20000", ":2|");
 }
 

@@ -4,12 +4,11 @@ use super::member::Members;
 use super::spread::Spread;
 use crate::page::Page;
 use crate::record::Record;
-use std::fmt;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::{iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Sum};
-use tombolo_data::time::moment;
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::{self as data, Member};
 
 /// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
 /// header.
@@ -24,14 +23,6 @@ const MEMBER: usize = 90;
 /// All members under one key, and their lifetime.
 #[derive(Clone)]
 pub struct Collection(Form);
-
-impl fmt::Debug for Collection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut all = f.debug_struct("Collection");
-        all.field("key", &self.key()).field("members", &self.members());
-        all.field("lifetime", &self.lifetime()).finish_non_exhaustive()
-    }
-}
 
 #[derive(Clone)]
 enum Form {
@@ -68,7 +59,7 @@ impl From<Spread> for Collection {
 
 impl Collection {
     /// An empty collection.
-    pub fn new(key: &[u8]) -> Collection {
+    pub(crate) fn new(key: &[u8]) -> Collection {
         Spread::new(key.into()).into()
     }
 
@@ -85,11 +76,18 @@ impl Collection {
         Some(Collection(Form::Packed(Packed { page: record, members, lifetime, is_over })))
     }
 
-    fn packed(&self) -> Option<&Packed> {
+    /// The members that are not hidden, by type.
+    fn shown(&self) -> &[Members] {
         match &self.0 {
-            Form::Packed(packed) => Some(packed),
-            Form::Spread(_) => None,
+            Form::Packed(packed) if packed.is_over || packed.members.is_empty() => &[],
+            Form::Packed(packed) => std::slice::from_ref(&packed.members),
+            Form::Spread(spread) => spread.shown(),
         }
+    }
+
+    /// The members of the first type.
+    fn members(&self) -> Option<&Members> {
+        self.shown().first()
     }
 
     pub(super) fn spread(&self) -> Option<&Spread> {
@@ -116,133 +114,117 @@ impl Collection {
             Form::Packed(_) => unreachable!("it was spread above"),
         }
     }
+}
 
-    /// The key of the collection.
-    pub fn key(&self) -> &[u8] {
+impl data::Collection for Collection {
+    fn key(&self) -> &[u8] {
         match &self.0 {
             Form::Packed(packed) => packed.page.key(),
             Form::Spread(spread) => spread.key(),
         }
     }
 
-    /// The members that readers see. `None` if there are none.
-    pub fn members(&self) -> Option<&Members> {
-        match &self.0 {
-            Form::Packed(packed) => {
-                Some(&packed.members).filter(|members| !packed.is_over && !members.is_empty())
-            }
-            Form::Spread(spread) => spread.shown().first(),
-        }
-    }
-
-    /// Returns true if the members are the increments of a counter, which readers see as a string.
-    pub fn is_number(&self) -> bool {
-        self.members().is_some_and(|members| members.of() == CollectionType::Counter)
-    }
-
-    /// The value that readers see if the collection is a counter: the base value `set` plus all
-    /// increments.
-    pub(crate) fn number(&self, set: Option<EntryRef<'_>>) -> Option<Record> {
-        self.spread()?.number(set)
-    }
-
-    /// Number of collection types that have members under this key. Readers see only one type.
-    pub fn types(&self) -> usize {
-        self.spread().map_or(self.members().iter().len(), |spread| spread.shown().len())
-    }
-
-    /// Returns true if the key has a lifetime record, because it has or had an expiry.
-    pub fn has_lifetime(&self) -> bool {
-        self.lifetime().is_some()
-    }
-
-    /// The lifetime, if the key has or had an expiry. Internal to the crate `tombolo`.
-    #[doc(hidden)]
-    pub fn lifetime(&self) -> Option<Lifetime> {
+    fn lifetime(&self) -> Option<Lifetime> {
         match &self.0 {
             Form::Packed(packed) => packed.lifetime,
             Form::Spread(spread) => spread.lifetime(),
         }
     }
 
-    /// The time from which the collection counts as deleted.
-    pub fn expires(&self) -> Option<SystemTime> {
-        self.lifetime()?.expires().map(moment)
+    fn of(&self) -> Option<CollectionType> {
+        self.members().map(Members::of)
     }
 
-    /// The keys and entries of all records of the members, including types that readers do not see.
-    /// Internal to the crate `tombolo`.
-    #[doc(hidden)]
-    pub fn entries(&self) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> {
-        let packed = self.packed().filter(|packed| !packed.is_over);
-        let spread = self.spread().into_iter().flat_map(Spread::entries);
-        packed.into_iter().flat_map(Packed::entries).chain(spread)
+    fn types(&self) -> usize {
+        self.shown().len()
     }
 
-    /// The keys of the members' records, each with the record's sum if it holds one.
-    pub fn records(&self) -> impl Iterator<Item = (PartKey<'_>, Option<Sum>)> {
-        let sum = |value: Option<&[u8]>| value.and_then(Sum::parse);
-        self.entries().map(move |(part, entry)| {
-            (part, if part.role.is_sum() { sum(entry.value) } else { None })
-        })
+    fn count(&self) -> usize {
+        self.members().map_or(0, Members::len)
     }
 
-    /// Approximate memory use of the collection, in bytes.
-    pub fn bytes(&self) -> usize {
-        let Some(packed) = self.packed() else {
-            let size = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
-            let entries = self.entries();
-            let sizes = entries
-                .map(|(part, entry)| MEMBER + part.key.len() + part.name.len() + size(entry.value));
-            return SPREAD + sizes.sum::<usize>();
+    fn get(&self, name: &[u8]) -> Option<Member<'_>> {
+        self.members()?.get(name)
+    }
+
+    fn rank(&self, name: &[u8]) -> Option<usize> {
+        self.members()?.rank(name)
+    }
+
+    fn count_before(&self, score: f64, name: &[u8]) -> usize {
+        self.members().map_or(0, |members| members.count_before(score, name))
+    }
+
+    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+        let Some(members) = self.members() else { return Box::new(iter::empty()) };
+        Box::new(members.range(ranks))
+    }
+
+    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+        let Some(members) = self.members() else { return Box::new(iter::empty()) };
+        Box::new(members.range_back(ranks))
+    }
+
+    fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64 {
+        self.members().map_or(0, |members| members.scan(cursor, count, see))
+    }
+
+    fn base(&self, name: &[u8]) -> Option<&[u8]> {
+        self.members()?.set_value(name)
+    }
+
+    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>)) {
+        self.members().into_iter().for_each(|members| members.sums(name, see));
+    }
+
+    fn entries(&self) -> Box<dyn Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + '_> {
+        match &self.0 {
+            Form::Packed(packed) if packed.is_over => Box::new(iter::empty()),
+            Form::Packed(packed) => Box::new(packed.entries()),
+            Form::Spread(spread) => Box::new(spread.entries()),
+        }
+    }
+
+    fn remains(&self) -> Box<dyn Iterator<Item = PartKey<'_>> + '_> {
+        match &self.0 {
+            Form::Packed(packed) if !packed.is_over => Box::new(iter::empty()),
+            Form::Packed(packed) => Box::new(packed.entries().map(|(part, _)| part)),
+            Form::Spread(spread) => Box::new(spread.remains()),
+        }
+    }
+
+    fn fingerprint(&self) -> u64 {
+        self.shown().iter().map(Members::fingerprint).fold(0, u64::wrapping_add)
+    }
+
+    fn bytes(&self) -> usize {
+        let size = |(part, entry): (PartKey<'_>, EntryRef<'_>)| {
+            MEMBER + part.key.len() + part.name.len() + entry.value.map_or(0, <[u8]>::len)
         };
-        PAGE + packed.page.length()
+        match &self.0 {
+            Form::Packed(packed) => PAGE + packed.page.length(),
+            Form::Spread(spread) => SPREAD + spread.entries().map(size).sum::<usize>(),
+        }
     }
 
-    /// Records an access to the collection, for eviction. One record represents the whole
-    /// collection.
-    pub(crate) fn note_use(&self) {
+    fn note_use(&self) {
+        // One record stands for the whole collection.
         match &self.0 {
             Form::Packed(packed) => packed.page.note_use(),
             Form::Spread(spread) => spread.first().into_iter().for_each(Record::note_use),
         }
     }
 
-    /// A hash that changes with each write to the members, and is equal on nodes with the same
-    /// writes.
-    pub fn fingerprint(&self) -> u64 {
-        let spread = self.spread().map(Spread::shown);
-        let types = spread.unwrap_or(self.members().map(std::slice::from_ref).unwrap_or_default());
-        types.iter().map(Members::fingerprint).fold(0, u64::wrapping_add)
-    }
-
-    /// The keys of the records that readers do not see any more: members of earlier collections
-    /// that expired, and sums that were reset.
-    pub fn remains(&self) -> impl Iterator<Item = PartKey<'_>> {
-        let packed = self.packed().filter(|packed| packed.is_over).into_iter();
-        let spread = self.spread().into_iter().flat_map(Spread::remains);
-        packed.flat_map(Packed::entries).map(|(part, _)| part).chain(spread)
-    }
-
-    /// Changes this snapshot as if the record `part` held `entry` at `now`. Internal to the crate
-    /// `tombolo`.
-    #[doc(hidden)]
-    pub fn apply(&mut self, part: PartKey<'_>, entry: Option<EntryRef<'_>>, now: Millis) {
+    fn with(
+        mut self: Arc<Self>,
+        part: PartKey<'_>,
+        entry: Option<EntryRef<'_>>,
+        now: Millis,
+    ) -> Arc<dyn data::Collection> {
         let record = entry.map(|entry| Record::new(&part.to_bytes(), entry));
-        let spread = self.spread_mut();
+        let spread = Arc::make_mut(&mut self).spread_mut();
         spread.set(part.role, part.name, record.as_ref());
         spread.settle(now);
-    }
-
-    /// Returns true if two snapshots show that the collection has not changed. The caller must hold
-    /// both.
-    pub fn is_same(self: &Arc<Collection>, other: &Arc<Collection>) -> bool {
-        match (&self.0, &other.0) {
-            (Form::Packed(one), Form::Packed(other)) => {
-                one.page.is_same(&other.page) && one.is_over == other.is_over
-            }
-            // A write copies a collection that a reader holds, so pointer equality means no change.
-            _ => Arc::ptr_eq(self, other),
-        }
+        self
     }
 }

@@ -1,17 +1,15 @@
 //! Members of a collection in their order.
 
 use super::ranked::{Item, Ranked};
-use super::summed::{Summed, member_of, name_of, total_of};
+use super::summed::{Summed, member_of, name_of};
 use crate::map::UNWALKED_BITS;
 use crate::page::Page;
 use crate::record::Record;
-use std::fmt;
 use std::ops::Range;
-use std::sync::LazyLock;
 use tombolo_core::EntryRef;
 use tombolo_core::fingerprint_of;
 use tombolo_data::Member;
-use tombolo_data::encoding::{CollectionType, PartKey, Role, Sum, Total};
+use tombolo_data::encoding::{CollectionType, PartKey, Role};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The record of a member, as an item of a sorted sequence.
@@ -72,12 +70,6 @@ pub struct Members {
     fingerprint: u64,
 }
 
-impl fmt::Debug for Members {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Members").field("of", &self.of).field("len", &self.len()).finish()
-    }
-}
-
 impl Members {
     pub(super) fn new(of: CollectionType) -> Members {
         Members {
@@ -95,12 +87,6 @@ impl Members {
     pub(super) fn of_page(record: &Record, page: Page<'_>) -> Members {
         let of = page.members_of().unwrap_or(CollectionType::Set);
         Members { page: Some(record.clone()), in_page: page.len(), ..Members::new(of) }
-    }
-
-    /// An empty set of members, for keys without a collection.
-    pub fn none() -> &'static Members {
-        static NONE: LazyLock<Members> = LazyLock::new(|| Members::new(CollectionType::Set));
-        &NONE
     }
 
     fn page(&self) -> Option<Page<'_>> {
@@ -162,18 +148,6 @@ impl Members {
         packed.chain(self.in_order().range_back(ranks).map(Listed::member))
     }
 
-    /// All members in their order.
-    pub fn iter(&self) -> impl Iterator<Item = Member<'_>> {
-        self.range(0..self.len())
-    }
-
-    /// All members in the order of their last writes, which is the same on every node.
-    pub fn by_age(&self) -> Vec<Member<'_>> {
-        let mut all: Vec<Member<'_>> = self.iter().collect();
-        all.sort_unstable_by_key(|member| (member.stamp(), member.name()));
-        all
-    }
-
     /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `see`, and
     /// returns the next cursor, 0 at the end. Members that exist throughout a scan are passed once.
     /// The members of a small collection are passed in one call.
@@ -205,21 +179,6 @@ impl Members {
         members
     }
 
-    /// The value of a counter: its base value `base` plus all increments.
-    pub fn count(&self, base: Option<&[u8]>) -> Vec<u8> {
-        let totals = self.by_name.iter().filter_map(|sum| total_of(&sum.record));
-        totals.fold(Total::default(), |one, other| one + other).added_to(base)
-    }
-
-    /// The sums of a member's increments that no reset has cancelled, with their names.
-    pub fn increments(&self, name: &[u8]) -> impl Iterator<Item = (&[u8], Sum)> {
-        let summed = self.summed.find((order_of_name(self.of, name), name));
-        let sums = summed.into_iter().flat_map(|summed| &summed.sums);
-        sums.filter_map(|sum| {
-            Some((PartKey::parse(sum.key())?.name, Sum::parse(sum.entry().value?)?))
-        })
-    }
-
     /// Passes the name and the entry of each sum of a member to `see`. In a counter all are its sums.
     pub(crate) fn sums<'m>(&'m self, name: &[u8], see: &mut dyn FnMut(&'m [u8], EntryRef<'m>)) {
         if self.of == CollectionType::Counter {
@@ -243,14 +202,6 @@ impl Members {
         match self.summed.find((order_of_name(self.of, name), name)) {
             Some(summed) => summed.base_value(),
             None => self.get(name).map(Member::value),
-        }
-    }
-
-    /// The value that a member of a collection of type `of` will have after another increment.
-    pub fn value_after(&self, of: CollectionType, name: &[u8], by: Total) -> Vec<u8> {
-        match self.summed.find((order_of_name(of, name), name)) {
-            Some(summed) => (summed.total() + by).added_to_member(of, summed.base_value()),
-            None => by.added_to_member(of, self.get(name).map(Member::value)),
         }
     }
 

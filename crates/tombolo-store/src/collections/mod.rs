@@ -12,7 +12,6 @@ mod spread;
 mod summed;
 
 pub use collection::Collection;
-pub use member::Members;
 
 use crate::map::Map as Pages;
 use crate::page::Page;
@@ -24,11 +23,10 @@ use spread::Spread;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
-use std::time::SystemTime;
+use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use tombolo_core::Millis;
+use tombolo_data::Collection as _;
 use tombolo_data::encoding::{Lifetime, PartKey};
-use tombolo_data::time::millis_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key of a collection, with its position in scan order.
@@ -49,9 +47,6 @@ impl Item for Placed {
     }
 }
 
-/// A callback that receives the key of each collection that gained a member.
-type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
-
 /// The collections of one table.
 pub struct Collections {
     pages: Arc<Pages<Record>>,
@@ -63,9 +58,6 @@ pub struct Collections {
     state: RwLock<State>,
     /// Number of collections that are not packed. While it is 0, readers skip the lock.
     spread: AtomicUsize,
-    /// Number of records of the table that belong to collections.
-    records: AtomicUsize,
-    listener: OnceLock<Listener>,
 }
 
 /// Number of hash maps over which the keys are spread, so that growing one map stays fast.
@@ -98,8 +90,6 @@ impl Collections {
             packed_shown: AtomicUsize::default(),
             state: RwLock::default(),
             spread: AtomicUsize::default(),
-            records: AtomicUsize::default(),
-            listener: OnceLock::new(),
         }
     }
 
@@ -128,17 +118,6 @@ impl Collections {
         self.packed_shown.load(Ordering::Relaxed) + self.read(|state| state.shown)
     }
 
-    /// Number of records of the table that belong to collections.
-    pub fn records(&self) -> usize {
-        self.records.load(Ordering::Relaxed)
-    }
-
-    /// Updates the record count for a record that `had` a value before a change, and `has` one
-    /// after it.
-    pub(crate) fn count_record(&self, had: bool, has: bool) {
-        change(&self.records, had.into(), has.into());
-    }
-
     /// Increments the page count. Call this before the page is added.
     pub(crate) fn add_page(&self) {
         self.packed.fetch_add(1, Ordering::Release);
@@ -157,18 +136,12 @@ impl Collections {
         };
         let had = len(before);
         let has = len(after);
-        change(&self.records, had, has);
         change(&self.packed_shown, (had > 0).into(), (has > 0).into());
         let old = deadline(before);
         let new = deadline(after);
         if old != new {
             self.write().set_due(key, old, new);
         }
-    }
-
-    /// Notifies the listener that a collection gained a member.
-    pub(crate) fn tell(&self, key: &[u8]) {
-        self.listener.get().into_iter().for_each(|listener| listener(key));
     }
 
     /// The page of a collection, if the collection is packed.
@@ -197,24 +170,16 @@ impl Collections {
     }
 
     /// The collection of a key as it is at `now`. `None` if the key has no members, and no lifetime
-    /// either. `now` is called only if the collection has a lifetime. Internal to the crate
-    /// `tombolo`.
-    #[doc(hidden)]
+    /// either. `now` is called only if the collection has a lifetime.
     pub fn get(&self, key: &[u8], now: impl FnOnce() -> Millis) -> Option<Arc<Collection>> {
         match self.page(key) {
             Some(page) => Collection::of_page(page, now).map(Arc::new),
-            None => self.look(key, now, Arc::clone),
+            None => self.unpacked(key, now),
         }
     }
 
-    /// Calls `look` with the unpacked collection of a key as it is at `now`. No member changes
-    /// meanwhile, and no batch that changes members becomes visible. So `look` must be short.
-    pub(crate) fn look<R>(
-        &self,
-        key: &[u8],
-        now: impl FnOnce() -> Millis,
-        look: impl FnOnce(&Arc<Collection>) -> R,
-    ) -> Option<R> {
+    /// The collection of a key as it is at `now`, if it is not packed into a page.
+    fn unpacked(&self, key: &[u8], now: impl FnOnce() -> Millis) -> Option<Arc<Collection>> {
         if self.spread() == 0 {
             return None;
         }
@@ -223,14 +188,14 @@ impl Collections {
         let spread = found.spread()?;
         let now = spread.lifetime().map_or(Millis(0), |_| now());
         if spread.is_settled(now) {
-            return (!spread.is_bare()).then(|| look(found));
+            return (!spread.is_bare()).then(|| Arc::clone(found));
         }
         // The lifetime has ended since the last read. The first reader hides the members, which
         // needs the write lock.
         drop(state);
         let mut state = self.write();
         state.change(key, self.pages.position(key), |collection| collection.settle(now));
-        state.find(key).map(look)
+        state.find(key).cloned()
     }
 
     /// Continues a scan of the collections from `cursor` (0 starts one). Passes about `count` of
@@ -271,35 +236,14 @@ impl Collections {
         self.pages.any(dice, |page| !page.shown().is_empty(), as_collection)
     }
 
-    /// At most `most` collections whose deadline is `now` or earlier, or whose expiry was removed.
-    pub fn due(&self, now: SystemTime, most: usize) -> Vec<Arc<Collection>> {
-        if self.is_empty() {
-            return Vec::new();
-        }
-        let now = millis_at(now);
-        let keys: Vec<Box<[u8]>> = self.read(|state| {
-            let ended = state.due.iter().rev().take_while(|(at, _)| *at == Lifetime::NEVER);
-            let due = state.due.iter().take_while(|(deadline, _)| *deadline <= now);
-            due.chain(ended).take(most).map(|(_, key)| key.clone()).collect()
-        });
-        keys.iter().filter_map(|key| self.get(key, || now)).collect()
-    }
-
     /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
     /// was removed.
-    pub(crate) fn due_keys(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
+    pub(crate) fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
         self.read(|state| {
             let ended = state.due.iter().rev().take_while(|(at, _)| *at == Lifetime::NEVER);
             let due = state.due.iter().take_while(|(deadline, _)| *deadline <= now);
             due.chain(ended).take(most).map(|(_, key)| key.clone()).collect()
         })
-    }
-
-    /// Registers a callback that receives the key of each collection that gains a member from now
-    /// on. The callback runs while the table is locked, so it must be short and must not use the
-    /// table. Only the first call of this method has an effect.
-    pub fn listen(&self, listener: Listener) {
-        let _ = self.listener.set(listener);
     }
 
     /// Locks the index for a change that readers see as a whole.
@@ -412,8 +356,5 @@ impl Changing<'_> {
             collection.set(role, name, record);
         });
         self.collections.spread.store(self.state.in_order.len(), Ordering::Release);
-        if record.is_some() {
-            self.collections.tell(key);
-        }
     }
 }

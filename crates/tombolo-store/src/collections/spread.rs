@@ -60,18 +60,6 @@ impl Spread {
         &self.shown
     }
 
-    /// The value that readers see if the collection is a counter: the base value `set` plus all
-    /// increments.
-    pub(super) fn number(&self, set: Option<EntryRef<'_>>) -> Option<Record> {
-        let sums = self.shown.first().filter(|it| it.of() == CollectionType::Counter)?;
-        let value = sums.count(set.and_then(|set| set.value));
-        let events = sums.records().map(Record::entry).chain(set);
-        let newest = events.max_by_key(EntryRef::rank)?;
-        let deadline = self.lifetime.map(|it| it.deadline).filter(|at| *at != Lifetime::NEVER);
-        let expires = set.map_or(deadline, |set| set.expires);
-        Some(Record::new(&self.key, EntryRef { value: Some(&value), expires, ..newest }))
-    }
-
     /// The records of the members that are not hidden.
     pub(super) fn entries(&self) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> {
         let records = self.shown.iter().flat_map(Members::records);

@@ -277,11 +277,6 @@ impl Record {
         }
     }
 
-    /// Returns true if both refer to the same memory.
-    pub(crate) fn is_same(&self, other: &Record) -> bool {
-        self.0 == other.0
-    }
-
     /// Notes that the record was used.
     #[inline]
     pub(crate) fn note_use(&self) {

@@ -3,6 +3,7 @@
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
 use tombolo_core::Store;
+use tombolo_data::Collection;
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{Order, Reader};
 
@@ -15,7 +16,7 @@ fn field(key: &[u8], name: &[u8]) -> Vec<u8> {
 
 fn value(reader: &Reader, key: &[u8], name: &[u8]) -> Option<Vec<u8>> {
     let found = reader.collections().get(key, || NOW)?;
-    Some(found.members()?.get(name)?.value().to_vec())
+    Some(found.get(name)?.value().to_vec())
 }
 
 #[test]
@@ -28,17 +29,12 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
             writer.put(&field(b"key", &name), &name);
             names.insert(name);
             let found = reader.collections().get(b"key", || NOW).expect("it has members");
-            let members = found.members().expect("it has members");
-            assert_eq!(members.len(), names.len());
-            let shown: BTreeSet<_> = members.iter().map(|member| member.name().to_vec()).collect();
+            assert_eq!(found.count(), names.len());
+            let shown: BTreeSet<_> =
+                found.range(0..names.len()).map(|member| member.name().to_vec()).collect();
             assert_eq!(shown, names);
-            assert!(
-                names.iter().all(|name| members.get(name).is_some_and(|it| it.value() == name))
-            );
-            assert_eq!(
-                (reader.collections().len(), reader.collections().records()),
-                (1, number + 1)
-            );
+            assert!(names.iter().all(|name| found.get(name).is_some_and(|it| it.value() == name)));
+            assert_eq!(reader.collections().len(), 1);
             let mut records = BTreeSet::new();
             reader.for_each(NOW, |key, _| assert!(records.insert(key.to_vec())));
             assert_eq!(records.len(), names.len());
@@ -48,7 +44,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
         }
         let collections = reader.collections();
         assert!(collections.is_empty() && collections.get(b"key", || NOW).is_none());
-        assert_eq!((collections.len(), collections.records(), reader.bytes()), (0, 0, 0));
+        assert_eq!((collections.len(), reader.bytes()), (0, 0));
     }
 }
 
@@ -57,7 +53,7 @@ fn the_members_keep_their_order_when_the_collection_outgrows_its_page() {
     let (mut writer, reader) = Writer::open(Order::Hashed);
     let names = || {
         let found = reader.collections().get(b"key", || NOW).expect("it has members");
-        let members = found.members().expect("it has members").iter();
+        let members = found.range(0..found.count());
         let names = members.map(|member| member.name().to_vec());
         names.filter(|name| name != b"long").collect::<Vec<_>>()
     };
@@ -65,6 +61,21 @@ fn the_members_keep_their_order_when_the_collection_outgrows_its_page() {
     let packed = names();
     writer.put(&field(b"key", b"long"), &[0; 3_000]);
     assert_eq!(names(), packed);
+}
+
+#[test]
+fn a_collection_has_the_same_fingerprint_in_a_page_and_outside() {
+    let fingerprints = [Order::Hashed, Order::Ordered].map(|order| {
+        let (mut writer, reader) = Writer::open(order);
+        (0..5_u8).for_each(|name| writer.put(&field(b"key", &[name]), b"value"));
+        let fingerprint = || reader.collections().get(b"key", || NOW).unwrap().fingerprint();
+        let before = fingerprint();
+        writer.put(&field(b"key", &[0]), b"value");
+        writer.remove(&field(b"key", &[1]));
+        assert_ne!(fingerprint(), before);
+        fingerprint()
+    });
+    assert_eq!(fingerprints[0], fingerprints[1]);
 }
 
 #[test]

@@ -7,11 +7,10 @@ use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Consistency, DIGEST_PARTS,
-    Declaration, Done, Dot, DotSet, Dropped, Edit, Entry, Epochs, Evict, Expect, Expiry, FLOAT,
-    Following, Handover, INTEGER, Incarnation, JoinState, KeyOperation, Kind, LATEST_START,
-    LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Operation, Original, OwnerDown,
-    Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef, Rest, Route,
-    Stamp, Standing, SyncBody, TableId, VersionVector,
+    Declaration, Done, Dot, DotSet, Dropped, Entry, Epochs, Evict, Following, Handover,
+    Incarnation, JoinState, Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis,
+    NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request,
+    RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
@@ -63,53 +62,24 @@ fn remembered() -> impl Strategy<Value = Remembered> {
 }
 
 fn request() -> impl Strategy<Value = Request> {
-    let expect = prop_oneof![
-        Just(Expect::Anything),
-        Just(Expect::Absent),
-        Just(Expect::Present),
-        bytes().prop_map(|value| Expect::Value(value.into())),
-    ];
-    let expiry = prop_oneof![
-        Just(Expiry::Default),
-        Just(Expiry::Keep),
-        number().prop_map(|at| Expiry::At(Millis(at))),
-    ];
-    let put = (bytes(), expiry);
-    let edit = prop_oneof![
-        put.prop_map(|(value, expiry)| Edit::Put { value: value.into(), expiry }),
-        Just(Edit::Delete),
-        bytes().prop_map(|bytes| Edit::Append(bytes.into())),
-        any::<i64>().prop_map(Edit::Add),
-        prop::num::f64::NORMAL.prop_map(Edit::AddFloat),
-    ];
-    let rest = (any::<bool>(), option::of(any::<u32>()), any::<u32>(), any::<u32>());
+    let rest = (option::of(any::<u32>()), any::<u32>(), any::<u32>());
     let handover = prop_oneof![
         Just(Handover::None),
         any::<u64>().prop_map(|ended| Handover::Repeat(Incarnation(ended))),
         Just(Handover::Recall),
     ];
-    (request_id(), number(), (handover, number()), bytes(), expect, edit, rest).prop_map(
-        |(
+    (request_id(), number(), handover, number(), bytes(), rest).prop_map(
+        |(id, floor, handover, after, call, (copies, patience, attempt))| Request {
             id,
             floor,
-            (handover, after),
-            key,
-            expect,
-            edit,
-            (tell_previous, copies, patience, attempt),
-        )| {
-            let operation =
-                Operation::Key(KeyOperation { key: key.into(), expect, edit, tell_previous });
-            Request { id, floor, attempt, handover, after, operation, copies, patience }
+            attempt,
+            handover,
+            after,
+            call: call.into(),
+            copies,
+            patience,
         },
     )
-}
-
-fn call() -> impl Strategy<Value = Request> {
-    (request(), bytes()).prop_map(|(request, argument)| Request {
-        operation: Operation::Call(argument.into()),
-        ..request
-    })
 }
 
 fn reply() -> impl Strategy<Value = Reply> {
@@ -118,10 +88,8 @@ fn reply() -> impl Strategy<Value = Reply> {
         |(dot, told, lost, by, missing)| Done { dot, told, lost, by: by.into(), missing },
     );
     let refused = prop_oneof![
-        Just(Refused::NotANumber(INTEGER)),
-        Just(Refused::NotANumber(FLOAT)),
-        Just(Refused::OutOfRange),
-        Just(Refused::TooLarge),
+        Just(Refused::Changed),
+        Just(Refused::Fragments),
         Just(Refused::NoProcedure),
         Just(Refused::Panicked),
         Just(Refused::Contended),
@@ -129,7 +97,6 @@ fn reply() -> impl Strategy<Value = Reply> {
     ];
     prop_oneof![
         done.prop_map(Reply::Done),
-        told().prop_map(Reply::Unmet),
         refused.prop_map(Reply::Refused),
         Just(Reply::Uncertain),
         Just(Reply::Again),
@@ -172,7 +139,6 @@ fn relayable() -> impl Strategy<Value = AtomicMessage> {
         (number(), any::<bool>())
             .prop_map(|(serial, serves)| AtomicMessage::Echo { serial, serves }),
         request().prop_map(AtomicMessage::Request),
-        call().prop_map(AtomicMessage::Request),
         (request_id(), any::<u32>(), reply())
             .prop_map(|(id, attempt, reply)| AtomicMessage::Reply { id, attempt, reply }),
     ]

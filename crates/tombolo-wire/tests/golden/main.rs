@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
     Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Declaration, Done, Dot, DotSet,
-    Dropped, Edit, Entry, EntryRef, Epochs, Evict, Expect, Expiry, Following, Handover,
-    Incarnation, JoinState, KeyOperation, Kind, LiveSet, Mark, Member, Merge, Message, Millis,
-    NodeId, OpRef, Operation, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply,
-    Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
-    Versioned,
+    Dropped, Entry, EntryRef, Epochs, Evict, Following, Handover, Incarnation, JoinState, Kind,
+    LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original, OwnerDown, Past,
+    Policy, Purpose, Remembered, Reply, Request, RequestId, RequestRef, Rest, Route, Stamp,
+    Standing, SyncBody, TableId, VersionVector, Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
@@ -509,26 +508,14 @@ fn atomic_request_and_reply() {
         attempt: 2,
         handover: Handover::Recall,
         after: 7,
-        operation: Operation::Key(KeyOperation {
-            key: b"key".as_slice().into(),
-            expect: Expect::Value(b"old".as_slice().into()),
-            edit: Edit::Put { value: b"new".as_slice().into(), expiry: Expiry::At(Millis(300)) },
-            tell_previous: true,
-        }),
+        call: b"argument".as_slice().into(),
         copies: Some(2),
         patience: 5,
     };
-    let operation = Operation::Call(b"argument".as_slice().into());
-    let call = Request { operation, ..request.clone() };
-    check(
-        serial(AtomicMessage::Request(call)),
-        "29000000 0d a100000000000000 08 5200000000000000 04 03 02 02 07 08 617267756d656e74 \
-         01 02000000 05000000",
-    );
     check(
         serial(AtomicMessage::Request(request)),
-        "32000000 0d a100000000000000 06 5200000000000000 04 03 02 02 07 03 6b6579 04 03 6f6c64 \
-         01 03 6e6577 03 ac02 01 01 02000000 05000000",
+        "29000000 0d a100000000000000 06 5200000000000000 04 03 02 02 07 08 617267756d656e74 \
+         01 02000000 05000000",
     );
     let done = Done {
         dot: Some(Dot { origin: SENDER, seq: 9 }),

@@ -8,9 +8,9 @@ use crate::clock::{now, steady, unix_micros};
 use crate::engine::discovery::{self, Search};
 use crate::engine::driver;
 use crate::engine::handle::Handle;
-use crate::engine::memory;
 use crate::engine::registry::{Host, Registry};
 use crate::engine::{Engine, Orders, Parts, accept, dial};
+use crate::engine::{cleaning, memory};
 use crate::mesh::handshake::Local;
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
@@ -206,6 +206,7 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, puls
     engine.spawn(driver::run_ticker(Arc::clone(engine), pulse));
     engine.spawn(driver::run_syncs(Arc::clone(engine)));
     engine.spawn(driver::run_upkeep(Arc::clone(engine)));
+    engine.spawn(cleaning::run(Arc::clone(engine)));
     engine.spawn(memory::run(Arc::clone(engine)));
     #[cfg(feature = "tls")]
     if let Some(certificate) = engine.local.certificate.clone() {

@@ -9,7 +9,7 @@ use crate::codec::field::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tombolo_core::{Declaration, EntryRef, Millis, Policy};
-use tombolo_data::encoding::{Merged, PartKey};
+use tombolo_data::{Aspect, Merged, Subject};
 use tombolo_store::{Shown, View};
 
 /// Time for which readers skip a resolver after it panicked, in milliseconds.
@@ -79,10 +79,10 @@ impl Judge {
 
     /// Applies the policy to two or more visible siblings that differ. The newest comes last.
     pub(crate) fn judge(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
-        if let Some(part) = PartKey::parse(key) {
-            // Records of collections merge by fixed rules, regardless of the policy.
-            let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
-            return match part.role.merge(values) {
+        // Records of collections merge by fixed rules, regardless of the policy.
+        let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
+        if let Some(merged) = Subject::merge(key, values) {
+            return match merged {
                 Merged::Keep(at) => Verdict::Keep(at),
                 Merged::Value(value) => Verdict::Value(value),
             };
@@ -197,8 +197,8 @@ impl View for Judge {
         let newest = Shown::Sibling(siblings.len() - 1);
         // Outcomes are not resolved again: two resolvers that disagree would loop for ever. Records
         // of collections are exempt: they have fixed rules, and sums must always be combined.
-        let settled =
-            siblings.iter().all(|entry| entry.mark.outcome) && PartKey::parse(key).is_none();
+        let settled = siblings.iter().all(|entry| entry.mark.outcome)
+            && Subject::of(key).aspect == Aspect::String;
         if settled || steady().0 < self.paused_until.load(Relaxed) || self.is_stuck() {
             return newest;
         }

@@ -9,9 +9,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, EntryRef};
 
-/// Maximum number of attempts, if the siblings change between the resolver call and locking.
-pub(crate) const TRIES: usize = 3;
-
 /// Verdicts of a resolver, by the siblings that they are about. Equal dots mean equal values, and a
 /// resolver is a pure function of them.
 type Answers = BTreeMap<Vec<Dot>, Verdict>;

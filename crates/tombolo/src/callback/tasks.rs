@@ -61,9 +61,18 @@ impl Tasks {
         table: Option<&str>,
         run: impl FnOnce() -> R,
     ) -> Result<R, String> {
-        let running = self.begin(what, table);
+        let _running = self.begin(what, table);
+        self.call_short(what, table, run)
+    }
+
+    /// Does the same as [`Tasks::call`] for a callback that cannot take long, and so is not listed.
+    pub(crate) fn call_short<R>(
+        &self,
+        what: &str,
+        table: Option<&str>,
+        run: impl FnOnce() -> R,
+    ) -> Result<R, String> {
         let called = guarded(run);
-        drop(running);
         if let Err(panic) = &called {
             self.fault(what, table, &format!("it panicked: {panic}"));
         }

@@ -1,7 +1,6 @@
-use super::{DatabaseError, Place};
-use crate::model::atomic::Edit;
-use crate::model::atomic::{AtomicOp, AtomicResult};
-use tombolo_core::{Expect, INTEGER, Refused};
+use super::error::DatabaseError;
+use super::place::{Place, parse};
+use tombolo_data::{Edit, Expiry};
 
 /// A number whose increments add up, whichever nodes make them, and also across a split. Redis
 /// clients see it as the string that `INCR` uses.
@@ -17,33 +16,18 @@ impl Counter {
     ///
     /// [`DatabaseError::OtherType`], and [`DatabaseError::Refused`] if the text is not a number.
     pub fn get(&self) -> Result<i64, DatabaseError> {
-        // This read only checks the type. The number is the last value set plus all increments.
-        self.place.read(|_, _| ())?;
-        match self.place.database.raw.get(&self.place.key) {
-            None => Ok(0),
-            Some(value) => parse(&value),
-        }
+        let digits = self.place.raw.look(|at| at.get(&self.place.key))?;
+        digits.map_or(Ok(0), |digits| parse(&digits))
     }
 
-    /// Adds to the number, and returns the result as this node knows it. Increments of other nodes
-    /// may still be in flight. For numbers that are unique across nodes, use
-    /// [`RawTable::execute`](crate::raw::RawTable::execute).
+    /// Adds to the number, and returns the result. In an `eventual` database increments of other
+    /// nodes may still be in flight, so two callers may get the same number.
     ///
     /// # Errors
     ///
     /// [`DatabaseError`].
     pub async fn add(&self, by: i64) -> Result<i64, DatabaseError> {
-        let op = AtomicOp {
-            key: self.place.key.clone(),
-            expect: Expect::Anything,
-            edit: Edit::Add(by),
-            tell_previous: false,
-        };
-        match self.place.write(|at, _| at.execute(&op)).await? {
-            AtomicResult::Done(Some(sum)) => parse(&sum),
-            // Unreachable: the operation has no condition, and always returns the sum.
-            _ => Err(Refused::NotANumber(INTEGER).into()),
-        }
+        self.place.number(Edit::Add(by)).await
     }
 
     /// Sets the number. Increments that this node has not seen yet are added to it.
@@ -52,12 +36,7 @@ impl Counter {
     ///
     /// [`DatabaseError`].
     pub async fn set(&self, number: i64) -> Result<(), DatabaseError> {
-        let text = number.to_string();
-        self.place.write(|at, _| at.put(&self.place.key, text.as_bytes(), None)).await
+        let value = number.to_string().into_bytes().into();
+        self.place.edit(Edit::Put { value, expiry: Expiry::Default }).await.map(drop)
     }
-}
-
-fn parse(text: &[u8]) -> Result<i64, DatabaseError> {
-    let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| Refused::NotANumber(INTEGER).into())
 }

@@ -1,9 +1,7 @@
-use super::{DatabaseError, Place};
-use crate::shared::transaction::TransactionError;
+use super::error::DatabaseError;
+use super::place::Place;
 use std::collections::BTreeMap;
-use tombolo_core::{INTEGER, Refused};
-use tombolo_data::Member;
-use tombolo_data::encoding::{CollectionType::Hash, PartKey, Total};
+use tombolo_data::{CollectionType::Hash, Edit};
 
 /// A map from names to values. Redis clients see it as a hash.
 ///
@@ -21,8 +19,7 @@ impl Map {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn get(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, DatabaseError> {
-        let name = name.as_ref();
-        self.place.read(|at, members| at.member(members, name).map(|it| it.value().to_vec()))
+        Ok(self.place.members(Hash)?.get(name.as_ref()).map(|field| field.value().to_vec()))
     }
 
     /// Returns all names with their values.
@@ -31,10 +28,8 @@ impl Map {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn entries(&self) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, DatabaseError> {
-        self.place.read(|at, members| {
-            let shown = members.iter().filter(|member| at.shows(member));
-            shown.map(|member| (member.name().to_vec(), member.value().to_vec())).collect()
-        })
+        let fields = self.place.members(Hash)?;
+        Ok(fields.iter().map(|field| (field.name().to_vec(), field.value().to_vec())).collect())
     }
 
     /// Writes a value.
@@ -47,8 +42,7 @@ impl Map {
         name: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<(), DatabaseError> {
-        let part = self.part(name.as_ref());
-        self.place.add(|at, members| at.put_member(members, part, value.as_ref(), None)).await
+        self.place.edit(Edit::PutField(name.as_ref().into(), value.as_ref().into())).await.map(drop)
     }
 
     /// Adds to the integer under `name`, which is 0 if there is none. Returns the sum as this node
@@ -58,19 +52,7 @@ impl Map {
     ///
     /// [`DatabaseError`].
     pub async fn add(&self, name: impl AsRef<[u8]>, by: i64) -> Result<i64, DatabaseError> {
-        let name = name.as_ref();
-        let add = self.place.add(|at, members| {
-            let before = at.member(members, name).map(Member::value);
-            let before =
-                before.map_or(Some(0), |text| std::str::from_utf8(text).ok()?.parse().ok());
-            let before: i64 = before.ok_or(Refused::NotANumber(INTEGER))?;
-            let sum = before.checked_add(by).ok_or(Refused::OutOfRange)?;
-            // The increment is written, and not the sum, so that concurrent ones add up.
-            let by = Total { whole: by.into(), part: 0.0 };
-            at.add_to_member(members, self.part(name), by)?;
-            Ok::<_, TransactionError>(sum)
-        });
-        add.await
+        self.place.number(Edit::AddToField(name.as_ref().into(), by)).await
     }
 
     /// Removes a name. Returns true if it was there.
@@ -79,11 +61,6 @@ impl Map {
     ///
     /// [`DatabaseError`].
     pub async fn remove(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        let part = self.part(name.as_ref());
-        self.place.write(|at, members| at.remove_member(members, part)).await
-    }
-
-    fn part<'a>(&'a self, name: &'a [u8]) -> PartKey<'a> {
-        PartKey::member(Hash, &self.place.key, name)
+        self.place.flag(Edit::RemoveField(name.as_ref().into())).await
     }
 }

@@ -3,6 +3,7 @@
 mod counter;
 mod error;
 mod map;
+mod place;
 mod set;
 mod sorted_set;
 
@@ -14,16 +15,15 @@ pub use sorted_set::SortedSet;
 
 use crate::model::debug_as;
 use crate::model::receipt::Ack;
-use crate::shared::transaction::{Transaction, TransactionError};
 use crate::table::RawTable;
-use std::sync::Arc;
+use place::Place;
 use std::time::Duration;
-use tombolo_data::encoding::CollectionType;
-use tombolo_store::{Collection, Members};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Transaction};
 
 /// A replicated table of counters, maps, sets and sorted sets, each under a key of its own.
 ///
-/// Every node writes to its own copy at once, also during a split. When the split heals, the
+/// In an `ordered` database the leader orders all writes; in an `eventual` one every node writes to
+/// its own copy at once. Both go on during a split. When the split heals, the
 /// increments of both sides add up, and the members of both are kept. A removal removes only what
 /// its node had seen. A key that got two types keeps one of them: the other is in the conflict
 /// ledger.
@@ -75,22 +75,22 @@ impl Database {
 
     /// Returns the counter under `key`. A new counter is 0.
     pub fn counter(&self, key: impl Into<Vec<u8>>) -> Counter {
-        Counter { place: self.place(key, CollectionType::Counter) }
+        Counter { place: self.place(key) }
     }
 
     /// Returns the map under `key`, which Redis clients see as a hash. A new map is empty.
     pub fn map(&self, key: impl Into<Vec<u8>>) -> Map {
-        Map { place: self.place(key, CollectionType::Hash) }
+        Map { place: self.place(key) }
     }
 
     /// Returns the set under `key`. A new set is empty.
     pub fn set(&self, key: impl Into<Vec<u8>>) -> Set {
-        Set { place: self.place(key, CollectionType::Set) }
+        Set { place: self.place(key) }
     }
 
     /// Returns the sorted set under `key`. A new sorted set is empty.
     pub fn sorted_set(&self, key: impl Into<Vec<u8>>) -> SortedSet {
-        SortedSet { place: self.place(key, CollectionType::SortedSet) }
+        SortedSet { place: self.place(key) }
     }
 
     /// Deletes whatever `key` holds. Returns true if it held something. Concurrent additions by
@@ -100,8 +100,9 @@ impl Database {
     ///
     /// [`DatabaseError`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        let key = key.as_ref();
-        self.write(key, |at| Ok(at.delete(key)?)).await
+        let op = AtomicOp { expect: Expect::Present, ..AtomicOp::new(key.as_ref(), Edit::Delete) };
+        let (_, results) = self.raw.write(&[op], self.ack, self.timeout).await?;
+        Ok(matches!(results[..], [AtomicResult::Done(_)]))
     }
 
     /// Reads and changes several keys in isolation from other writers. The leader of the island
@@ -118,7 +119,7 @@ impl Database {
     /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
     /// let shop = node.database("shop").await?;
     /// let booked = shop.transaction(|t| {
-    ///     let is_free = t.read(b"seat:7", |found| found.is_none())?;
+    ///     let is_free = !t.exists(b"seat:7");
     ///     if is_free {
     ///         t.put(b"seat:7", b"ada", None)?;
     ///         t.put(b"ticket:ada", b"7", None)?;
@@ -131,87 +132,13 @@ impl Database {
     /// ```
     pub async fn transaction<R>(
         &self,
-        run: impl FnMut(&mut Transaction) -> Result<R, DatabaseError>,
+        run: impl FnMut(&mut Transaction<'_>) -> Result<R, DatabaseError>,
     ) -> Result<R, DatabaseError> {
         let (_, result) = self.raw.transaction(b"", self.ack, self.timeout, run).await?;
         Ok(result)
     }
 
-    fn place(&self, key: impl Into<Vec<u8>>, of: CollectionType) -> Place {
-        Place { database: self.clone(), key: key.into(), of }
+    fn place(&self, key: impl Into<Vec<u8>>) -> Place {
+        Place { raw: self.raw.clone(), key: key.into(), ack: self.ack, timeout: self.timeout }
     }
-
-    async fn write<R>(
-        &self,
-        key: &[u8],
-        run: impl FnOnce(&mut Transaction) -> Result<R, DatabaseError>,
-    ) -> Result<R, DatabaseError> {
-        let (receipt, result) = self.raw.transact(key, run)?;
-        if let Some(receipt) = receipt {
-            self.raw.acknowledged(receipt, self.ack, self.timeout).await?;
-        }
-        Ok(result)
-    }
-}
-
-/// A key of a database, with the collection type that it is expected to hold.
-#[derive(Clone, Debug)]
-struct Place {
-    database: Database,
-    key: Vec<u8>,
-    of: CollectionType,
-}
-
-impl Place {
-    /// Calls `look` with the members that readers see now.
-    fn read<R>(&self, look: impl FnOnce(&Transaction, &Members) -> R) -> Result<R, DatabaseError> {
-        self.database.raw.glance(|at| {
-            let found = self.held(at)?;
-            Ok(look(at, members(found.as_deref())))
-        })
-    }
-
-    /// Runs `change` in a transaction, and waits until its writes are acknowledged.
-    async fn write<R>(
-        &self,
-        change: impl FnOnce(&mut Transaction, &Members) -> Result<R, TransactionError>,
-    ) -> Result<R, DatabaseError> {
-        let run = |at: &mut Transaction| {
-            let found = self.held(at)?;
-            Ok(change(at, members(found.as_deref()))?)
-        };
-        self.database.write(&self.key, run).await
-    }
-
-    /// As [`Place::write`], for a change that adds members. If the key has none, they begin a new
-    /// collection.
-    async fn add<R>(
-        &self,
-        change: impl FnOnce(&mut Transaction, &Members) -> Result<R, TransactionError>,
-    ) -> Result<R, DatabaseError> {
-        let add = |at: &mut Transaction, members: &Members| {
-            if members.is_empty() {
-                at.begin_collection(&self.key)?;
-            }
-            change(at, members)
-        };
-        self.write(add).await
-    }
-
-    /// Returns the collection under the key, or an error if the key holds another type.
-    fn held(&self, at: &mut Transaction) -> Result<Option<Arc<Collection>>, DatabaseError> {
-        let found = at.collection(&self.key)?.filter(|found| found.members().is_some());
-        let holds = members(found.as_deref()).of();
-        let is_text = at.is_set(&self.key)?;
-        let fits = match self.of {
-            // A counter consists of a string and increments. Either may be missing.
-            CollectionType::Counter => is_text || found.is_none() || holds == self.of,
-            _ => !is_text && (found.is_none() || holds == self.of),
-        };
-        if fits { Ok(found) } else { Err(DatabaseError::OtherType) }
-    }
-}
-
-fn members(found: Option<&Collection>) -> &Members {
-    found.and_then(Collection::members).unwrap_or(Members::none())
 }

@@ -1,5 +1,6 @@
-use super::{DatabaseError, Place};
-use tombolo_data::encoding::{CollectionType, PartKey};
+use super::error::DatabaseError;
+use super::place::Place;
+use tombolo_data::{CollectionType, Edit};
 
 /// A set of names. After a split, the members of both sides are kept. A member that was inserted
 /// again survives a concurrent removal.
@@ -15,7 +16,7 @@ impl Set {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn contains(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        self.place.read(|_, members| members.get(name.as_ref()).is_some())
+        Ok(self.place.members(CollectionType::Set)?.get(name.as_ref()).is_some())
     }
 
     /// Returns the number of members, without iterating over them.
@@ -24,7 +25,7 @@ impl Set {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn count(&self) -> Result<usize, DatabaseError> {
-        self.place.read(|_, members| members.len())
+        Ok(self.place.members(CollectionType::Set)?.len())
     }
 
     /// Returns all members, in no particular order.
@@ -33,7 +34,8 @@ impl Set {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn members(&self) -> Result<Vec<Vec<u8>>, DatabaseError> {
-        self.place.read(|_, members| members.iter().map(|it| it.name().to_vec()).collect())
+        let members = self.place.members(CollectionType::Set)?;
+        Ok(members.iter().map(|member| member.name().to_vec()).collect())
     }
 
     /// Adds a member. An existing member is written again, so that it survives a concurrent
@@ -43,8 +45,7 @@ impl Set {
     ///
     /// [`DatabaseError`].
     pub async fn insert(&self, name: impl AsRef<[u8]>) -> Result<(), DatabaseError> {
-        let part = self.part(name.as_ref());
-        self.place.add(|at, _| at.put_part(part, b"", None)).await
+        self.place.edit(Edit::PutMember(name.as_ref().into())).await.map(drop)
     }
 
     /// Removes a member. Returns true if it was there.
@@ -53,11 +54,6 @@ impl Set {
     ///
     /// [`DatabaseError`].
     pub async fn remove(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        let part = self.part(name.as_ref());
-        self.place.write(|at, members| at.remove_member(members, part)).await
-    }
-
-    fn part<'a>(&'a self, name: &'a [u8]) -> PartKey<'a> {
-        PartKey::member(CollectionType::Set, &self.place.key, name)
+        self.place.flag(Edit::RemoveMember(name.as_ref().into())).await
     }
 }

@@ -1,8 +1,7 @@
-use super::{DatabaseError, Place};
+use super::error::DatabaseError;
+use super::place::Place;
 use std::ops::Range;
-use tombolo_core::Refused;
-use tombolo_data::Member;
-use tombolo_data::encoding::{CollectionType, PartKey, Total};
+use tombolo_data::{CollectionType, Edit, Member};
 
 /// A set of names in the order of their scores, such as a leaderboard.
 ///
@@ -20,7 +19,7 @@ impl SortedSet {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn score(&self, name: impl AsRef<[u8]>) -> Result<Option<f64>, DatabaseError> {
-        self.place.read(|_, members| members.get(name.as_ref()).map(Member::score))
+        Ok(self.place.members(CollectionType::SortedSet)?.get(name.as_ref()).map(Member::score))
     }
 
     /// Returns the rank of a member. The lowest score has the rank 0.
@@ -29,7 +28,7 @@ impl SortedSet {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn rank(&self, name: impl AsRef<[u8]>) -> Result<Option<usize>, DatabaseError> {
-        self.place.read(|_, members| members.rank(name.as_ref()))
+        Ok(self.place.members(CollectionType::SortedSet)?.rank(name.as_ref()))
     }
 
     /// Returns the number of members, without iterating over them.
@@ -38,7 +37,7 @@ impl SortedSet {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn count(&self) -> Result<usize, DatabaseError> {
-        self.place.read(|_, members| members.len())
+        Ok(self.place.members(CollectionType::SortedSet)?.len())
     }
 
     /// Returns the members with these ranks and their scores, the lowest score first. Ranks beyond
@@ -48,11 +47,10 @@ impl SortedSet {
     ///
     /// [`DatabaseError::OtherType`].
     pub fn range(&self, ranks: Range<usize>) -> Result<Vec<(Vec<u8>, f64)>, DatabaseError> {
-        self.place.read(|_, members| {
-            let end = ranks.end.min(members.len());
-            let found = members.range(ranks.start.min(end)..end);
-            found.map(|member| (member.name().to_vec(), member.score())).collect()
-        })
+        let members = self.place.members(CollectionType::SortedSet)?;
+        let end = ranks.end.min(members.len());
+        let found = members.range(ranks.start.min(end)..end);
+        Ok(found.map(|member| (member.name().to_vec(), member.score())).collect())
     }
 
     /// Adds a member, or sets its score.
@@ -61,13 +59,7 @@ impl SortedSet {
     ///
     /// [`DatabaseError`].
     pub async fn insert(&self, name: impl AsRef<[u8]>, score: f64) -> Result<(), DatabaseError> {
-        // NaN cannot be ordered.
-        if score.is_nan() {
-            return Err(Refused::NotANumber("a score").into());
-        }
-        let part = self.part(name.as_ref());
-        let score = score.to_be_bytes();
-        self.place.add(|at, members| at.put_member(members, part, &score, None)).await
+        self.place.edit(Edit::PutScore(name.as_ref().into(), score)).await.map(drop)
     }
 
     /// Adds to the score of a member, which begins at 0. Returns the sum as this node knows it.
@@ -76,16 +68,7 @@ impl SortedSet {
     ///
     /// [`DatabaseError`].
     pub async fn add(&self, name: impl AsRef<[u8]>, by: f64) -> Result<f64, DatabaseError> {
-        let part = self.part(name.as_ref());
-        let sum = self.place.add(|at, members| {
-            let before = members.get(part.name).map_or(0.0, Member::score);
-            // Infinity and its negative add up to NaN.
-            if (before + by).is_nan() {
-                return Err(Refused::OutOfRange.into());
-            }
-            at.add_to_member(members, part, Total { whole: 0, part: by })
-        });
-        Ok(sum.await?.try_into().map_or(0.0, f64::from_be_bytes))
+        self.place.number(Edit::AddToScore(name.as_ref().into(), by)).await
     }
 
     /// Removes a member. Returns true if it was there.
@@ -94,11 +77,6 @@ impl SortedSet {
     ///
     /// [`DatabaseError`].
     pub async fn remove(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        let part = self.part(name.as_ref());
-        self.place.write(|at, members| at.remove_member(members, part)).await
-    }
-
-    fn part<'a>(&'a self, name: &'a [u8]) -> PartKey<'a> {
-        PartKey::member(CollectionType::SortedSet, &self.place.key, name)
+        self.place.flag(Edit::RemoveScore(name.as_ref().into())).await
     }
 }

@@ -1,80 +1,57 @@
-//! Execution of calls for this node and others: those of the program's procedure, and proposals of
-//! transactions (rule 12).
+//! Execution of requests, for this node and for others (rule 12).
 
 use crate::engine::Engine;
 use crate::shared::SharedTable;
-use crate::shared::proposal::{self, PROCEDURE, PROPOSAL};
-use crate::shared::transaction::Transaction;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
-use tombolo_core::{Incarnation, Refused, Reply, Request};
-use tombolo_wire::MAX_RECORD;
-
-/// Function of the program that executes calls. It gets the argument, and returns the answer.
-pub(crate) type Procedure = Box<dyn Fn(&mut Transaction, &[u8]) -> Vec<u8> + Send + Sync>;
-
-/// Longest wait for a program that has just started and has not set its procedure yet.
-const GRACE: Duration = Duration::from_secs(2);
+use tombolo_core::{Incarnation, Refused, Reply, Request, Served, TableId};
+use tombolo_data::{Call, Transaction};
 
 impl Engine {
-    /// Executes a call for the node `asker`, after the earlier calls of the table.
-    pub(super) async fn serve_call(
-        self: Arc<Self>,
-        table: Arc<SharedTable>,
-        asker: Incarnation,
-        request: Request,
-        argument: Box<[u8]>,
-    ) {
-        let until = Instant::now() + Duration::from_millis(request.patience.into());
-        // A request past its deadline has no caller any more, and must not be executed late.
-        let Ok(turn) = timeout_at(until, Arc::clone(&table.calls).lock_owned()).await else {
-            return;
-        };
-        if argument.first() == Some(&PROCEDURE) && !self.has_procedure(until).await {
-            let refused = Reply::Refused(Refused::NoProcedure);
-            return self.reply(table.id, asker, (request.id, request.attempt), refused);
+    /// Executes a request after the earlier ones of its table, and replies to the node `asker`. The
+    /// caller may hold the node's lock.
+    pub(crate) fn serve(self: &Arc<Self>, id: TableId, asker: Incarnation, request: Request) {
+        let Some(table) = self.table(id) else { return };
+        let call = Call::decode(&request.call);
+        // Neither a long call nor a resolver of the program may hold up this thread.
+        let is_long = call.as_ref().is_some_and(|call| call.is_long) || table.asks_the_program();
+        if !is_long && !table.queue.is_busy() {
+            return self.answer_served(
+                &table,
+                asker,
+                &request,
+                self.execute(&table, &request, call),
+            );
         }
-        let engine = Arc::clone(&self);
-        // The procedure is code of the program, and may block.
-        self.runtime.spawn_blocking(move || {
-            let run = |transaction: &mut Transaction| engine.run(&table, transaction, &argument);
-            let served = table.call(&request, until.into_std(), run);
-            // Release the turn now: the next call need not wait for this call's acknowledgements.
-            drop(turn);
-            engine.answer_served(&table, asker, &request, served);
-        });
+        if table.queue.push((asker, request)) {
+            let engine = Arc::clone(self);
+            self.runtime.spawn_blocking(move || {
+                while let Some((asker, request)) = table.queue.next() {
+                    let served = engine.execute(&table, &request, Call::decode(&request.call));
+                    engine.answer_served(&table, asker, &request, served);
+                }
+            });
+        }
     }
 
-    /// Waits for the program to set its procedure. Returns false if it does not in time.
-    async fn has_procedure(&self, until: Instant) -> bool {
-        // The grace is given once, so that a program without a procedure delays no later call.
-        let until = until.min(*self.first_call.get_or_init(Instant::now) + GRACE);
-        while self.procedure.get().is_none() {
-            if Instant::now() >= until {
-                return false;
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
-        true
-    }
-
-    fn run(
-        &self,
-        table: &SharedTable,
-        transaction: &mut Transaction,
-        call: &[u8],
-    ) -> Result<Arc<[u8]>, Refused> {
-        let argument = match call {
-            [PROCEDURE, argument @ ..] => argument,
-            [PROPOSAL, proposal @ ..] => return Ok(proposal::decide(transaction, proposal).into()),
-            _ => return Err(Refused::NoProcedure),
+    fn execute(&self, table: &SharedTable, request: &Request, call: Option<Call<'_>>) -> Served {
+        let Some(call) = call else { return Served::Reply(Reply::Refused(Refused::NoProcedure)) };
+        let run = |transaction: &mut Transaction<'_>, argument: &[u8]| {
+            let answer = match call.built_in() {
+                Some(procedure) => procedure(transaction, argument)?,
+                None => {
+                    let procedure = self.procedures.find(call.procedure);
+                    let procedure = procedure.ok_or(Refused::NoProcedure)?;
+                    let run = || procedure(transaction, argument);
+                    let answer = match call.is_long {
+                        true => self.tasks.call("procedure", Some(&table.name), run),
+                        false => self.tasks.call_short("procedure", Some(&table.name), run),
+                    };
+                    answer.or(Err(Refused::Panicked))?
+                }
+            };
+            // The asker would close a link that brings more than its memory holds.
+            if answer.len() <= self.memory.room() { Ok(answer) } else { Err(Refused::Memory) }
         };
-        let procedure = self.procedure.get().ok_or(Refused::NoProcedure)?;
-        let call = || procedure(transaction, argument);
-        let answer = self.tasks.call("procedure", Some(&table.name), call);
-        let answer = answer.map_err(|_| Refused::Panicked)?;
-        // The answer must fit into one message to the asker.
-        if answer.len() > MAX_RECORD { Err(Refused::TooLarge) } else { Ok(answer.into()) }
+        table.serve(request, &call, &run)
     }
 }

@@ -1,11 +1,11 @@
 //! Responses to peers that read this node's copy of a table.
 
 use super::Engine;
-use crate::clock::{millis_at, now};
+use crate::clock::now;
 use crate::mesh::link::Link;
-use crate::model::record::{RawRecord, record};
 use std::ops::ControlFlow;
 use std::time::Duration;
+use tombolo_core::EntryRef;
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord};
 
 /// Maximum bytes of records in one part of a dump, unless a single record is larger.
@@ -41,16 +41,11 @@ impl Engine {
             let next = table.records.scan_while(cursor, now(), |stored, entry| {
                 // Count the struct's size too, or a part could hold a million empty records.
                 bytes += stored.len() + size_of::<DumpRecord>();
-                if let Some(found) = record(&entry) {
-                    table.copied(stored, found, |key, RawRecord { value, expires }| {
-                        bytes += value.len();
-                        records.push(DumpRecord {
-                            key: Box::from(key),
-                            value: Box::from(value),
-                            expires: expires.map(millis_at),
-                        });
-                    });
-                }
+                table.fold(stored, entry, |key, EntryRef { value, expires, .. }| {
+                    let value = value.unwrap_or_default();
+                    bytes += value.len();
+                    records.push(DumpRecord { key: key.into(), value: value.into(), expires });
+                });
                 if bytes < PART { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
             DumpPage { next, records }

@@ -1,7 +1,6 @@
 //! Monitoring of the node's memory: warnings, eviction, and stopping a joining node that has too
 //! little.
 
-use crate::clock::now;
 use crate::engine::{Engine, rounds};
 use crate::model::error::StopReason;
 use crate::model::memory::MemoryStatus;
@@ -142,7 +141,10 @@ impl Engine {
         // The shares add up to the 1/128 of the limit that `Memory::is_very_short` requires to be
         // free.
         let share = self.memory.limit().unwrap_or_default() / 128 / tables.len().max(1) as u64;
-        tables.iter().for_each(|table| table.evict_some(now(), share as usize));
+        // A joining node may be the only one that is short of memory, and a delete reaches every node.
+        for table in tables.iter().filter(|table| table.is_writable()) {
+            table.write(|writer| writer.evict(share as usize));
+        }
     }
 
     /// Stops the node if it has not joined its cluster and cannot hold the tables. Returns true if

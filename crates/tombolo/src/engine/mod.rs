@@ -1,7 +1,8 @@
 //! Driver of the node machine: hands it events and carries out its effects.
 
 pub(crate) mod accept;
-pub(crate) mod calls;
+mod calls;
+pub(crate) mod cleaning;
 pub(crate) mod dial;
 pub(crate) mod discovery;
 pub(crate) mod down_history;
@@ -15,6 +16,7 @@ mod links;
 pub(crate) mod memory;
 mod names;
 mod notice;
+mod procedures;
 mod reader;
 mod refusals;
 pub(crate) mod registry;
@@ -28,11 +30,11 @@ use crate::callback::cleaning::Cleaning;
 use crate::callback::events::Events;
 use crate::callback::tasks::Tasks;
 use crate::clock::{self, moment, now, steady};
-use crate::engine::calls::Procedure;
 use crate::engine::discovery::DiscoveryState;
 use crate::engine::down_history::DownHistory;
 use crate::engine::gate::Gate;
 use crate::engine::input::LaneError;
+use crate::engine::procedures::Procedures;
 use crate::engine::refusals::Refusals;
 use crate::engine::registry::{Host, Registry};
 use crate::mesh::Mesh;
@@ -50,8 +52,8 @@ use crate::swim::{Output, Swim, SwimError, Token};
 use crate::topics::Topics;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, watch};
@@ -82,9 +84,7 @@ pub(crate) struct Engine {
     /// Requests that this node has executed as the leader, and will answer.
     serving: Mutex<foldhash::HashSet<RequestId>>,
     /// Procedure of the program, which other nodes may call.
-    pub(crate) procedure: OnceLock<Procedure>,
-    /// Time at which the procedure was first needed.
-    first_call: OnceLock<tokio::time::Instant>,
+    pub(crate) procedures: Procedures,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
     pub(crate) applied: Latencies,
     /// History of the nodes that went down, with the reasons.
@@ -159,8 +159,7 @@ impl Engine {
             swim: Mutex::new(parts.swim),
             callers: parts.common.callers,
             serving: Mutex::default(),
-            procedure: OnceLock::new(),
-            first_call: OnceLock::new(),
+            procedures: Procedures::default(),
             applied: Latencies::default(),
             events: parts.tasks.events.clone(),
             tasks: parts.tasks,
@@ -276,7 +275,7 @@ impl Engine {
                 Effect::Judge { table, leads } => self.judge(table, leads),
                 Effect::Override { table, exclusive } => {
                     if let Some(table) = self.table(table) {
-                        table.override_writes(&exclusive);
+                        table.write(|writer| writer.override_writes(&exclusive));
                         sent = true;
                     }
                 }

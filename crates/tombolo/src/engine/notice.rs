@@ -225,6 +225,9 @@ impl Engine {
     }
 
     fn decide(&self, table: &SharedTable, resolvable: &Resolvable, leads: bool) {
+        let write = |resolved: Resolved<'_>| {
+            table.write(|writer| writer.resolve(resolvable, resolved));
+        };
         let siblings: Vec<EntryRef<'_>> =
             resolvable.siblings.iter().map(|one| one.as_ref()).collect();
         let judge = table.judge();
@@ -265,13 +268,13 @@ impl Engine {
                     (Some(value), true) => Resolved::Value { value, expires: kept.expires },
                     _ => table.peek(|machine| machine.keeping(kept)),
                 };
-                table.resolve(resolvable, resolved);
+                write(resolved);
             }
             Verdict::Value(value) => {
                 let expires = common_expiry(&siblings);
-                table.resolve(resolvable, Resolved::Value { value: &value, expires });
+                write(Resolved::Value { value: &value, expires });
             }
-            Verdict::Delete => table.resolve(resolvable, Resolved::Delete),
+            Verdict::Delete => write(Resolved::Delete),
         }
     }
 

@@ -7,7 +7,7 @@ use crate::model::receipt::Ack;
 use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Asking, Operation, Reply, RequestId, TableId};
+use tombolo_core::{Asking, Reply, RequestId, TableId};
 
 /// Guard of a request without an answer. If its caller goes away, this node neither executes nor
 /// repeats the request. A leader that has it already may still execute it.
@@ -34,7 +34,7 @@ impl Engine {
     pub(crate) async fn request(
         self: &Arc<Self>,
         table: &SharedTable,
-        operation: Operation,
+        call: Arc<[u8]>,
         may_kill: bool,
         ack: Ack,
         timeout: Duration,
@@ -46,7 +46,7 @@ impl Engine {
             Ack::Count(count) => Some(u32::try_from(count).unwrap_or(u32::MAX)),
         };
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let asking = Asking { operation, copies, timeout, after: table.written(), may_kill };
+        let asking = Asking { call, copies, timeout, after: table.written(), may_kill };
         let (id, answer, crowd) = {
             let mut node = self.node.lock();
             let (id, effects) = node.request(steady(), table.id, asking);

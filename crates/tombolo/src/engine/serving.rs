@@ -2,40 +2,17 @@
 
 use crate::engine::Engine;
 use crate::model::receipt::{Ack, AckTimeout, Receipt};
+use crate::shared::SharedTable;
 use crate::shared::acknowledged::acknowledged;
 use crate::shared::unanswered::Carried;
-use crate::shared::{Served, SharedTable};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    AtomicMessage, Done, Event, Incarnation, Message, Operation, Reply, Request, RequestId, TableId,
+    AtomicMessage, Done, Event, Incarnation, Message, Reply, Request, RequestId, Served, TableId,
 };
 
 impl Engine {
-    /// Executes a request of the node `asker`. The caller may hold the node's lock.
-    pub(crate) fn serve(self: &Arc<Self>, id: TableId, asker: Incarnation, mut request: Request) {
-        let Some(table) = self.table(id) else { return };
-        let engine = Arc::clone(self);
-        if let Operation::Call(argument) = &mut request.operation {
-            let argument = std::mem::take(argument);
-            self.runtime.spawn(engine.serve_call(table, asker, request, argument));
-            return;
-        }
-        let asks_the_program = table.asks_the_program();
-        let serve = move || {
-            let served = table.serve(&request);
-            engine.answer_served(&table, asker, &request, served);
-        };
-        if asks_the_program {
-            // Use a blocking thread: the program's resolver may take long, and the caller may hold
-            // the node's lock.
-            self.runtime.spawn_blocking(serve);
-        } else {
-            serve();
-        }
-    }
-
     /// Answers a request once enough nodes have acknowledged its write.
     pub(super) fn answer_served(
         self: &Arc<Self>,

@@ -3,6 +3,7 @@
 use crate::model::memory::mebibytes;
 use std::time::SystemTime;
 use tombolo_core::Kind;
+use tombolo_data::{Refusal, TransactionError};
 
 /// Error of a write that was not made. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -45,6 +46,42 @@ pub enum WriteError {
     /// The node has left the cluster or had to stop. Start it again.
     #[error("the node has stopped")]
     Stopped,
+    /// The table is declared `consistency=ordered`, so a write cannot be made at once. Use
+    /// [`RawTable::write`](crate::raw::RawTable::write), or a typed table.
+    #[error("the leader orders the writes of this table; use a write that waits, such as `write`")]
+    Ordered,
+    /// The transaction needs the leader, and this node cannot execute it now. Use
+    /// [`RawTable::transaction`](crate::raw::RawTable::transaction).
+    #[error("the write needs the leader, which is another node or busy; send it there")]
+    NotLeader,
+    /// The keys lie in different fragments of the table, which cannot be written in one step.
+    /// Declare the table without fragments, or write the keys one by one.
+    #[error("the keys lie in different fragments of the table; write them one by one")]
+    Fragments,
+    /// The operation does not fit what the key holds, or the table.
+    #[error(transparent)]
+    Invalid(TransactionError),
+}
+
+impl From<TransactionError> for WriteError {
+    fn from(error: TransactionError) -> WriteError {
+        match error {
+            TransactionError::TooLarge { size, limit } => WriteError::TooLarge { size, limit },
+            TransactionError::MemoryFull => WriteError::MemoryFull,
+            other => WriteError::Invalid(other),
+        }
+    }
+}
+
+impl From<Refusal> for WriteError {
+    fn from(refusal: Refusal) -> WriteError {
+        match refusal {
+            Refusal::Paused => WriteError::Paused,
+            Refusal::NotLeader => WriteError::NotLeader,
+            Refusal::MemoryFull => WriteError::MemoryFull,
+            Refusal::Changed => unreachable!("such a transaction is run again"),
+        }
+    }
 }
 
 /// Reason why a node stopped.

@@ -36,7 +36,8 @@ impl<'n> Admin<'n> {
     pub fn alter(self, name: &str, declaration: Declaration) -> Result<(), AlterError> {
         check_fields(&declaration).map_err(AlterError::Field)?;
         let typed = self.node.raw_table(name).filter(|table| table.takes_collections());
-        let has_collections = typed.is_some_and(|table| !table.collections().is_empty());
+        let has_collections =
+            typed.is_some_and(|table| !table.shared.records.collections().is_empty());
         if has_collections && !declaration.takes_collections() {
             return Err(AlterError::Collections(name.to_owned()));
         }

@@ -17,7 +17,6 @@ use crate::model::error::{StopReason, WriteError};
 use crate::model::memory::MemoryStatus;
 use crate::model::node::Status;
 use crate::model::receipt::Ack;
-use crate::shared::transaction::Transaction;
 use crate::snapshot::Keeper;
 use crate::status;
 use crate::table::RawTable;
@@ -29,6 +28,7 @@ use std::time::Duration;
 use tombolo_core::{
     Consistency, Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind,
 };
+use tombolo_data::Transaction;
 
 /// Time that a leaving node spends at most on handing over writes that no other node has.
 const HAND_OVER: Duration = Duration::from_secs(15);
@@ -104,14 +104,14 @@ impl Node {
         &self.engine().me.name
     }
 
-    /// Sets the procedure of this program, which [`RawTable::call`](crate::raw::RawTable::call)
-    /// runs on the leader of a table. Set the same one on every node, right after the start. It
-    /// gets a transaction and the argument of the call, and returns the answer. Only the first call
-    /// of this method has an effect; later calls return false.
+    /// Sets the procedure with this name, which [`RawTable::call`](crate::raw::RawTable::call) runs
+    /// on the leader of a table. It gets a transaction and the argument of the call, and returns the
+    /// answer. Set the same one on every node of the program, right after the start. Names that
+    /// begin with `tombolo.` are reserved.
     ///
-    /// The procedure may block, but the other calls of the table wait for it. If another writer
-    /// changes a key that it has read, it runs again with a new transaction. So it must have no
-    /// effects besides its writes. If it panics, nothing is written.
+    /// The other requests of the table wait for the procedure. If another writer changes a key that
+    /// it has read, it runs again with a new transaction. So it must have no effects besides its
+    /// writes. If it panics, nothing is written.
     ///
     /// Do not keep a [`Node`] or a table in the procedure: the node would never end.
     ///
@@ -120,28 +120,26 @@ impl Node {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
     /// # use tombolo::{Ack, Declaration, Node};
-    /// use tombolo::raw::{Transaction, TransactionError};
+    /// use tombolo::raw::{Call, Transaction, TransactionError};
     ///
     /// /// Swaps the values of two keys.
-    /// fn swap(seats: &mut Transaction, _argument: &[u8]) -> Result<(), TransactionError> {
-    ///     let a = seats.read(b"a", |found| found.map(|it| it.value.to_vec()))?;
-    ///     let b = seats.read(b"b", |found| found.map(|it| it.value.to_vec()))?;
-    ///     seats.put(b"a", &b.unwrap_or_default(), None)?;
-    ///     seats.put(b"b", &a.unwrap_or_default(), None)
+    /// fn swap(seats: &mut Transaction) -> Result<(), TransactionError> {
+    ///     let a = seats.get(b"a")?.unwrap_or_default();
+    ///     let b = seats.get(b"b")?.unwrap_or_default();
+    ///     seats.put(b"a", &b, None)?;
+    ///     seats.put(b"b", &a, None)
     /// }
     ///
     /// let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
-    /// node.set_procedure(|seats, argument| match swap(seats, argument) {
+    /// node.set_procedure("swap", |seats, _argument| match seats.attempt(swap) {
     ///     Ok(()) => b"swapped".to_vec(),
-    ///     Err(error) => {
-    ///         seats.roll_back();
-    ///         error.to_string().into_bytes()
-    ///     }
+    ///     Err(error) => error.to_string().into_bytes(),
     /// });
     /// let seats = node.create_table("seats", Declaration::default()).await?;
     /// seats.put(b"a", b"ada", None)?;
     /// seats.put(b"b", b"bob", None)?;
-    /// let (_, answer) = seats.call(b"a", b"", Ack::All, Duration::from_secs(5)).await?;
+    /// let call = Call { procedure: "swap", ..Call::default() };
+    /// let (_, answer) = seats.call(call, Ack::All, Duration::from_secs(5)).await?;
     /// assert_eq!(*answer, *b"swapped");
     /// assert_eq!(*seats.get(b"a").ok_or("taken")?, *b"bob");
     /// # Ok(())
@@ -149,9 +147,10 @@ impl Node {
     /// ```
     pub fn set_procedure(
         &self,
-        procedure: impl Fn(&mut Transaction, &[u8]) -> Vec<u8> + Send + Sync + 'static,
-    ) -> bool {
-        self.engine().procedure.set(Box::new(procedure)).is_ok()
+        name: &str,
+        procedure: impl Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync + 'static,
+    ) {
+        self.engine().procedures.set(name, &(Arc::new(procedure) as _));
     }
 
     /// Opens the table `name`. If the cluster does not have it, creates it on every node, as a

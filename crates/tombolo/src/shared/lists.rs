@@ -14,6 +14,8 @@ pub(crate) struct Lists {
     pub(crate) stirred: List,
     /// Tables that changed or have records left to expire or drop, for the next round of upkeep.
     pub(crate) unkept: List,
+    /// Tables that have collections, for the next round of their upkeep.
+    pub(crate) collected: List,
     /// Tables with writers that wait and may need a timer.
     pub(crate) awaited: List,
 }

@@ -1,6 +1,8 @@
 //! The memory limit of a node.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tombolo_core::MAX_RECORD;
+use tombolo_data::Pressure;
 use tombolo_store::{allocated_elsewhere, allocated_records};
 
 /// The memory limit of a node, which all its tables check.
@@ -49,12 +51,24 @@ impl Memory {
         allocated_records() as u64 + self.rest.load(Relaxed)
     }
 
-    /// Returns true if eviction should start. Evicting tables leave 1/32 of the limit for tables
-    /// that do not evict. Every write checks this.
+    /// Returns the shortage of memory. Every write asks for it.
     #[inline]
-    pub(crate) fn is_short(&self) -> bool {
+    pub(crate) fn pressure(&self) -> Pressure {
         let limit = self.limit.load(Relaxed);
-        self.used() >= limit - limit / 32
+        match self.used() {
+            // Tables that evict leave a part of the limit to those that do not.
+            used if used < limit - limit / 32 => Pressure::None,
+            used if used < limit => Pressure::Short,
+            used if used < limit.saturating_add(limit / 16) => Pressure::Full,
+            _ => Pressure::Over,
+        }
+    }
+
+    /// Returns the number of bytes that a single transaction, request or answer may take. A peer with
+    /// the same limit closes a link that brings more.
+    #[inline]
+    pub(crate) fn room(&self) -> usize {
+        usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)
     }
 
     /// Returns true if memory is nearly full, which means that eviction by writes is not keeping
@@ -64,20 +78,11 @@ impl Memory {
         self.used() >= limit - limit / 128
     }
 
-    /// Returns true if the limit is reached, so that writes that need more memory are refused.
-    pub(crate) fn is_full(&self) -> bool {
-        self.used() >= self.limit.load(Relaxed)
-    }
-
-    /// Returns true if usage exceeds the limit by less than 1/16. A write that has evicted records
-    /// may then proceed.
-    pub(crate) fn has_headroom(&self) -> bool {
-        let limit = self.limit.load(Relaxed);
-        self.used() < limit.saturating_add(limit / 16)
-    }
-
-    pub(crate) fn count_eviction(&self) {
-        self.evicted.fetch_add(1, Relaxed);
+    #[inline]
+    pub(crate) fn count_evictions(&self, keys: u64) {
+        if keys > 0 {
+            self.evicted.fetch_add(keys, Relaxed);
+        }
     }
 
     /// Returns the number of records that this node has evicted.

@@ -2,41 +2,34 @@
 
 pub(crate) mod acknowledged;
 pub(crate) mod callers;
-mod calls;
-mod emptied;
-mod eviction;
+pub(crate) mod fragment;
 pub(crate) mod hub;
+mod lines;
 pub(crate) mod lists;
 mod lock;
-mod members;
 pub(crate) mod memory;
-pub(crate) mod numbers;
-pub(crate) mod plan;
-pub(crate) mod pops;
-pub(crate) mod proposal;
+mod numbers;
+mod queue;
 pub(crate) mod span;
-pub(crate) mod transaction;
 pub(crate) mod turnstile;
 pub(crate) mod unanswered;
 mod waiters;
 mod write;
 
-pub(crate) use write::{MAX_BATCH_BYTES, MAX_BATCH_WRITES, Served};
-
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
-use crate::clock::{moment, now, steady};
+use crate::clock::{now, steady};
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use crate::model::table::SyncStatus;
 use crate::shared::callers::Callers;
-use crate::shared::eviction::Evictor;
 use crate::shared::hub::Hub;
+use crate::shared::lines::Lines;
 use crate::shared::lists::{Entrance, Lists};
 use crate::shared::lock::BellLock;
 use crate::shared::memory::Memory;
-use crate::shared::pops::PopQueues;
+use crate::shared::queue::Queue;
 use crate::shared::turnstile::Turnstile;
 use crate::shared::unanswered::Unanswered;
 use crate::shared::waiters::Waiters;
@@ -44,14 +37,15 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Arrival, Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, OpRef, RequestId,
-    Sweep, Table, TableId, TooOld, full_name,
+    Arrival, Declaration, Epochs, Incarnation, KeyChange, Kind, Message, OpRef, Sweep, Table,
+    TableId, TooOld, full_name,
 };
-use tombolo_store::{Collection, ConcurrentStore, Reader};
+use tombolo_data::{Keyspace, Rules};
+use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
 
 /// Parts of the node that all its tables use.
@@ -97,7 +91,13 @@ pub(crate) struct SharedTable {
     /// The kind of the table, which no alteration changes.
     pub(crate) kind: Kind,
     declaration: ArcSwap<Declaration>,
+    rules: ArcSwap<Rules>,
+    /// Number of fragments over which the keys of transactions are spread. A bag places its records
+    /// itself.
+    spread_over: u16,
     judge: ArcSwap<Judge>,
+    /// True if a read of siblings may call a resolver of the program.
+    asks_the_program: AtomicBool,
     functions: Arc<Functions>,
     /// True while a task resolves siblings.
     pub(crate) judging: AtomicBool,
@@ -123,10 +123,8 @@ pub(crate) struct SharedTable {
     pub(crate) unanswered: Unanswered,
     /// Handle for the list of tables with waiting writers. Each writer that starts to wait uses it.
     awaited: Entrance,
-    /// Lock held by the running call of the program's procedure. Other calls wait in arrival order.
-    pub(crate) calls: Arc<tokio::sync::Mutex<()>>,
-    /// Clients that wait for members of collections.
-    pub(crate) pops: Arc<PopQueues>,
+    /// Requests that wait behind a long call.
+    pub(crate) queue: Queue,
     writable: AtomicBool,
     /// True if the table was dropped, or if another node's has replaced it before it was ever open.
     withdrawn: AtomicBool,
@@ -136,8 +134,6 @@ pub(crate) struct SharedTable {
     pub(crate) turnstile: Turnstile,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) memory: Arc<Memory>,
-    /// Number of bytes that the records may take; `usize::MAX` without a limit.
-    max_bytes: AtomicUsize,
     /// True if writes are accepted also while the node is short of memory.
     pub(crate) writes_when_full: AtomicBool,
     /// Cancelled when the node ends, or the table was dropped.
@@ -154,10 +150,10 @@ struct Machine {
     /// Ops written under the current hold of the lock. They are queued on the links before
     /// unlocking.
     outgoing: Ops,
-    /// Time to live of values without an expiry of their own, in milliseconds.
-    ttl: Option<u64>,
-    evictor: Evictor,
-    emptied: emptied::Emptied,
+    keyspace: Keyspace,
+    lines: Lines,
+    collected: Entrance,
+    records: Reader,
     stirred: Entrance,
     unkept: Entrance,
 }
@@ -168,6 +164,12 @@ impl Machine {
         if self.table.take_stirred() {
             self.stirred.enter();
             self.unkept.enter();
+            if !self.records.collections().is_empty() {
+                self.collected.enter();
+            }
+            while let Some(key) = self.table.store_mut().as_mut().take() {
+                self.lines.wake(&key);
+            }
         }
         self.table.take_changed()
     }
@@ -191,18 +193,16 @@ impl SharedTable {
         let Common { mesh, functions, memory, callers, lists, running } = common;
         let judge = Arc::new(Judge::new(name, declaration, &functions));
         records.set_view(Arc::clone(&judge) as _);
-        let pops = Arc::<PopQueues>::default();
-        let queues = Arc::clone(&pops);
-        records.collections().listen(Box::new(move |key: &[u8]| queues.wake(key)));
         let table_of = table.me();
         let machine = Machine {
             table,
             links: Vec::new(),
             names: Arc::default(),
             outgoing: Ops::default(),
-            ttl: declaration.ttl_millis(),
-            evictor: Evictor::default(),
-            emptied: emptied::Emptied::default(),
+            keyspace: Keyspace::new(rules(declaration)),
+            lines: Lines::default(),
+            collected: lists.collected.entrance(id),
+            records: records.clone(),
             stirred: lists.stirred.entrance(id),
             unkept: lists.unkept.entrance(id),
         };
@@ -218,6 +218,9 @@ impl SharedTable {
             fragment,
             kind: declaration.kind,
             declaration: ArcSwap::from_pointee(declaration.clone()),
+            rules: ArcSwap::from_pointee(rules(declaration)),
+            spread_over: if declaration.kind == Kind::Bag { 1 } else { declaration.fragments },
+            asks_the_program: judge.asks_the_program().into(),
             judge: ArcSwap::new(judge),
             functions,
             judging: AtomicBool::new(false),
@@ -232,15 +235,13 @@ impl SharedTable {
             callers,
             unanswered: Unanswered::default(),
             awaited: lists.awaited.entrance(id),
-            calls: Arc::default(),
-            pops,
+            queue: Queue::default(),
             writable: AtomicBool::new(false),
             withdrawn: AtomicBool::new(false),
             became_writable: Notify::new(),
             turnstile: Turnstile::default(),
             mesh,
             memory,
-            max_bytes: AtomicUsize::new(max_bytes(declaration)),
             writes_when_full: AtomicBool::new(false),
             running: running.child_token(),
         }
@@ -256,33 +257,15 @@ impl SharedTable {
         self.declaration.load_full()
     }
 
-    /// Returns true if the table can have collections.
-    pub(crate) fn takes_collections(&self) -> bool {
-        self.declaration.load().takes_collections()
-    }
-
-    /// Continues a scan of the collections at `cursor`, or starts one at 0. Calls `see` with about
-    /// `count` collections that are visible at `now` and not hidden by a string. Returns the next
-    /// cursor, which is 0 at the end.
-    pub(crate) fn scan_collections(
-        &self,
-        cursor: u64,
-        count: usize,
-        now: Millis,
-        mut see: impl FnMut(&Collection),
-    ) -> u64 {
-        self.records.collections().scan(cursor, count, |found| {
-            let is_over = found.expires().is_some_and(|at| at <= moment(now));
-            let has_string = || self.records.read(found.key(), || now, |it| it.is_some());
-            if found.members().is_some() && !is_over && !has_string() {
-                see(found);
-            }
-        })
+    /// Returns the current rules of transactions.
+    #[inline]
+    pub(crate) fn rules(&self) -> Rules {
+        **self.rules.load()
     }
 
     /// Returns true if a read of siblings may call a resolver of the program.
     pub(crate) fn asks_the_program(&self) -> bool {
-        self.judge.load().asks_the_program()
+        self.asks_the_program.load(Ordering::Relaxed)
     }
 
     /// Returns the current judge of siblings, which applies the table's policy.
@@ -295,11 +278,10 @@ impl SharedTable {
         let judge = Arc::new(Judge::new(&self.name, declaration, &self.functions));
         let mut machine = self.machine.lock();
         machine.table.adopt(declaration, epochs);
-        machine.ttl = declaration.ttl_millis();
-        // Discard the eviction candidates: the new policy may not allow evicting them.
-        machine.evictor = Evictor::default();
+        machine.keyspace.adopt(rules(declaration));
         self.records.set_notes_use(declaration.evict.goes_by_use());
-        self.max_bytes.store(max_bytes(declaration), Ordering::Relaxed);
+        self.rules.store(Arc::new(rules(declaration)));
+        self.asks_the_program.store(judge.asks_the_program(), Ordering::Relaxed);
         self.declaration.store(Arc::new(declaration.clone()));
         self.records.set_view(Arc::clone(&judge) as _);
         self.judge.store(judge);
@@ -308,8 +290,7 @@ impl SharedTable {
     /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut machine = self.machine.lock();
-        let time = now();
-        machine.table.set_wall(time);
+        machine.table.set_wall(now());
         let result = step(&mut machine.table);
         // The step may have detached a peer, whose link must get no further ops.
         if machine.links.len() > machine.table.contacts().count() {
@@ -319,12 +300,11 @@ impl SharedTable {
         }
         // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
         // values (rule 9).
-        let deleted = self.is_writable() && self.delete_overtaken(&mut machine, time);
+        if self.is_writable() {
+            self.write_to(&mut machine, &self.records, |writer| writer.delete_overtaken());
+        }
         let moved = self.note_acked(&machine);
         drop(machine);
-        if deleted {
-            self.mesh.schedule_flush();
-        }
         if moved {
             self.for_all.release(self.acked());
         }
@@ -336,6 +316,15 @@ impl SharedTable {
     /// Runs a short step on the machine that cannot end the wait of any writer.
     pub(crate) fn peek<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         step(&mut self.machine.lock().table)
+    }
+
+    /// Runs a short step on the machine and the lines of clients that wait for its keys.
+    pub(crate) fn watching<R>(
+        &self,
+        step: impl FnOnce(&mut Table<ConcurrentStore>, &mut Lines) -> R,
+    ) -> R {
+        let Machine { table, lines, .. } = &mut *self.machine.lock();
+        step(table, lines)
     }
 
     /// Takes in a batch of the peer `from`. Readers see all of it or nothing.
@@ -446,12 +435,6 @@ impl SharedTable {
         machine.links.iter().map(|link| (link.peer.name.clone(), has(link))).collect()
     }
 
-    /// Returns true if a request is from this node and its caller has given up. Call it under the
-    /// table's lock, so that the request cannot take effect after a later write of that caller.
-    fn is_given_up(&self, id: RequestId) -> bool {
-        id.origin == self.me && !self.callers.wait_for(id)
-    }
-
     /// Returns true if this node may execute atomic operations of the table now.
     pub(crate) fn leads(&self) -> bool {
         self.peek(|table| table.leads())
@@ -478,7 +461,6 @@ impl SharedTable {
         self.withdrawn.store(true, Ordering::Release);
         self.writable.store(false, Ordering::Release);
         self.became_writable.notify_waiters();
-        self.pops.wake_all();
         self.with(|table| {
             let contacts: Vec<Incarnation> = table.contacts().map(|(peer, _)| peer).collect();
             contacts.into_iter().for_each(|peer| table.detach(peer));
@@ -532,16 +514,24 @@ impl SharedTable {
     /// Does one step of upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
         let mut machine = self.machine.lock();
-        if self.evict_on(&mut machine, now()).is_some() || self.clear_emptied(&mut machine, now()) {
-            drop(machine);
-            self.mesh.schedule_flush();
-            return true;
-        }
         let has_more = machine.table.upkeep(steady(), now(), may_sweep);
-        if !has_more && (machine.table.needs_upkeep() || !machine.emptied.is_empty()) {
+        if !has_more && machine.table.needs_upkeep() {
             machine.unkept.enter();
         }
         has_more
+    }
+
+    /// Does one step of the upkeep of collections.
+    pub(crate) fn clean(&self) -> tombolo_data::Upkeep {
+        let mut machine = self.machine.lock();
+        if !self.records.collections().is_empty() && !self.is_withdrawn() {
+            machine.collected.enter();
+        }
+        // A write would make a long call run again.
+        if !self.is_writable() || self.queue.is_busy() {
+            return tombolo_data::Upkeep::default();
+        }
+        self.write_to(&mut machine, &self.records, |writer| writer.upkeep())
     }
 
     /// Wakes all waiting writers after the end of the node.
@@ -551,9 +541,11 @@ impl SharedTable {
     }
 }
 
-/// Returns the number of bytes that the records of one fragment may take.
-fn max_bytes(declaration: &Declaration) -> usize {
-    // Keys are spread evenly, so that each fragment gets an equal share.
-    let share = |bytes: u64| bytes / u64::from(declaration.fragments);
-    declaration.max_memory.map_or(usize::MAX, |bytes| share(bytes) as usize)
+/// Returns the rules of one fragment of a table.
+fn rules(declaration: &Declaration) -> Rules {
+    let whole = Rules::of(declaration);
+    // Keys are spread evenly, so that each fragment gets an equal share of the memory.
+    let share =
+        declaration.max_memory.map(|_| whole.max_bytes / usize::from(declaration.fragments));
+    Rules { max_bytes: share.unwrap_or(usize::MAX), ..whole }
 }

@@ -1,6 +1,6 @@
 //! Bags: any number of distinct objects under one key (rule 11).
 
-use crate::clock::{millis_at, now};
+use crate::clock::now;
 use crate::codec::composite;
 use crate::codec::field::Path;
 use crate::model::error::WriteError;
@@ -11,7 +11,7 @@ use crate::table::{RawRecord, RawTable};
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 use std::time::SystemTime;
-use tombolo_core::{Change as CoreChange, Kind};
+use tombolo_core::Kind;
 
 impl RawTable {
     /// Adds an object to a bag. A bag holds equal objects once. Adding an object that already
@@ -33,13 +33,7 @@ impl RawTable {
     ) -> Result<Receipt, WriteError> {
         self.must_be_bag()?;
         let (composite, value) = self.place(key, object);
-        self.check(composite.len() + value.len())?;
-        let change = CoreChange::Put { value, expires: expires.map(millis_at), owner: None };
-        let part = self.part(&composite);
-        let seq = part.write(&composite, change)?;
-        part.mesh.schedule_flush();
-        // `seq` is `None` only for a delete of a missing key, never for a put.
-        Ok(part.receipt(seq.unwrap_or_default()))
+        self.put_record(&composite, value, expires)
     }
 
     /// Adds several objects in their order, with few acquisitions of the lock. If one cannot be
@@ -61,17 +55,7 @@ impl RawTable {
     ///
     /// [`WriteError`]; nothing is changed then.
     pub fn delete_object(&self, key: &[u8], object: &[u8]) -> Result<Option<Receipt>, WriteError> {
-        self.must_be_bag()?;
-        let (composite, value) = self.place(key, object);
-        self.check(composite.len())?;
-        let part = self.part(&composite);
-        let (seq, ()) = part.decide(&composite, |entry| {
-            // With a second key the bag may hold another version of the object, which must stay.
-            let same = entry.is_some_and(|entry| entry.value == Some(value));
-            (same.then_some(CoreChange::Delete), ())
-        })?;
-        part.mesh.schedule_flush();
-        Ok(seq.map(|seq| part.receipt(seq)))
+        self.batch().delete_object(key, object).write()
     }
 
     /// Deletes all objects of a key that this node holds. Returns the receipt of the last delete.
@@ -81,12 +65,8 @@ impl RawTable {
         let Some(part) = composites.first().map(|composite| self.part(composite)) else {
             return Ok(None);
         };
-        let mut last = None;
-        for composite in composites {
-            last = part.write(&composite, CoreChange::Delete)?.or(last);
-        }
-        part.mesh.schedule_flush();
-        Ok(last.map(|seq| part.receipt(seq)))
+        let seq = part.put(composites.iter().map(|composite| (&composite[..], None)), None)?;
+        Ok(seq.map(|seq| part.receipt(seq)))
     }
 
     /// Calls `see` with every object of a key of a bag, in the order of their bytes or of their

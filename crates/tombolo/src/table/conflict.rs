@@ -1,18 +1,18 @@
 //! The conflict ledger, and the operations that resolve a conflict or undo a merge.
 
-use crate::clock::moment;
+use crate::clock::{moment, now};
+use crate::model::atomic::AtomicError;
 use crate::model::conflict::{Conflict, KeyEvent, Undecided};
 use crate::model::error::WriteError;
-use crate::model::receipt::Receipt;
+use crate::model::receipt::{Ack, Acked};
 use crate::model::table::LedgerStatus;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tombolo_core::{
-    Change as CoreChange, Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome,
-};
-use tombolo_data::encoding::PartKey;
+use std::time::Duration;
+use tombolo_core::{Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome};
+use tombolo_data::{Aspect, Subject, Transaction, stored};
 
 /// Decision about a key in conflict, for [`RawTable::resolve`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,7 +25,8 @@ pub enum Choice<'a> {
     Delete,
 }
 
-/// Error of [`RawTable::resolve`] and [`RawTable::undo`]. Nothing was changed.
+/// Error of [`RawTable::resolve`] and [`RawTable::undo`]. Nothing was changed, unless it is
+/// [`Unconfirmed`](Self::Unconfirmed).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
@@ -57,6 +58,9 @@ pub enum ResolveError {
     /// The write cannot be made.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The leader or the peers have not confirmed the write. The error says whether it was made.
+    #[error(transparent)]
+    Unconfirmed(#[from] AtomicError),
 }
 
 fn writes(known: &[String]) -> String {
@@ -105,7 +109,6 @@ impl RawTable {
     /// or for [`RawTable::resolve`].
     pub fn undecided(&self, most: usize) -> Vec<Undecided> {
         let writers = self.writers();
-        let now = crate::clock::now();
         let mut all: Vec<Undecided> = Vec::new();
         for part in self.parts() {
             part.with(|machine| {
@@ -119,7 +122,7 @@ impl RawTable {
                         since: moment(open.since),
                         cause: open.cause.into(),
                         siblings: machine
-                            .visible(&open.key, now)
+                            .visible(&open.key, now())
                             .iter()
                             .map(|entry| writers.event(entry))
                             .collect(),
@@ -135,8 +138,7 @@ impl RawTable {
     /// concurrently.
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
         let writers = self.writers();
-        let now = crate::clock::now();
-        let entries = self.part(key).with(|machine| machine.visible(key, now));
+        let entries = self.part(key).with(|machine| machine.visible(key, now()));
         entries.iter().map(|entry| writers.event(entry)).collect()
     }
 
@@ -156,41 +158,57 @@ impl RawTable {
     /// # Errors
     ///
     /// [`ResolveError`]; nothing is changed then.
-    pub fn resolve(&self, key: &[u8], choice: Choice<'_>) -> Result<Receipt, ResolveError> {
-        self.check(key.len() + if let Choice::Value(value) = choice { value.len() } else { 0 })?;
-        if let Choice::Value(_) = choice {
-            // In a bag the key of a record identifies its object, so another value would not match
-            // it.
-            self.must_not_be_bag()?;
-        }
-        let writers = self.writers();
-        let mut taken = None;
+    pub async fn resolve(
+        &self,
+        key: &[u8],
+        choice: Choice<'_>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, ResolveError> {
         let part = self.part(key);
-        let (seq, result) = part.amend(key, |machine, now| {
-            let siblings = machine.visible(key, now);
-            let change = match choice {
-                Choice::Value(value) => CoreChange::Put { value, expires: None, owner: None },
-                Choice::Delete if siblings.is_empty() => {
-                    return (None, Err(ResolveError::Nothing(text(key))));
-                }
-                Choice::Delete => CoreChange::Delete,
-                Choice::Take(dot) => {
-                    let named = |entry: &&Entry| writers.event(entry).dot == dot;
-                    let Some(entry) = siblings.iter().find(named) else {
-                        let wanted = dot.to_owned();
-                        let known = siblings.iter().map(|entry| writers.event(entry).dot).collect();
-                        return (None, Err(ResolveError::NoSibling { wanted, known }));
-                    };
-                    // The copy keeps its owner (rule 10). Otherwise it would be hidden when this
-                    // node is down.
-                    put(&mut taken, entry, machine.owner_of_copy(entry))
-                }
-            };
-            (Some(change), Ok(()))
-        })?;
-        result?;
-        part.mesh.schedule_flush();
-        Ok(part.receipt(seq.unwrap_or_default()))
+        let siblings = part.peek(|machine| machine.visible(key, now()));
+        let (value, chosen) = match choice {
+            Choice::Value(value) => {
+                // In a bag the key of a record identifies its object, so another value would not
+                // match it.
+                self.must_not_be_bag()?;
+                (Some(value), None)
+            }
+            Choice::Delete if siblings.is_empty() => return Err(ResolveError::Nothing(text(key))),
+            Choice::Delete => (None, None),
+            Choice::Take(dot) => {
+                let writers = self.writers();
+                let Some(entry) = siblings.iter().find(|it| writers.event(it).dot == dot) else {
+                    let known = siblings.iter().map(|entry| writers.event(entry).dot).collect();
+                    return Err(ResolveError::NoSibling { wanted: dot.to_owned(), known });
+                };
+                (entry.value.as_deref(), Some(entry))
+            }
+        };
+        self.rewrite(key, value, chosen, || Ok(()), ack, timeout).await
+    }
+
+    /// Writes `value` to a record, or deletes it, if `check` passes. The value is that of `original`,
+    /// if there is one.
+    async fn rewrite(
+        &self,
+        record: &[u8],
+        value: Option<&[u8]>,
+        original: Option<&Entry>,
+        check: impl Fn() -> Result<(), ResolveError>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, ResolveError> {
+        let part = self.part(record);
+        let expires = original.and_then(|entry| entry.expires);
+        // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
+        let owner = original.and_then(|entry| part.peek(|machine| machine.owner_of_copy(entry)));
+        let write = |transaction: &mut Transaction<'_>| {
+            stored::rewrite(transaction, record, value, expires, owner)
+                .map_err(WriteError::from)?;
+            check()
+        };
+        Ok(self.write_with(part, ack, timeout, write).await?.0)
     }
 
     /// Undoes the decision of a merge with an ordinary write. It writes the newest value that the
@@ -199,9 +217,7 @@ impl RawTable {
     /// # Errors
     ///
     /// [`ResolveError`]; nothing is changed then.
-    pub fn undo(&self, id: &str) -> Result<Receipt, ResolveError> {
-        // The size needs no check, because the value was stored before.
-        self.check(0)?;
+    pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
         let find = |part: &Arc<SharedTable>| {
@@ -213,25 +229,17 @@ impl RawTable {
         if conflict.outcome == Outcome::Undecided {
             return Err(ResolveError::NothingDecided(text(&conflict.key)));
         }
-        let mut back = None;
-        let (seq, result) = part.amend(&conflict.key, |machine, now| {
-            let visible = machine.visible(&conflict.key, now);
-            let held: Vec<_> = visible.iter().map(|entry| entry.dot).collect();
-            let kept: Vec<_> = conflict.kept.iter().map(|entry| entry.dot).collect();
-            // Only the values that the merge itself left may be replaced.
-            if held != kept {
-                return (None, Err(ResolveError::Changed(text(&conflict.key))));
-            }
-            let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().rank());
-            let change = match newest.filter(|entry| entry.value.is_some()) {
-                Some(entry) => put(&mut back, entry, machine.owner_of_copy(entry)),
-                None => CoreChange::Delete,
-            };
-            (Some(change), Ok(()))
-        })?;
-        result?;
-        part.mesh.schedule_flush();
-        Ok(part.receipt(seq.unwrap_or_default()))
+        let key = &conflict.key;
+        // Only the values that the merge itself left may be replaced.
+        let is_unchanged = || {
+            let held = part.records.siblings(key, now());
+            let kept = conflict.kept.iter().map(|entry| entry.dot);
+            let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
+            if is_same { Ok(()) } else { Err(ResolveError::Changed(text(key))) }
+        };
+        let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().rank());
+        let value = newest.and_then(|entry| entry.value.as_deref());
+        self.rewrite(key, value, newest, is_unchanged, ack, timeout).await
     }
 
     fn writers(&self) -> Writers {
@@ -262,26 +270,19 @@ impl RawTable {
     /// Returns a key as readable text. The text includes a bag's object or second key, or the name
     /// of a collection's member.
     pub fn key_text(&self, key: &[u8]) -> String {
-        if let Some(part) = PartKey::parse(key) {
-            return format!("{} {}", text(part.key), text(part.member_name()));
+        let subject = Subject::of(key);
+        match subject.aspect {
+            Aspect::String => {}
+            Aspect::Lifetime => return text(subject.key),
+            Aspect::Member(_, name) | Aspect::Increments(_, name) => {
+                return format!("{} {}", text(subject.key), text(name));
+            }
         }
         match crate::codec::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
             Some((key, identity)) => format!("{} {}", text(&key), text(identity)),
             None => text(key),
         }
     }
-}
-
-/// Returns a put of the value of `entry` for `owner`. The put borrows from a copy of the entry in
-/// `place`.
-fn put<'p>(
-    place: &'p mut Option<Entry>,
-    entry: &Entry,
-    owner: Option<Incarnation>,
-) -> CoreChange<'p> {
-    let entry = place.insert(entry.clone());
-    let value = entry.value.as_deref().unwrap_or_default();
-    CoreChange::Put { value, expires: entry.expires, owner }
 }
 
 pub(crate) fn ledger_status<S: tombolo_core::Store>(

@@ -5,6 +5,7 @@ use crate::codec::composite;
 use crate::engine::rounds::give_way;
 use crate::mesh::link::Link;
 use crate::table::{RawTable, Value};
+use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Kind, TableId};
@@ -92,11 +93,14 @@ impl RawTable {
         if node == engine.me.name {
             let mut cursor = 0;
             loop {
-                cursor = self.scan_stored(cursor, COPIED, |stored, found| {
-                    self.part(stored).copied(stored, found, |key, record| {
-                        let value = Value::new(record.value.into(), record.expires);
-                        records.push((key.to_vec(), value));
+                let mut left = COPIED;
+                cursor = self.scan_while(cursor, |part, stored, entry| {
+                    part.fold(stored, entry, |key, entry| {
+                        let bytes = entry.value.unwrap_or_default().into();
+                        records.push((key.to_vec(), Value::new(bytes, entry.expires.map(moment))));
                     });
+                    left = left.saturating_sub(1);
+                    if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 });
                 if cursor == 0 {
                     break;

@@ -117,7 +117,11 @@ impl LastWrites {
         self.others.extend(before.filter(|before| before.fragment != receipt.fragment));
     }
 
-    fn iter(&self) -> impl Iterator<Item = Receipt> {
+    pub(crate) fn extend(&mut self, receipts: impl IntoIterator<Item = Receipt>) {
+        receipts.into_iter().for_each(|receipt| self.note(receipt));
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Receipt> {
         self.others.iter().copied().chain(self.latest)
     }
 }

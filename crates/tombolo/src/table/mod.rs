@@ -3,17 +3,17 @@
 pub(crate) mod atomic;
 mod bag;
 pub(crate) mod batch;
-mod collections;
 pub(crate) mod conflict;
 pub(crate) mod convergence;
 pub(crate) mod dump;
 pub(crate) mod fragments;
 pub(crate) mod freshness;
 pub(crate) mod info;
+pub(crate) mod key_watch;
 mod merged;
 pub(crate) mod ordered;
 pub(crate) mod pause;
-mod transact;
+pub(crate) mod transact;
 
 use crate::clock::{millis_at, moment, now};
 use crate::codec::Codec;
@@ -25,23 +25,24 @@ use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::model::record::{RawRecord, record};
 use crate::shared::SharedTable;
 use crate::shared::acknowledged::{self};
+use crate::shared::fragment::POSITION_BITS;
 use crate::table::fragments::{LastWrites, weighted};
 
-use std::borrow::Cow;
 use std::fmt;
+use std::iter::once;
 use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Change as CoreChange, Declaration, Dot, EntryRef, Kind};
-use tombolo_data::encoding::RESERVED;
+use tombolo_core::{Declaration, Dot, EntryRef, Kind};
+use tombolo_data::{Aspect, Subject};
 use tombolo_store::Kept;
 use tombolo_wire::MAX_RECORD;
 
-/// Number of bits in a scan's cursor that hold the position in a fragment. The bits above them hold
-/// the number of the fragment.
-const POSITION_BITS: u32 = 53;
 const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
+
+/// Number of keys of many writes that are loaded into the CPU cache at once.
+const PREFETCHED: usize = 64;
 
 /// Maximum number of collection members that one call of a scan skips.
 const MOST_PASSED: usize = 4_096;
@@ -99,29 +100,6 @@ impl Deref for Value {
             Bytes::Own(bytes) => bytes,
         }
     }
-}
-
-/// Change that [`RawTable::decide`] makes to a key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
-    /// Change nothing.
-    Keep,
-    /// Write a value.
-    Put {
-        /// The value.
-        value: Vec<u8>,
-        /// The expiry. Without one the table's TTL applies, if it has any.
-        expires: Option<SystemTime>,
-    },
-    /// Change only the expiry. The value and its owner stay (see [`OwnerDown`](crate::OwnerDown)).
-    /// Nothing happens if the key holds nothing. With the policies `last_writer_wins` and `newest`,
-    /// a concurrent write or delete on another node wins.
-    Expire {
-        /// The new expiry. Without one the table's TTL counts from now on, if it has any.
-        expires: Option<SystemTime>,
-    },
-    /// Delete the key. Nothing happens if the key holds nothing.
-    Delete,
 }
 
 /// A table whose keys and values are bytes.
@@ -224,6 +202,24 @@ impl RawTable {
         })
     }
 
+    /// Returns the receipt of the write that readers see under `key`. It changes with every write,
+    /// also if the value stays the same. `None` if the key holds no string.
+    pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
+        let Version(dot) = self.version(key)?;
+        Some(Receipt { origin: dot.origin, fragment: self.part(key).fragment, seq: dot.seq })
+    }
+
+    /// Returns true if the table can have collections: see [`Declaration::takes_collections`].
+    pub fn takes_collections(&self) -> bool {
+        self.shared.rules().has_collections
+    }
+
+    /// Returns true if the leader orders every write.
+    #[inline]
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.shared.rules().is_ordered
+    }
+
     /// Returns the value of `key`. Its bytes are shared with the table, not copied, and stay as
     /// they are when the key changes. It takes no lock.
     ///
@@ -277,24 +273,32 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; nothing is changed then.
+    /// [`WriteError`]; nothing is changed then. An `ordered` table takes [`RawTable::write`] instead.
     pub fn put(
         &self,
         key: &[u8],
         value: &[u8],
         expires: Option<SystemTime>,
     ) -> Result<Receipt, WriteError> {
-        self.check(key.len() + value.len())?;
         self.must_not_be_bag()?;
-        let change = CoreChange::Put { value, expires: expires.map(millis_at), owner: None };
-        let part = self.part(key);
-        let seq = part.write(key, change)?;
-        part.mesh.schedule_flush();
-        // `seq` is `None` only for a delete of a missing key, never for a put.
-        Ok(part.receipt(seq.unwrap_or_default()))
+        self.put_record(key, value, expires)
     }
 
-    /// Writes several values in their order, with few acquisitions of the lock. If one of them is
+    /// Writes a record by the key that it has in the store.
+    #[inline]
+    fn put_record(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<Receipt, WriteError> {
+        self.check(key.len() + value.len())?;
+        let part = self.part(key);
+        let seq = part.put(once((key, Some(value))), expires.map(millis_at))?;
+        Ok(part.receipt(seq.expect("only a delete may find nothing to write")))
+    }
+
+    /// Writes several values in their order, under one hold of the lock. If one of them is
     /// too large, none is written.
     pub(crate) fn put_many(
         &self,
@@ -314,24 +318,26 @@ impl RawTable {
     ) -> Result<LastWrites, WriteError> {
         self.check(records.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0))?;
         let expires = expires.map(millis_at);
-        let by_part: Vec<(&Arc<SharedTable>, Cow<'_, [_]>)> = match self.parts() {
-            [part] => vec![(part, records.into())],
-            parts => {
-                let of = |part| {
-                    let its = |(key, _): &&(&[u8], &[u8])| Arc::ptr_eq(self.part(key), part);
-                    (part, records.iter().filter(its).copied().collect())
-                };
-                parts.iter().map(of).collect()
-            }
+        let of = |part: &SharedTable| {
+            let number = part.fragment;
+            let own = records.iter().filter(move |(key, _)| self.part(key).fragment == number);
+            own.map(|(key, value)| (*key, Some(*value)))
         };
         // Check before the first write, so that the memory limit refuses all records or none.
-        by_part.iter().try_for_each(|(part, records)| part.check_room(records))?;
-        let mut last = LastWrites::default();
-        for (part, records) in by_part {
-            let seq = part.write_many(&records, expires)?;
-            seq.into_iter().for_each(|seq| last.note(part.receipt(seq)));
+        for part in self.fragments.iter().flat_map(|parts| parts.iter()) {
+            part.write(|writer| writer.prepare(of(part)))?;
         }
-        self.shared.mesh.schedule_flush();
+        let mut last = LastWrites::default();
+        for part in self.parts() {
+            // Load the next keys into the CPU cache together, so that the writes wait for memory once.
+            let prefetched = of(part).enumerate().map(|(at, record)| {
+                if at % PREFETCHED == 0 && self.fragments.is_none() {
+                    part.records.touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));
+                }
+                record
+            });
+            part.put(prefetched, expires)?.into_iter().for_each(|seq| last.note(part.receipt(seq)));
+        }
         Ok(last)
     }
 
@@ -343,54 +349,7 @@ impl RawTable {
             return self.delete_objects(key);
         }
         let part = self.part(key);
-        let seq = part.write(key, CoreChange::Delete)?;
-        part.mesh.schedule_flush();
-        Ok(seq.map(|seq| part.receipt(seq)))
-    }
-
-    /// Reads a key and changes it in one step: no other write of this node comes between. `choose`
-    /// runs under the table's lock, so it must be short and must not use this table.
-    ///
-    /// `choose` sees only the writes that this node has. Two nodes may decide concurrently, each
-    /// without the other's write; the table's policy then decides between the two.
-    pub fn decide<R>(
-        &self,
-        key: &[u8],
-        choose: impl FnOnce(Option<RawRecord<'_>>) -> (Change, R),
-    ) -> Result<(Option<Receipt>, R), WriteError> {
-        self.check(key.len())?;
-        self.must_not_be_bag()?;
-        let mut chosen = Change::Keep;
-        let mut held = Vec::new();
-        let mut too_large = None;
-        let part = self.part(key);
-        let (seq, result) = part.decide(key, |entry| {
-            let (change, result) = choose(entry.and_then(|entry| record(&entry)));
-            chosen = change;
-            let change = match &chosen {
-                Change::Keep => None,
-                Change::Delete => Some(CoreChange::Delete),
-                Change::Expire { expires } => entry.map(|entry| {
-                    held.extend_from_slice(entry.value.unwrap_or_default());
-                    let owner = entry.owner();
-                    CoreChange::Renew { value: &held, expires: expires.map(millis_at), owner }
-                }),
-                Change::Put { value, expires } => {
-                    let size = key.len() + value.len();
-                    // The closure cannot return an error, so it reports the size through
-                    // `too_large`.
-                    too_large = (size > MAX_RECORD).then_some(size);
-                    let expires = expires.map(millis_at);
-                    too_large.is_none().then_some(CoreChange::Put { value, expires, owner: None })
-                }
-            };
-            (change, result)
-        })?;
-        if let Some(size) = too_large {
-            return Err(WriteError::TooLarge { size, limit: MAX_RECORD });
-        }
-        part.mesh.schedule_flush();
-        Ok((seq.map(|seq| part.receipt(seq)), result))
+        Ok(part.put(once((key, None)), None)?.map(|seq| part.receipt(seq)))
     }
 
     /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
@@ -441,13 +400,11 @@ impl RawTable {
     }
 
     /// Calls `see` with every record, in no order. A record that exists during the whole call is
-    /// shown exactly once. Members of collections are left out: see [`RawTable::scan_collections`].
+    /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
     pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
         for part in self.parts() {
             part.records.for_each(now(), |key, entry| {
-                if let Some(record) = record(&entry) {
-                    show(part, key, record, &mut see);
-                }
+                show(part, key, entry, &mut see);
             });
         }
     }
@@ -456,7 +413,7 @@ impl RawTable {
     /// a few more, and returns the next cursor, which is 0 at the end. Where most keys are
     /// tombstones it shows fewer records, even none, so that a call never takes long. A record that
     /// exists during the whole scan is shown exactly once. Members of collections are left out: see
-    /// [`RawTable::scan_collections`].
+    /// [`RawTable::look`].
     pub fn scan(
         &self,
         cursor: u64,
@@ -465,8 +422,8 @@ impl RawTable {
     ) -> u64 {
         let mut shown = 0;
         let mut passed = 0;
-        self.scan_while(cursor, |key, record| {
-            match show(&self.shared, key, record, &mut see) {
+        self.scan_while(cursor, |part, key, entry| {
+            match show(part, key, entry, &mut see) {
                 true => shown += 1,
                 false => passed += 1,
             }
@@ -475,28 +432,11 @@ impl RawTable {
         })
     }
 
-    /// Continues a scan as [`scan`](RawTable::scan) does, but shows the records as they are stored.
-    /// Each member of a collection is a record, whose key is a
-    /// [`PartKey`](crate::raw::PartKey).
-    pub fn scan_stored(
-        &self,
-        cursor: u64,
-        at_least: usize,
-        mut see: impl FnMut(&[u8], RawRecord<'_>),
-    ) -> u64 {
-        let mut shown = 0;
-        self.scan_while(cursor, |key, record| {
-            see(key, record);
-            shown += 1;
-            if shown < at_least { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })
-    }
-
-    /// Continues a scan as [`scan_stored`](RawTable::scan_stored) does, until `see` breaks.
+    /// Continues a scan of the records as they are stored, until `see` breaks.
     pub(crate) fn scan_while(
         &self,
         cursor: u64,
-        mut see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
+        mut see: impl FnMut(&SharedTable, &[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> u64 {
         let first = cursor >> POSITION_BITS;
         let mut position = cursor & POSITION_MASK;
@@ -508,7 +448,7 @@ impl RawTable {
                 return number << POSITION_BITS;
             }
             position = part.records.scan_while(position, now(), |key, entry| {
-                let more = record(&entry).map_or(ControlFlow::Continue(()), |it| see(key, it));
+                let more = see(part, key, entry);
                 enough |= more.is_break();
                 more
             });
@@ -517,20 +457,6 @@ impl RawTable {
             }
         }
         0
-    }
-
-    /// Returns a random key. `None` if the table is empty.
-    pub fn random_key(&self) -> Option<Vec<u8>> {
-        if self.is_empty() {
-            // Without this check, millions of tombstones might be searched in vain.
-            return None;
-        }
-        let dice: u64 = rand::random();
-        let parts = self.parts();
-        // Fall back on the other fragments if the chosen one is empty.
-        let first = (dice % parts.len() as u64) as usize;
-        let mut from_first = parts[first..].iter().chain(&parts[..first]);
-        from_first.find_map(|part| part.records.any_key(rand::random(), now())).map(Vec::from)
     }
 
     /// Returns the kind of the table: set, ordered set or bag.
@@ -565,20 +491,18 @@ impl RawTable {
     }
 }
 
-/// Passes a scanned record to `see` as readers see it. Returns false if it is hidden from them.
+/// Passes a scanned record to `see` if readers see it as a string. Returns false if they do not.
 fn show(
     part: &SharedTable,
-    key: &[u8],
-    found: RawRecord<'_>,
+    stored: &[u8],
+    entry: EntryRef<'_>,
     see: &mut impl FnMut(&[u8], RawRecord<'_>),
 ) -> bool {
-    let Some((key, number)) = part.shown_as(key) else { return false };
-    let number = number.as_ref().map(Kept::entry);
-    let shown = number.as_ref().and_then(record).unwrap_or(found);
-    // The reserved prefix has no special meaning in tables without collections.
-    let is_member = key.starts_with(&RESERVED) && part.takes_collections();
-    if !is_member {
-        see(key, shown);
-    }
-    !is_member
+    let mut is_shown = false;
+    part.fold(stored, entry, |key, entry| {
+        // The keys of members have no special meaning in tables without collections.
+        is_shown = Subject::of(key).aspect == Aspect::String || !part.rules().has_collections;
+        record(&entry).filter(|_| is_shown).into_iter().for_each(|record| see(key, record));
+    });
+    is_shown
 }

@@ -1,122 +1,149 @@
-//! Transactions on a table: on this node, and on the leader of the island.
+//! Transactions on a table: those that read, those that write here, and those that the leader
+//! orders (rule 12).
 
-use super::RawTable;
-use super::atomic::LONGEST;
-use crate::model::atomic::{AtomicError, AtomicResult};
+use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked, Receipt};
-use crate::shared::plan::Plan;
-use crate::shared::proposal::{ACCEPTED, PROCEDURE};
-use crate::shared::transaction::Transaction;
+use crate::shared::SharedTable;
+use crate::shared::fragment::Fragments;
+use crate::table::RawTable;
+use crate::table::atomic::LONGEST;
+use crate::table::key_watch::KeyWatch;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{Operation, Refused};
-use tombolo_store::Kept;
+use tombolo_core::Refused;
+use tombolo_data::{self as data, AtomicOp, AtomicResult, Order, Reads, Transaction};
+
+/// A call of a procedure, for [`RawTable::call`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Call<'a> {
+    /// In a table of several fragments, a key of the one that the call can use.
+    pub key: &'a [u8],
+    /// The name that the procedure was [set](crate::Node::set_procedure) with.
+    pub procedure: &'a str,
+    /// The argument of the procedure.
+    pub argument: &'a [u8],
+    /// True if the procedure may block, take long, or end its process. It then runs on a thread of
+    /// its own, and the call is not sent to another leader if the first one ends. Otherwise it runs
+    /// under the table's lock, on a thread that serves links.
+    pub long: bool,
+    /// Keys that must not have changed. Otherwise the call is refused with [`Refused::Changed`].
+    pub unless_changed: &'a [&'a KeyWatch],
+}
 
 impl RawTable {
-    /// Reads and changes several keys in one step: no other write of this node comes between, and
+    /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at one
+    /// moment. It takes no lock. If writers come in between, `look` is called again, at last under
+    /// the table's lock; so it must have no other effects.
+    ///
+    /// In a table of several fragments, each key is read at a moment of its own.
+    #[inline]
+    pub fn look<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+        let Some(parts) = &self.fragments else { return self.shared.look(look) };
+        let readers: Vec<_> = parts.iter().map(|part| part.records.clone()).collect();
+        look(&mut Transaction::new(&Fragments::all(&readers), self.shared.reading()))
+    }
+
+    /// Reads and changes several keys on this node, at once: no other write comes between, and
     /// readers on every node see all changes together or none, with the exceptions of
     /// [`RawBatch`](crate::raw::RawBatch). Returns the receipt of the last write, and the result of
     /// `run`.
     ///
-    /// `run` holds up every writer of the table, so it must be short. It must not write to the
-    /// table in any other way. As with [`RawTable::decide`], writes that this node does not have
-    /// yet are not seen: use [`RawTable::call`] to include them. A resolver of the program is not
-    /// asked about siblings; `run` sees the newest of them.
-    ///
-    /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
-    /// will do.
+    /// `run` holds up every writer of the table, and must not use the table in any other way. It is
+    /// called again if the table has a resolver, and a key changes meanwhile. In a table of several
+    /// fragments, `key` chooses the one that `run` can use. In others any key will do.
     ///
     /// # Errors
     ///
-    /// [`WriteError`], or the error of `run`. Nothing is changed then.
+    /// [`WriteError`], or the error of `run`. Nothing is changed then. After
+    /// [`WriteError::NotLeader`], use [`RawTable::call`] or [`RawTable::transaction`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node, raw::TransactionError};
+    /// # use tombolo::{Declaration, Node, WriteError, raw::Order};
     /// # let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
     /// let seats = node.create_table("seats", Declaration::default()).await?;
     /// seats.put(b"a", b"ada", None)?;
-    /// let moved = seats.transact(b"a", |seats| {
-    ///     let who = seats.read(b"a", |found| found.map(|it| it.value.to_vec()))?;
-    ///     if let Some(who) = &who {
-    ///         seats.put(b"b", who, None)?;
-    ///         seats.delete(b"a")?;
-    ///     }
-    ///     Ok::<_, TransactionError>(who.is_some())
+    /// let moved = seats.transact(b"a", Order::Table, |seats| {
+    ///     Ok::<_, WriteError>(!seats.exists(b"b") && seats.rename(b"a", b"b")?)
     /// });
     /// assert!(moved?.1);
     /// # Ok(())
     /// # }
     /// ```
+    #[inline]
     pub fn transact<R, E: From<WriteError>>(
         &self,
         key: &[u8],
-        run: impl FnOnce(&mut Transaction) -> Result<R, E>,
+        order: Order,
+        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<(Option<Receipt>, R), E> {
+        self.must_not_be_bag()?;
+        self.transact_in(self.part(key), order, run)
+    }
+
+    /// Does the same as [`RawTable::transact`], in any kind of table.
+    #[inline]
+    pub(crate) fn transact_in<R, E: From<WriteError>>(
+        &self,
+        part: &SharedTable,
+        order: Order,
+        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
         self.check(0)?;
-        self.must_not_be_bag()?;
-        let part = self.part(key);
-        let (seq, result) = part.transact(run)?;
-        part.mesh.schedule_flush();
+        let (seq, result) = part.transact(order, run)?;
         Ok((seq.map(|seq| part.receipt(seq)), result))
     }
 
-    /// Calls `run` with a transaction that may write any number of keys and members, and returns
-    /// its writes as a [`Plan`]. Nothing is written before [`Plan::step`]. `run` holds no lock, so
-    /// it may take long; call this on a thread that may block. `key` chooses the fragment, as in
-    /// [`RawTable::transact`].
+    /// Calls a procedure on the leader of this island, and returns its answer once this node and
+    /// those that `ack` asks for have its writes. `timeout` limits the waits for a leader and for
+    /// acknowledgements.
     ///
-    /// # Errors
-    ///
-    /// [`WriteError`], or the error of `run`.
-    pub fn plan<R, E: From<WriteError>>(
-        &self,
-        key: &[u8],
-        run: impl FnOnce(&mut Transaction) -> Result<R, E>,
-    ) -> Result<(Plan, R), E> {
-        self.check(0)?;
-        self.must_not_be_bag()?;
-        self.part(key).plan(run)
-    }
-
-    /// Calls the procedure of the program ([`Node::set_procedure`](crate::Node::set_procedure)) on
-    /// the leader of this island, and returns its answer once the nodes that `ack` asks for have
-    /// its writes. `timeout` limits the whole call, and is at most 5 minutes.
-    ///
-    /// The procedure may read and write any number of keys. The calls of a table run one after the
-    /// other. Readers on every node see all writes of a call together or none, with the exceptions
-    /// of [`RawBatch`](crate::raw::RawBatch). Within one island a call is executed at most once,
-    /// as [`RawTable::execute`] explains.
-    ///
-    /// In a table of several fragments, `key` chooses the one that the call can use. In others any
-    /// key will do.
+    /// The requests of a table are executed one after the other, each as a transaction. Within one
+    /// island a call is executed at most once, as [`RawTable::execute`] explains. If the leader lacks
+    /// the procedure and this node has it, it runs here, as in [`RawTable::transaction`].
     ///
     /// # Errors
     ///
     /// [`AtomicError`]; each variant says whether the call was executed.
     pub async fn call(
         &self,
-        key: &[u8],
-        argument: &[u8],
+        call: Call<'_>,
         ack: Ack,
         timeout: Duration,
     ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
-        let deadline = Instant::now() + timeout.min(LONGEST);
-        self.ask_to_call(key, [&[PROCEDURE], argument].concat(), ack, deadline).await
+        let Call { key, procedure, argument, long, unless_changed } = call;
+        let condition = || {
+            let mut watches = unless_changed.iter();
+            let both = |all: Reads, watch: &&KeyWatch| Some(all.and(watch.condition()?));
+            watches.try_fold(Reads::default(), both).ok_or(Refused::Changed)
+        };
+        self.must_not_be_bag()?;
+        let part = self.part(key);
+        let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };
+        let call = data::Call { condition: condition()?, ..plain.clone() };
+        match self.ask_leader(part, call, ack, timeout).await {
+            Err(AtomicError::Refused(Refused::NoProcedure)) => {}
+            answered => return answered,
+        }
+        let own = self.engine().procedures.find(procedure).ok_or(Refused::NoProcedure)?;
+        let run = |transaction: &mut Transaction<'_>| {
+            let call = data::Call { condition: condition()?, ..plain.clone() };
+            Ok(call.run(transaction, &|at, argument| Ok(own(at, argument)))?.into())
+        };
+        self.propose(part, ack, timeout, run).await
     }
 
-    /// Runs a transaction that the leader of the island serializes with all other such transactions
-    /// and with the atomic operations. Returns the result of `run` once the nodes that `ack` asks
-    /// for have its writes. `timeout` limits the whole call, and is at most 5 minutes.
+    /// Runs a transaction that the leader of the island orders among all its other requests. Returns
+    /// the result of `run` once this node and those that `ack` asks for have its writes. `timeout`
+    /// limits the waits for a leader and for acknowledgements, and the time for further runs.
     ///
-    /// `run` reads this node's copy, without a lock. The leader applies the writes as one batch if
+    /// `run` reads this node's copy, without a lock. The leader makes the writes as one batch if
     /// every key that `run` read is unchanged on the leader. Otherwise `run` is called again, so it
     /// must have no other effects. The run whose result or error is returned saw a consistent
-    /// state; earlier runs may not have. Each run costs a round trip to the leader, and a pass over
-    /// all members of the collections that it read.
+    /// state; earlier runs may not have. Each run costs a round trip to the leader.
     ///
     /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
     /// will do. [`Database::transaction`](crate::Database::transaction) has an example.
@@ -130,17 +157,31 @@ impl RawTable {
         key: &[u8],
         ack: Ack,
         timeout: Duration,
-        mut run: impl FnMut(&mut Transaction) -> Result<R, E>,
+        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<(Acked, R), E> {
+        self.must_not_be_bag().map_err(AtomicError::from)?;
+        self.propose(self.part(key), ack, timeout, run).await
+    }
+
+    async fn propose<R, E: From<AtomicError>>(
+        &self,
+        part: &SharedTable,
+        ack: Ack,
+        timeout: Duration,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Acked, R), E> {
         let deadline = Instant::now() + timeout.min(LONGEST);
-        self.check(0).map_err(AtomicError::from)?;
+        let mut argument = Vec::new();
         loop {
-            let (call, result) = self.part(key).propose(deadline.into_std(), &mut run);
-            let (acked, answer) = self.ask_to_call(key, call, ack, deadline).await?;
-            if *answer == *ACCEPTED {
-                return Ok((acked, result?));
+            // The call of a run that failed has no writes, and only validates the reads.
+            let proposed = part.propose(|at| run(at).inspect_err(|_| at.roll_back()));
+            let (draft, result) = proposed.ok_or(AtomicError::from(WriteError::Fragments))?;
+            let call = data::Call::of_proposal(draft, &mut argument);
+            match self.ask_leader(part, call, ack, timeout).await {
+                Err(AtomicError::Refused(Refused::Changed)) => {}
+                answered => return Ok((answered?.0, result?)),
             }
-            // Give the conflicting write time to reach this node before retrying.
+            // Give the conflicting write time to reach this node.
             tokio::time::sleep(Duration::from_millis(1)).await;
             if Instant::now() >= deadline {
                 return Err(AtomicError::from(Refused::Contended).into());
@@ -148,51 +189,108 @@ impl RawTable {
         }
     }
 
-    /// Sends a call to the leader, and returns its answer.
-    async fn ask_to_call(
+    /// Runs a transaction where the table's consistency says: here, or as [`RawTable::transaction`]
+    /// does. Waits for its acknowledgements.
+    pub(crate) async fn write_with<R, E: From<AtomicError> + From<WriteError>>(
         &self,
-        key: &[u8],
-        call: Vec<u8>,
+        part: &SharedTable,
         ack: Ack,
-        deadline: Instant,
-    ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
-        self.check(call.len())?;
-        self.must_not_be_bag()?;
-        let operation = Operation::Call(call.into());
-        match self.ask_leader(self.part(key), operation, ack, deadline).await? {
-            (acked, AtomicResult::Done(answer)) => Ok((acked, answer.unwrap_or_default())),
-            // A call has no condition that could be unmet.
-            (_, AtomicResult::Unmet(_)) => Err(AtomicError::NoLeader),
+        timeout: Duration,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<(Acked, R), E> {
+        match self.try_here(part, Order::Table, ack, timeout, &mut run).await? {
+            Some(done) => Ok(done),
+            None => self.propose(part, ack, timeout, run).await,
         }
     }
 
-    /// Calls `look` with a transaction that may only read, and sees all keys as they are at one
-    /// moment on this node. `look` may run several times, until no key changes meanwhile. It may
-    /// take as long as `time`, and blocks the thread.
-    ///
-    /// In a table of several fragments, `key` chooses the one that `look` can read.
+    /// Runs a transaction here, and waits for its acknowledgements. `None` if it needs the leader.
+    async fn try_here<R, E: From<AtomicError> + From<WriteError>>(
+        &self,
+        part: &SharedTable,
+        order: Order,
+        ack: Ack,
+        timeout: Duration,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Option<(Acked, R)>, E> {
+        let mut failure = None;
+        let done = self.transact_in(part, order, |at| {
+            // Any error will do that keeps the transaction from its commit.
+            run(at).map_err(|error| failure = Some(error)).or(Err(WriteError::Stopped))
+        });
+        let is_leaders = order == Order::Leader || part.rules().is_ordered;
+        let (receipt, result) = match done {
+            Ok(done) => done,
+            Err(WriteError::NotLeader) => return Ok(None),
+            // Requests wait for the end of a pause.
+            Err(WriteError::Paused) if is_leaders => return Ok(None),
+            Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
+        };
+        let Some(receipt) = receipt else { return Ok(Some((Acked::default(), result))) };
+        let acked = self.acknowledged(receipt, ack, timeout).await.map_err(AtomicError::from)?;
+        Ok(Some((acked, result)))
+    }
+
+    /// Executes operations as one transaction, where the table's consistency says: on this node, or
+    /// on the leader as [`RawTable::execute`] does. Returns their results once this node and those
+    /// that `ack` asks for have the writes.
     ///
     /// # Errors
     ///
-    /// [`Refused::Contended`] if other writers change the keys at every run.
-    pub fn look<R>(
+    /// [`AtomicError`]; each variant says whether the operations were executed. If one of them fails,
+    /// none is.
+    pub async fn write(
         &self,
-        key: &[u8],
-        time: Duration,
-        look: impl Fn(&mut Transaction) -> R,
-    ) -> Result<R, AtomicError> {
-        self.check(0)?;
-        self.must_not_be_bag()?;
-        let until = std::time::Instant::now() + time.min(LONGEST);
-        self.part(key).look(until, look).ok_or(Refused::Contended.into())
+        ops: &[AtomicOp],
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(Acked, Vec<AtomicResult>), AtomicError> {
+        self.operate(ops, Order::Table, ack, timeout).await
     }
 
-    /// Returns the receipt of the write that readers see under `key`. It changes with every write,
-    /// also if the value stays the same. `None` if the key holds nothing.
-    pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
-        let part = self.part(key);
-        let kept = part.records.get(key, crate::clock::now);
-        let dot = kept.as_ref().map(Kept::entry)?.dot;
-        Some(Receipt { origin: dot.origin, fragment: part.fragment, seq: dot.seq })
+    /// Executes an atomic operation on the leader of this island, and waits until this node and those
+    /// that `ack` asks for have its write. On the leader it costs as much as a write; on other nodes
+    /// a round trip to the leader is added. `timeout` limits the waits for a leader and for
+    /// acknowledgements.
+    ///
+    /// An operation is executed at most once, however often the leader changes. No other request of
+    /// the island comes between its read and its write. During a split each island has a leader, and
+    /// the join merges what both wrote like any concurrent writes. If the leader is cut off before it
+    /// answers, no other one is asked. In an `eventual` table, plain writes do not ask the leader.
+    ///
+    /// Dropping the future leaves the operation undone, done or under way, never half-done.
+    ///
+    /// # Errors
+    ///
+    /// [`AtomicError`]; each variant says whether the operation was executed.
+    pub async fn execute(
+        &self,
+        op: AtomicOp,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(Acked, AtomicResult), AtomicError> {
+        let (acked, mut results) = self.operate(&[op], Order::Leader, ack, timeout).await?;
+        Ok((acked, results.pop().ok_or(AtomicError::Lost)?))
+    }
+
+    async fn operate(
+        &self,
+        ops: &[AtomicOp],
+        order: Order,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(Acked, Vec<AtomicResult>), AtomicError> {
+        self.must_not_be_bag()?;
+        let part = self.part(ops.first().map_or(&[], |op| &op.key));
+        let run = |at: &mut Transaction<'_>| {
+            ops.iter().map(|op| Ok(at.execute(op)?)).collect::<Result<_, AtomicError>>()
+        };
+        if let Some(done) = self.try_here(part, order, ack, timeout, run).await? {
+            return Ok(done);
+        }
+        let mut argument = Vec::new();
+        let call = data::Call::of_operations(ops, &mut argument);
+        let (acked, answer) = self.ask_leader(part, call, ack, timeout).await?;
+        Ok((acked, data::Call::results(&answer).ok_or(AtomicError::Lost)??))
     }
 }

@@ -2,13 +2,12 @@
 
 use super::Table;
 use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
-use crate::model::atomic::{AtomicError, AtomicOp, AtomicResult, Edit, Expiry};
+use crate::model::atomic::AtomicError;
 use crate::model::receipt::Acked;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::sync::Arc;
 use tokio::time::Instant;
-use tombolo_core::Expect;
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 
 /// Error of an atomic operation on a typed table.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -288,7 +287,7 @@ where
     ) -> Result<(Option<V>, bool), UpdateError> {
         let begun = Instant::now();
         // Start from the local value. If that is outdated, the leader returns the current value.
-        let mut holds: Option<Arc<[u8]>> =
+        let mut holds: Option<Box<[u8]>> =
             self.raw.read(&key, |record| record.map(|record| record.value.into()));
         loop {
             let new = change(self.decoded(holds.clone())?);
@@ -341,7 +340,7 @@ where
         })
     }
 
-    fn decoded(&self, value: Option<Arc<[u8]>>) -> Result<Option<V>, UpdateError> {
+    fn decoded(&self, value: Option<Box<[u8]>>) -> Result<Option<V>, UpdateError> {
         Ok(value.map(|value| self.codec.decode_value(&value)).transpose()?)
     }
 }

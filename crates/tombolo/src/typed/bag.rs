@@ -110,7 +110,7 @@ where
             &self.table.raw,
             self.table.options(),
             encoded,
-            |raw, objects, expires| Ok((raw.add_many(objects.iter(), expires)?, ())),
+            |target, objects, expires| target.bag(|raw| raw.add_many(objects.iter(), expires)),
             |acked, ()| acked,
         ))
     }
@@ -128,7 +128,7 @@ where
             &self.table.raw,
             self.table.options(),
             One::of_key(&self.table.raw, self.table.codec.key::<K, _>(key)),
-            |raw, one, _| Ok((raw.delete(&one.key)?.into(), ())),
+            |target, one, _| target.delete(&one.key),
             |acked, ()| acked,
         )
     }
@@ -160,14 +160,16 @@ where
             self.table.options(),
             encoded,
             RawTable::object_size,
-            |raw, key, object, _| {
-                let mut last = raw.delete_object(key, object)?;
-                if last.is_none() {
-                    for stored in Self::in_other_forms(raw, key, object) {
-                        last = raw.delete_object(key, &stored)?.or(last);
+            |target, key, object, _| {
+                target.bag(|raw| {
+                    let mut last = raw.delete_object(key, object)?;
+                    if last.is_none() {
+                        for stored in Self::in_other_forms(raw, key, object) {
+                            last = raw.delete_object(key, &stored)?.or(last);
+                        }
                     }
-                }
-                Ok(last)
+                    Ok(last.into())
+                })
             },
         )
     }

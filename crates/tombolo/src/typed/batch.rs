@@ -1,29 +1,16 @@
 //! Batches of typed tables: several writes that readers see together or not at all.
 
 use super::Table;
-use crate::codec::{Codec, EncodeError, EncodesAs};
+use super::error::InsertError;
+use crate::codec::{Codec, EncodesAs};
 use crate::model::debug_as;
-use crate::model::receipt::{Ack, AckTimeout, Acked};
-use crate::table::batch::{BatchError, RawBatch};
+use crate::model::receipt::{Ack, Acked};
+use crate::table::batch::RawBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
-
-/// Error of a batch of a typed table.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum BatchWriteError {
-    /// The batch was not written; nothing was changed.
-    #[error(transparent)]
-    Batch(#[from] BatchError),
-    /// The batch was written and goes on replicating, but not all nodes acknowledged it in time.
-    #[error(transparent)]
-    Timeout(#[from] AckTimeout),
-    /// A key or a value cannot be encoded; nothing was changed.
-    #[error(transparent)]
-    Encode(#[from] EncodeError),
-}
+use tombolo_data::Transaction;
 
 /// Writes of one [`Table`] that are made together, in their order; from [`Table::batch`]. Nothing
 /// is written before [`Batch::write`]. [`RawBatch`] describes what readers see, and the limits and
@@ -81,8 +68,8 @@ where
     ///
     /// # Errors
     ///
-    /// [`BatchWriteError::Encode`] if the key or the value cannot be encoded. The batch is dropped.
-    pub fn insert<Q, W>(self, key: &Q, value: &W) -> Result<Batch<K, V>, BatchWriteError>
+    /// [`InsertError::Encode`] if the key or the value cannot be encoded. The batch is dropped.
+    pub fn insert<Q, W>(self, key: &Q, value: &W) -> Result<Batch<K, V>, InsertError>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
@@ -102,7 +89,7 @@ where
         key: &Q,
         value: &W,
         expires: SystemTime,
-    ) -> Result<Batch<K, V>, BatchWriteError>
+    ) -> Result<Batch<K, V>, InsertError>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
@@ -118,7 +105,7 @@ where
     /// # Errors
     ///
     /// As [`Batch::insert`].
-    pub fn delete<Q>(mut self, key: &Q) -> Result<Batch<K, V>, BatchWriteError>
+    pub fn delete<Q>(mut self, key: &Q) -> Result<Batch<K, V>, InsertError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -136,17 +123,15 @@ where
     ///
     /// # Errors
     ///
-    /// [`BatchWriteError`]; each variant says whether the batch was written.
-    pub async fn write(self) -> Result<Acked, BatchWriteError> {
-        let table = &self.raw.table();
-        // Pass write errors out to `in_turn`, which waits and retries if the table is paused.
-        let written = table.in_turn(|| match self.raw.make() {
-            Err(BatchError::Write(error)) => Err(error),
-            done => Ok(done),
-        });
-        let receipt = written.await.map_err(BatchError::from)??;
-        let Some(receipt) = receipt else { return Ok(Acked::default()) };
-        Ok(table.acknowledged(receipt, self.ack, self.timeout).await?)
+    /// [`InsertError`]; each variant says whether the batch was written.
+    pub async fn write(self) -> Result<Acked, InsertError> {
+        let table = self.raw.table();
+        if table.is_ordered() {
+            let fill = |at: &mut Transaction<'_>| Ok::<_, InsertError>(self.raw.fill(at)?);
+            return Ok(table.write_with(&table.shared, self.ack, self.timeout, fill).await?.0);
+        }
+        let receipt = table.in_turn(|| self.raw.make()).await?;
+        Ok(table.all_acknowledged(&receipt.into(), self.ack, self.timeout).await?)
     }
 
     fn put<Q, W>(
@@ -154,7 +139,7 @@ where
         key: &Q,
         value: &W,
         expires: Option<SystemTime>,
-    ) -> Result<Batch<K, V>, BatchWriteError>
+    ) -> Result<Batch<K, V>, InsertError>
     where
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,

@@ -1,6 +1,7 @@
 //! Errors of typed tables.
 
 use crate::codec::{DecodeError, EncodeError};
+use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::model::receipt::AckTimeout;
 use crate::table::ordered::NotOrdered;
@@ -20,6 +21,20 @@ pub enum InsertError {
     /// The key or the value cannot be encoded; nothing was changed.
     #[error(transparent)]
     Encode(#[from] EncodeError),
+    /// The leader of an `ordered` table has not confirmed the write. The error says whether it was
+    /// made.
+    #[error(transparent)]
+    Leader(AtomicError),
+}
+
+impl From<AtomicError> for InsertError {
+    fn from(error: AtomicError) -> InsertError {
+        match error {
+            AtomicError::Write(error) => error.into(),
+            AtomicError::Timeout(timeout) => timeout.into(),
+            other => InsertError::Leader(other),
+        }
+    }
 }
 
 /// Error of reading a range of an ordered table, or its first or last record. Reading changes

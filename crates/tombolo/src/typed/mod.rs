@@ -9,12 +9,13 @@ mod pending;
 mod prefix;
 mod read;
 mod record;
+mod target;
 mod walk;
 mod write;
 
 pub use atomic::{Compared, UpdateError};
 pub use bag::{Bag, BagKeys};
-pub use batch::{Batch, BatchWriteError};
+pub use batch::Batch;
 pub use error::{InsertError, RangeError};
 pub use pending::{Insert, Write};
 pub use prefix::BeginsWith;

@@ -1,12 +1,13 @@
 //! Writes as futures.
 
 use super::error::InsertError;
+use super::target::Target;
 use crate::clock::{millis, moment, now};
 use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked, Receipt};
+use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
 use crate::table::fragments::LastWrites;
 use std::future::Future;
@@ -14,6 +15,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout};
+use tombolo_data::Transaction;
 use tombolo_store::Spot;
 
 /// Options of a write: acknowledgements, timeout and expiry.
@@ -287,13 +289,13 @@ impl<R> Writes for One<R> {
 impl Writes for Packed {}
 
 /// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the data
-/// in one go: it gets the expiry, and returns the last receipts and a result. `done` makes the
+/// in one go: it gets the expiry, and returns a result. `done` makes the
 /// output of the write from that result.
 pub(super) fn write<E, R, T>(
     raw: &RawTable,
     options: Options,
     encoded: Result<E, EncodeError>,
-    apply: impl Fn(&RawTable, &E, Option<SystemTime>) -> Applied<R> + Send + Sync + 'static,
+    apply: impl Fn(&mut Target<'_, '_>, &E, Option<SystemTime>) -> Applied<R> + Send + Sync + 'static,
     done: impl FnOnce(Acked, R) -> T + Send + 'static,
 ) -> Write<T>
 where
@@ -306,7 +308,21 @@ where
         let encoded = encoded?;
         encoded.arrive(&raw);
         // The TTL counts from the write, not from the start of the wait for the writer's turn.
-        let apply = || apply(&raw, &encoded, options.expires());
+        let fill = |target: &mut Target<'_, '_>| apply(target, &encoded, options.expires());
+        if raw.is_ordered() {
+            let run = |transaction: &mut Transaction<'_>| {
+                Ok::<_, InsertError>(fill(&mut Target::Ordered(transaction))?)
+            };
+            // Boxed, because this future is large and most tables never need it.
+            let ordered = Box::pin(raw.write_with(&raw.shared, options.ack, options.timeout, run));
+            let (acked, result) = ordered.await?;
+            return Ok(done(acked, result));
+        }
+        let apply = || {
+            let mut last = LastWrites::default();
+            let result = fill(&mut Target::Here(&raw, &mut last))?;
+            Ok((last, result))
+        };
         let mut left = options.timeout;
         let (writes, result) = if options.in_time {
             let begun = Instant::now();
@@ -329,24 +345,17 @@ pub(super) fn write_all(
     options: Options,
     encoded: Result<Packed, EncodeError>,
     size: fn(&RawTable, &[u8], &[u8]) -> usize,
-    apply: fn(&RawTable, &[u8], &[u8], Option<SystemTime>) -> Wrote,
+    apply: fn(&mut Target<'_, '_>, &[u8], &[u8], Option<SystemTime>) -> Applied<()>,
 ) -> Write {
-    let apply = move |raw: &RawTable, all: &Packed, expires| {
+    let table = raw.clone();
+    let apply = move |target: &mut Target<'_, '_>, all: &Packed, expires| {
         // All sizes are checked before the first write, so that a record that is too large leaves
         // nothing half done.
-        let sizes = all.iter().map(|(key, value)| size(raw, key, value));
-        raw.check(sizes.max().unwrap_or_default())?;
-        let mut last = LastWrites::default();
-        for (key, value) in all.iter() {
-            apply(raw, key, value, expires)?.into_iter().for_each(|receipt| last.note(receipt));
-        }
-        Ok((last, ()))
+        let sizes = all.iter().map(|(key, value)| size(&table, key, value));
+        table.check(sizes.max().unwrap_or_default())?;
+        all.iter().try_for_each(|(key, value)| apply(target, key, value, expires))
     };
     write(raw, options, encoded, apply, |acked, ()| acked)
 }
 
-/// Receipt of a write; `None` if there was nothing to write.
-type Wrote = Result<Option<Receipt>, WriteError>;
-
-/// Receipts of the last writes, together with the operation's own result.
-pub(super) type Applied<R> = Result<(LastWrites, R), WriteError>;
+type Applied<R> = Result<R, WriteError>;

@@ -5,11 +5,11 @@ use super::pending::{Insert, One, Write, write, write_all};
 use crate::codec::packed::Packed;
 use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
-use crate::table::Change;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
 use std::time::Duration;
+use tombolo_data::Text;
 
 impl<K, V> Table<K, V>
 where
@@ -45,7 +45,7 @@ where
             &self.raw,
             self.options(),
             self.one(key, value),
-            |raw, one, expires| Ok((Some(raw.put(&one.key, &one.rest, expires)?).into(), ())),
+            |target, one, expires| target.put(&one.key, &one.rest, expires),
             |acked, ()| acked,
         ))
     }
@@ -79,9 +79,8 @@ where
             &self.raw,
             self.options(),
             self.codec.records::<K, V>(records),
-            |raw, records, expires| {
-                let records: Vec<_> = records.iter().collect();
-                Ok((raw.put_many(&records, expires)?, ()))
+            |target, records, expires| {
+                target.put_many(&records.iter().collect::<Vec<_>>(), expires)
             },
             |acked, ()| acked,
         ))
@@ -120,14 +119,12 @@ where
             &self.raw,
             self.options(),
             self.one(key, value),
-            |raw, One { key, rest: value, .. }, expires| {
-                let (receipt, held) = raw.decide(key, |held| {
-                    // Copy the old value and decode it later, because the table's lock is held
-                    // here.
-                    let held = held.map(|held| held.value.to_vec());
-                    (Change::Put { value: value.clone(), expires }, held)
-                })?;
-                Ok((receipt.into(), held))
+            |target, One { key, rest: value, .. }, expires| {
+                target.transact(key, |transaction| {
+                    // The old value is decoded later, because the table's lock is held here.
+                    let held = transaction.get(key)?;
+                    transaction.put(key, value, expires).and(Ok(held))
+                })
             },
             move |acked, held| {
                 let previous = held.map(|held| codec.decode_value(&held)).transpose();
@@ -164,7 +161,7 @@ where
             &self.raw,
             self.options(),
             One::of_key(&self.raw, self.codec.key::<K, _>(key)),
-            |raw, one, _| Ok((raw.delete(&one.key)?.into(), ())),
+            |target, one, _| target.delete(&one.key),
             |acked, ()| acked,
         )
     }
@@ -180,7 +177,7 @@ where
             self.options(),
             self.codec.keys::<K>(keys),
             |_, key, _| key.len(),
-            |raw, key, _, _| raw.delete(key),
+            |target, key, _, _| target.delete(key),
         )
     }
 
@@ -241,14 +238,16 @@ where
             self.options(),
             encoded,
             |_, key, _| key.len(),
-            |raw, key, value, _| {
+            |target, key, value, _| {
                 // Comparing and deleting are one step, so that a value written meanwhile is not
                 // lost.
-                let (deleted, ()) = raw.decide(key, |held| {
-                    let same = held.is_some_and(|held| is_value::<V>(held.value, value));
-                    (if same { Change::Delete } else { Change::Keep }, ())
-                })?;
-                Ok(deleted)
+                target.transact(key, |transaction| {
+                    let is_same = |held: Text<'_>| is_value::<V>(held.bytes(), value);
+                    if transaction.string(key, |held| held.is_some_and(is_same))? {
+                        transaction.delete(key)?;
+                    }
+                    Ok(())
+                })
             },
         )
     }
@@ -285,13 +284,8 @@ where
             &self.raw,
             self.options(),
             One::of_key(&self.raw, self.codec.key::<K, _>(key)),
-            |raw, One { key, .. }, expires| {
-                let (receipt, ()) = raw.decide(key, |held| match held {
-                    Some(_) => (Change::Expire { expires }, ()),
-                    // A missing record stays missing, and nothing is sent.
-                    None => (Change::Keep, ()),
-                })?;
-                Ok((receipt.into(), ()))
+            |target, One { key, .. }, expires| {
+                target.transact(key, |it| it.set_expiry(key, expires))
             },
             |acked, ()| acked,
         );

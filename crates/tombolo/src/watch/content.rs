@@ -5,7 +5,7 @@ use crate::shared::SharedTable;
 use crate::shared::span::Span;
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::EntryRef;
-use tombolo_store::Kept;
+use tombolo_data::stored;
 
 /// Number of records that a step reads.
 const STEP: usize = 256;
@@ -63,7 +63,8 @@ impl Content {
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
             table.read(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
-            show_members(table, only, &mut see);
+            let members = stored::members(&table.records, only, now());
+            members.iter().for_each(|(record, entry)| see(record, entry.as_ref()));
             None
         } else if table.records.ordered().is_some() {
             self.range(table, span, &mut see)
@@ -112,21 +113,11 @@ impl Content {
         // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
         let next = table.records.scan_while(from, now(), |key, entry| {
-            if let Some((key, number)) = table.shown_as(key).filter(|_| span.has(key)) {
-                see(key, number.as_ref().map_or(entry, Kept::entry));
+            if span.has(key) {
+                table.fold(key, entry, &mut *see);
             }
             read.count(key, entry)
         });
         (next != 0).then_some(At::Cursor(next))
-    }
-}
-
-/// Calls `see` with the members under `key`, if it holds a collection.
-fn show_members(table: &SharedTable, key: &[u8], mut see: impl FnMut(&[u8], EntryRef<'_>)) {
-    let found = table.records.collections().get(key, now);
-    // The increments of a number are not members: readers see a single value.
-    let Some(collection) = found.filter(|found| !found.is_number()) else { return };
-    for (part, entry) in collection.entries() {
-        see(&part.to_bytes(), entry);
     }
 }

@@ -9,7 +9,6 @@ use crate::codec::composite;
 use crate::model::debug_as;
 use crate::shared::SharedTable;
 use crate::shared::hub::{BATCH, Found, Inbox};
-use crate::shared::numbers::counted_key;
 use crate::shared::span::{Filter, Span};
 use crate::table::RawTable;
 use futures_core::Stream;
@@ -20,7 +19,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tombolo_core::{ChangeKind, Incarnation, KeyChange, Kind, TableId};
-use tombolo_data::encoding::Sum;
+use tombolo_data::{Aspect, CollectionType, Records, Subject};
 use tombolo_store::Kept;
 
 /// Stream of the changes of a table's keys; see [`RawTable::watch`].
@@ -362,15 +361,19 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
 fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     let increments_of = counted_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
-    let number = table.records.number(key, now);
+    let sums = table.records.collection(key, now());
+    let sums = sums.filter(|found| found.of() == Some(CollectionType::Counter));
     // A change of an increment record yields an event even if the number no longer exists.
-    if number.is_none() && increments_of.is_none() {
+    if sums.is_none() && increments_of.is_none() {
         return None;
     }
-    let found = number.or_else(|| table.records.get(key, now));
+    let found = table.get(key);
     let entry = found.as_ref().map(Kept::entry);
     let shown = entry.and_then(|entry| Some((entry.value?.into(), entry.expires.map(moment))));
-    let is_new = matches!(change.kind, ChangeKind::Insert) && is_first_sum(table, key);
+    // A number is new if one record alone holds all its increments, and nobody has set it.
+    let is_new = change.kind == ChangeKind::Insert
+        && sums.is_some_and(|sums| sums.count() == 1)
+        && table.records.get(key, now).is_none();
     let key = key.into();
     Some(match shown {
         Some((value, expires)) if is_new => WatchEvent::Insert { key, value, expires },
@@ -384,14 +387,13 @@ fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
 fn ends_spent_sum(change: &KeyChange) -> bool {
     change.kind == ChangeKind::Delete
         && counted_key(&change.key).is_some()
-        && Sum::parse(&change.value).is_some_and(|sum| sum.total().is_none())
+        && Subject::of(&change.key).is_removal(&change.value)
 }
 
-/// Returns true if one record alone holds all increments of `key`, and nobody has set the number.
-fn is_first_sum(table: &SharedTable, key: &[u8]) -> bool {
-    let sums = table.records.collections().get(key, now);
-    let is_alone = sums.is_some_and(|it| it.members().is_some_and(|sums| sums.len() == 1));
-    is_alone && table.records.read(key, now, |set| set.is_none())
+/// Returns the key of the number whose increments a record holds. `None` for other records.
+fn counted_key(record: &[u8]) -> Option<&[u8]> {
+    let Subject { key, aspect } = Subject::of(record);
+    matches!(aspect, Aspect::Increments(CollectionType::Counter, _)).then_some(key)
 }
 
 /// Returns the key and value as the program knows them: those of a bag are a key and an object.

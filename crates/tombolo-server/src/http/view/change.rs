@@ -4,9 +4,10 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tombolo::WatchEvent;
-use tombolo::raw::{PartKey, RawTable};
+use tombolo::raw::RawTable;
+use tombolo_data::{Aspect, Subject};
 
-use crate::collections::value_of;
+use crate::collections::{members, value_of};
 use crate::time::millis;
 
 /// One event of `/api/v1/watch`.
@@ -40,21 +41,22 @@ pub struct ChangedRecord {
 impl ChangeView {
     /// Describes a change to a collection's member. Returns `None` for a change of the collection's
     /// lifetime.
-    pub(in crate::http) fn of_member(table: &RawTable, part: PartKey<'_>) -> Option<ChangeView> {
-        let of = part.role.of()?;
-        let name = part.member_name();
+    pub(in crate::http) fn of_member(table: &RawTable, subject: Subject<'_>) -> Option<ChangeView> {
+        let (Aspect::Member(of, name) | Aspect::Increments(of, name)) = subject.aspect else {
+            return None;
+        };
         // Report the member's current state. If it has changed since this event, another event
         // follows.
-        let found = table.collection(part.key);
-        let member = found.as_ref().and_then(|found| found.members()?.get(name));
+        let found = members(table, subject.key);
+        let member = found.as_ref().and_then(|found| found.get(name));
         let value = match member.map(|member| value_of(of, member)) {
             Some(Value::String(text)) => text,
             None | Some(Value::Null) => String::new(),
             Some(score) => score.to_string(),
         };
         let record = ChangedRecord {
-            key: String::from_utf8_lossy(part.key).into_owned(),
-            key_base64: BASE64_STANDARD.encode(part.key),
+            key: String::from_utf8_lossy(subject.key).into_owned(),
+            key_base64: BASE64_STANDARD.encode(subject.key),
             value_base64: BASE64_STANDARD.encode(&value),
             value,
             expires: None,

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
-use tombolo::raw::Collection;
+use tombolo_data::Members;
 
 use crate::collections::{to_json, type_name};
 use crate::time::millis;
@@ -64,14 +64,13 @@ impl RecordView {
         }
     }
 
-    /// Shows a collection with about `most` bytes of members. Returns `None` if it has no members.
-    pub(in crate::http) fn of_collection(found: &Collection, most: usize) -> Option<RecordView> {
-        let members = found.members()?;
+    /// Shows a collection with about `most` bytes of members.
+    pub(in crate::http) fn of_collection(key: &[u8], members: &Members, most: usize) -> RecordView {
         let (json, left) = to_json(members, most);
-        let expires = found.expires();
-        let view = RecordView::new(found.key(), found.key(), json.as_bytes(), expires, json.len());
+        let expires = members.expires();
+        let view = RecordView::new(key, key, json.as_bytes(), expires, json.len());
         let name = type_name(members.of()).to_owned();
         // Count one byte for each omitted member, as a lower bound of the full size.
-        Some(RecordView { bytes: view.bytes + left, collection: Some(name), ..view })
+        RecordView { bytes: view.bytes + left, collection: Some(name), ..view }
     }
 }

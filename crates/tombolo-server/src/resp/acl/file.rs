@@ -1,16 +1,19 @@
 //! The ACL file, in the format of Redis: a line `user NAME RULE …` for each user.
 
-use std::{
-    collections::BTreeMap,
-    fmt::{self, Write as _},
-    fs::{self, OpenOptions},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs, io};
 
-use super::{DEFAULT_USER, User, has_spaces};
+use tombolo_redis::CommandTable;
+use tombolo_redis::acl::{User, has_spaces};
+
+/// Name of the user that clients act as before they authenticate.
+pub(crate) const DEFAULT_USER: &str = "default";
 
 /// Maximum number of users in a summary.
 const LISTED: usize = 20;
@@ -54,15 +57,12 @@ impl fmt::Debug for AclFile {
 }
 
 impl AclFile {
-    /// Reads an ACL file.
-    ///
-    /// # Errors
-    ///
-    /// If the file cannot be read, or has a wrong line.
-    pub fn open(path: &Path) -> Result<AclFile, AclFileError> {
+    /// Reads an ACL file, whose rules may name `commands`.
+    pub(crate) fn read(path: &Path, commands: &CommandTable) -> Result<AclFile, AclFileError> {
         let text =
             fs::read(path).map_err(|error| AclFileError::Read { path: path.to_owned(), error })?;
-        let users = parse(&text, &path.display().to_string()).map_err(AclFileError::Lines)?;
+        let users =
+            parse(&text, &path.display().to_string(), commands).map_err(AclFileError::Lines)?;
         let words = text.split(u8::is_ascii_whitespace);
         let shortest_password = words.filter_map(|it| Some(it.strip_prefix(b">")?.len())).min();
         Ok(AclFile { path: path.to_owned(), users, shortest_password })
@@ -89,9 +89,8 @@ impl AclFile {
         users.map(|(name, user)| format!("user {name}: {}", user.summary())).chain(rest)
     }
 
-    /// Reads the file again.
-    pub(crate) fn read_again(&self) -> Result<AclFile, AclFileError> {
-        AclFile::open(&self.path)
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Replaces the content of the file. Only its owner can read it, because it has hashes of
@@ -128,7 +127,7 @@ fn lines(users: &UserMap) -> Vec<u8> {
 }
 
 /// Parses the lines of a file. The error names every wrong line.
-fn parse(text: &[u8], file: &str) -> Result<UserMap, String> {
+fn parse(text: &[u8], file: &str, commands: &CommandTable) -> Result<UserMap, String> {
     let mut users = UserMap::new();
     let mut errors = String::new();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
@@ -137,7 +136,7 @@ fn parse(text: &[u8], file: &str) -> Result<UserMap, String> {
             continue;
         }
         // Writing to a string cannot fail.
-        let _ = match parse_line(line) {
+        let _ = match parse_line(line, commands) {
             Ok((name, _)) if users.contains_key(&name) => {
                 write!(errors, "WARNING: Duplicate user '{name}' found on line {number}. ")
             }
@@ -151,7 +150,7 @@ fn parse(text: &[u8], file: &str) -> Result<UserMap, String> {
     if errors.is_empty() { Ok(users) } else { Err(errors) }
 }
 
-fn parse_line(line: &[u8]) -> Result<(String, User), String> {
+fn parse_line(line: &[u8], commands: &CommandTable) -> Result<(String, User), String> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let [b"user", name, rules @ ..] = &words[..] else {
         return Err(" should start with user keyword followed by the username.".to_owned());
@@ -163,7 +162,7 @@ fn parse_line(line: &[u8]) -> Result<(String, User), String> {
     };
     let mut user = User::default();
     // The error text omits the rule, which may contain a password.
-    user.apply_all(rules).map_err(|error| format!(": {}.", error.without_secret()))?;
+    user.apply_all(rules, commands).map_err(|error| format!(": {}.", error.without_secret()))?;
     Ok((name, user))
 }
 
@@ -188,16 +187,16 @@ mod tests {
         assert!(text.starts_with("user a on #2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6"));
         assert!(!text.contains("secret"));
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(file.read_again().unwrap().users, file.users);
+        assert_eq!(AclFile::open(&path).unwrap().users, file.users);
         fs::remove_dir_all(&dir).unwrap();
-        assert!(file.read_again().unwrap_err().to_string().contains("opening file"));
+        assert!(AclFile::open(&path).unwrap_err().to_string().contains("opening file"));
         assert!(file.write(&file.users).is_err());
     }
 
     #[test]
     fn every_wrong_line_is_named_without_its_passwords() {
         let text = b"user a on\nuser a off\nfoo\nuser b +nonsense\nuser c <secret\nuser d (+get";
-        let errors = parse(text, "f").unwrap_err();
+        let errors = parse(text, "f", &crate::resp::commands::TABLE).unwrap_err();
         for part in [
             "Duplicate user 'a' found on line 2. ",
             "f:3 should start with user keyword followed by the username. ",

@@ -1,16 +1,13 @@
 //! The latest commands, HTTP requests and logins that were refused, for ACL LOG.
 
-use std::{
-    collections::VecDeque,
-    net::SocketAddr,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use crate::resp::failure::quoted;
+use tombolo_redis::protocol::quoted;
 
 /// Default of the maximum number of entries in the log.
 const ENTRIES: usize = 128;

@@ -13,27 +13,21 @@
 //! credentials and one for the rights. So a concurrent change never brings back a deleted user, and
 //! a change of the rights never brings back a password.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::{Duration, SystemTime},
-};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use tombolo::raw::{RawTable, cluster_time};
-use tombolo::{Declaration, Node, Receipt};
+use tombolo::{Node, Receipt};
+use tombolo_redis::CommandTable;
+use tombolo_redis::acl::{Hash, ID, User, hash};
+use tombolo_redis::protocol::Failure;
 
+use super::file::{AclFile, DEFAULT_USER, UserMap};
 use crate::databases::{DEFAULT_TABLE, USERS};
-use crate::declare::{PATIENCE, declare};
-use crate::resp::failure::Failure;
-
-use super::{
-    AclFile, DEFAULT_USER, User,
-    file::UserMap,
-    user::{Hash, ID, hash},
-};
+use crate::resp::failure;
+use crate::resp::own_tables::own_table;
 
 /// Maximum number of users in a cluster.
 const MOST: usize = 4096;
@@ -65,6 +59,7 @@ impl Write {
 /// The users, as this node knows them.
 pub(crate) struct Users {
     node: Node,
+    commands: &'static CommandTable,
     /// Hash of the password that the configuration gives the default user.
     password: Option<Hash>,
     file: Option<AclFile>,
@@ -88,11 +83,24 @@ struct Known {
 }
 
 impl Users {
-    pub(crate) fn new(node: Node, password: Option<&str>, file: Option<AclFile>) -> Users {
+    pub(crate) fn new(
+        node: Node,
+        commands: &'static CommandTable,
+        password: Option<&str>,
+        file: Option<AclFile>,
+    ) -> Users {
         let password = password.map(|password| hash(password.as_bytes()));
         let generation = AtomicU64::new(0);
         let has_joined = AtomicBool::new(false);
-        let users = Users { node, password, file, known: Mutex::default(), generation, has_joined };
+        let users = Users {
+            node,
+            commands,
+            password,
+            file,
+            known: Mutex::default(),
+            generation,
+            has_joined,
+        };
         users.lock().users = Arc::new(users.with_default(users.initial()));
         users.refresh();
         users
@@ -147,7 +155,8 @@ impl Users {
                 // Rules that have not changed are not parsed again, because there can be thousands
                 // of users.
                 let old = known.records.remove(&name).filter(|(text, _)| text == record.value);
-                let read = || (record.value.to_vec(), Arc::new(User::parse(record.value)));
+                let read =
+                    || (record.value.to_vec(), Arc::new(User::parse(record.value, self.commands)));
                 records.insert(name, old.unwrap_or_else(read));
             });
         }
@@ -222,7 +231,7 @@ impl Users {
         &self,
         change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,
     ) -> Result<(Option<(RawTable, Receipt)>, R), Failure> {
-        let table = declare(&self.node, USERS, Declaration::default(), PATIENCE).await?;
+        let table = own_table(&self.node, USERS).await?;
         if !table.is_writable() {
             return Err(Failure::Loading);
         }
@@ -258,7 +267,7 @@ impl Users {
                 Write::Delete { key } => batch.delete(key.as_bytes()),
             };
         }
-        let receipt = batch.write()?;
+        let receipt = batch.write().map_err(failure::of_write)?;
         // Release the lock first, because `refresh` takes it too.
         drop(known);
         self.refresh();

@@ -1,39 +1,35 @@
 //! A client connection. It executes all commands that have arrived, waits once until their writes
 //! are acknowledged, and sends all replies at once.
 
-mod batching;
+mod input;
+mod prefetch;
+mod read_buffer;
+mod stall;
+mod waiting;
 
-use std::{
-    future::poll_fn,
-    io,
-    pin::pin,
-    sync::{Arc, atomic::Ordering},
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, Interest},
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tombolo_redis::protocol::{Failure, Limits, Outcome, Parser, Reply};
 
+use self::input::poll_receive;
+use self::prefetch::UpcomingKeys;
+use self::read_buffer::ReadBuffer;
+use self::stall::Stall;
+use super::clients::registry::ClientInfo;
+use super::dispatch;
+use super::dispatch::Step;
+use super::session::Session;
+use super::shared::Shared;
 use crate::socket::Socket;
-
-use super::{
-    command::{self, Flow, Sequence, Slow},
-    failure::Failure,
-    parser::{Limits, Outcome, Parser},
-    pending::PendingReplies,
-    prefetch::UpcomingKeys,
-    read_buffer::ReadBuffer,
-    registry::ClientInfo,
-    reply::Reply,
-    session::Session,
-    shared::{Counters, Shared},
-    stall::Stall,
-    wanted::Wanted,
-};
 
 /// Maximum bytes of unsent replies. Beyond this limit, replies are sent before further commands
 /// run. So a client that does not read cannot fill the server's memory.
@@ -54,14 +50,14 @@ pub(crate) struct Connection {
     parser: Parser,
     session: Session,
     reply: Reply,
-    pending: PendingReplies,
+
     /// Deadline for the rest of a partly received request.
     unfinished: Stall,
     /// Deadline for the authentication.
     login: Option<Instant>,
-    /// Number of further commands for the leader that begin no sequence, because a sequence was
-    /// refused.
-    without_sequence: usize,
+    /// Number of further commands that travel to the leader alone, because it has refused them
+    /// together.
+    singly: usize,
 }
 
 /// Event that wakes a waiting connection.
@@ -72,49 +68,6 @@ enum Event {
     Message,
     /// The input has ended, or a time limit is over.
     End,
-}
-
-/// Bytes of further commands that a blocked connection reads, to find the end of its input.
-const READ_AHEAD: usize = 1 << 20;
-/// Interval at which a blocked connection with more input than that looks for its end.
-const LOOK: Duration = Duration::from_millis(10);
-
-/// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
-async fn hung_up(stream: &mut Socket, buffer: &mut ReadBuffer, counters: &Counters) {
-    while buffer.unread().len() < READ_AHEAD {
-        match poll_fn(|context| poll_receive(stream, buffer, counters, context)).await {
-            Ok(0) | Err(_) => return,
-            Ok(_) => {}
-        }
-    }
-    while stream.tcp().ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
-        // Unread input keeps the socket ready, so sleep to avoid a busy loop.
-        sleep(LOOK).await;
-    }
-}
-
-/// Reads input into the buffer. Returns the number of bytes, which is 0 at the end of the input.
-fn poll_receive(
-    stream: &mut Socket,
-    buffer: &mut ReadBuffer,
-    counters: &Counters,
-    context: &mut Context<'_>,
-) -> Poll<io::Result<usize>> {
-    // An idle connection holds no buffer: it is only taken once the socket is readable.
-    let mut received = stream.poll_read_ready(context).map_ok(|()| 0);
-    if let Poll::Ready(Ok(_)) = received {
-        // A new future for each poll loses nothing, because reading keeps its state in the socket.
-        received = pin!(stream.read_buf(buffer.make_room())).poll(context);
-        buffer.received();
-    }
-    match received {
-        Poll::Ready(Ok(bytes)) => {
-            counters.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
-        Poll::Ready(Err(_)) => {}
-        Poll::Pending => buffer.release(),
-    }
-    received
 }
 
 /// Next step after a batch of commands.
@@ -132,11 +85,8 @@ enum BatchEnd {
     RepliesFull,
     /// Other connections should be served first.
     Yield,
-    /// The last command has to wait.
-    Slow(Slow),
-    /// The last command has to travel to the leader, and more input follows. Has the sequence that
-    /// the command begins, if it can begin one.
-    ForLeader(Slow, Option<Box<Sequence>>),
+    /// The current command has to wait. It has this many bytes, which stay in the read buffer.
+    Waiting(Step, usize),
     /// The connection closes once the replies are sent.
     Close,
 }
@@ -155,10 +105,10 @@ impl Connection {
             parser: Parser::new(limits),
             session: Session::new(shared, client),
             reply: Reply::default(),
-            pending: PendingReplies::default(),
+
             unfinished: Stall::default(),
             login: None,
-            without_sequence: 0,
+            singly: 0,
         }
     }
 
@@ -241,7 +191,7 @@ impl Connection {
             self.reply.release();
             if self.read_buffer.is_empty() {
                 self.parser.release();
-                self.pending.release();
+                self.session.writes.release();
             }
         }
         received
@@ -255,23 +205,15 @@ impl Connection {
             let listens = self.session.listening.is_subscribed();
             self.session.client.stale.write(listens, &mut self.reply);
         }
-        // Next step of a command that has waited for the end of a pause.
-        let mut left = None;
         loop {
-            let end = match left.take().unwrap_or_else(|| self.execute()) {
+            let end = match self.execute() {
                 BatchEnd::Yield => {
                     tokio::task::yield_now().await;
                     continue;
                 }
-                BatchEnd::ForLeader(slow, sequence) => {
-                    // Boxed, because this future is large and the leader's clients never need it.
-                    if !Box::pin(self.batch_for_leader(&slow, sequence)).await {
-                        left = self.finish(slow).await?;
-                    }
-                    continue;
-                }
-                BatchEnd::Slow(slow) => {
-                    left = self.finish(slow).await?;
+                BatchEnd::Waiting(step, size) => {
+                    // Boxed, because this future is large and many connections never need it.
+                    Box::pin(self.finish(step, size)).await?;
                     continue;
                 }
                 end => end,
@@ -291,63 +233,18 @@ impl Connection {
         }
     }
 
-    /// Finishes a slow command. A blocking command is abandoned if its client disconnects. Returns
-    /// the next step, or `None` to continue with the next command.
-    async fn finish(&mut self, slow: Slow) -> io::Result<Option<BatchEnd>> {
-        let waits = slow.waits();
-        if waits {
-            // Send the earlier replies first: the client may need them to produce what this command
-            // waits for.
-            self.send().await?;
-        }
-        let start = self.reply.len();
-        // A blocking pop counts itself, once its first attempt has found nothing.
-        let is_counted = !matches!(slow, Slow::Typed(_));
-        let shared = Arc::clone(&self.session.shared);
-        // Boxed, because this future is large and most connections never need it.
-        let finished = Box::pin(command::finish(slow, &mut self.session, &mut self.reply));
-        let flow = if waits {
-            let blocked = async {
-                let _blocked = is_counted.then(|| shared.blocked.enter());
-                hung_up(&mut self.stream, &mut self.read_buffer, &shared.counters).await;
-            };
-            tokio::select! {
-                // The command is polled first, so that it counts as blocked only once it has its
-                // place in line.
-                biased;
-                flow = finished => flow,
-                () = blocked => return Err(io::ErrorKind::ConnectionAborted.into()),
-            }
-        } else {
-            finished.await
-        };
-        if let Flow::Slow(slow) = flow {
-            return Ok(Some(BatchEnd::Slow(slow)));
-        }
-        if waits {
-            // Restart the clock: time spent waiting for other nodes or clients is not the command's
-            // run time.
-            self.session.begin_batch();
-        }
-        self.session.ended_late([self.session.command]);
-        self.session.count_batch(1);
-        self.session.wanted.end(&mut self.reply, start);
-        self.pending.note(&mut self.session, start, &self.reply);
-        Ok(matches!(flow, Flow::Close).then_some(BatchEnd::Close))
-    }
-
     /// Executes commands until the input is drained or something has to be awaited. Never waits
     /// itself.
     fn execute(&mut self) -> BatchEnd {
-        if !self.session.follows_user() {
+        if self.session.closes || !self.session.follows_user() {
             return BatchEnd::Close;
         }
-        self.session.begin_batch();
+        self.session.meter.restart();
         let mut executed = 0;
         // Number of upcoming commands whose records are already prefetched.
         let mut fetched = 0;
         let end = loop {
-            if self.reply.len() > REPLY_LIMIT || self.pending.len() > PENDING_LIMIT {
+            if self.reply.len() > REPLY_LIMIT || self.session.writes.pending() > PENDING_LIMIT {
                 break BatchEnd::RepliesFull;
             }
             if executed == TURN {
@@ -362,9 +259,9 @@ impl Connection {
             fetched = fetched.saturating_sub(1);
             executed += 1;
         };
-        if executed > 0 {
-            self.session.client.touch(self.session.command);
-            self.session.count_batch(executed);
+        if executed > 0 || !matches!(end, BatchEnd::Drained) {
+            self.session.touch();
+            self.session.meter.report(&self.session.shared.counters);
         }
         end
     }
@@ -388,7 +285,7 @@ impl Connection {
     }
 
     fn execute_one(&mut self) -> Option<BatchEnd> {
-        let Connection { read_buffer, parser, session, reply, pending, .. } = self;
+        let Connection { read_buffer, parser, session, reply, .. } = self;
         let input = read_buffer.unread();
         let advance = match parser.advance(input, session.login.is_done) {
             Ok(advance) => advance,
@@ -403,34 +300,16 @@ impl Connection {
             Outcome::Incomplete => Some(BatchEnd::Drained),
             Outcome::Empty => None,
             Outcome::Oversize { size, limit } => {
-                command::refuse_unread(session, &Failure::RequestTooLarge { size, limit }, reply);
+                dispatch::refuse_unread(session, Failure::RequestTooLarge { size, limit }, reply);
                 None
             }
-            Outcome::Command => {
-                let start = reply.len();
-                session.wanted.begin();
-                let flow = command::execute(session, parser.args(input), reply);
-                if !matches!(flow, Flow::Slow(_)) {
-                    session.wanted.end(reply, start);
+            Outcome::Command => match dispatch::begin(session, parser.args(input), reply) {
+                Step::Done => {
+                    dispatch::count(session, parser.args(input), advance.used == input.len());
+                    session.closes.then_some(BatchEnd::Close)
                 }
-                pending.note(session, start, reply);
-                if let Flow::Slow(slow) = flow {
-                    // Time spent waiting for other nodes or clients does not belong in the slow
-                    // log.
-                    session.goes_on(parser.args(input), !slow.waits() && !slow.is_for_leader());
-                    // CLIENT REPLY applies to each command separately, so it rules out batches.
-                    let has_more = advance.used < input.len() && session.wanted == Wanted::All;
-                    Some(if has_more && slow.is_for_leader() {
-                        let sequence = Sequence::begin(session, parser.args(input));
-                        BatchEnd::ForLeader(slow, sequence.map(Box::new))
-                    } else {
-                        BatchEnd::Slow(slow)
-                    })
-                } else {
-                    session.ended(parser.args(input), advance.used == input.len());
-                    matches!(flow, Flow::Close).then_some(BatchEnd::Close)
-                }
-            }
+                step => return Some(BatchEnd::Waiting(step, advance.used)),
+            },
         };
         read_buffer.consume(advance.used);
         end
@@ -439,12 +318,14 @@ impl Connection {
     /// Sends all replies and pending push messages. Replies to writes first wait for their
     /// acknowledgements.
     async fn send(&mut self) -> io::Result<()> {
-        if self.pending.len() > 0 {
-            self.await_acknowledgements().await;
-            self.pending.clear();
+        let Session { writes, shared, table, .. } = &mut self.session;
+        if writes.pending() > 0 {
+            writes.settle(&shared.settings, &mut self.reply).await;
         }
         // As in Redis, a write's notifications are on their way before its client gets the reply.
-        self.session.tell_of_writes();
+        if writes.take_untold() {
+            shared.notifier.catch_up(table);
+        }
         // The replies may confirm subscriptions, which the other nodes must know by then.
         self.session.listening.settled().await;
         let listens = self.session.listening.is_subscribed();
@@ -490,25 +371,6 @@ impl Connection {
         // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
         self.reply.sent(2 * REPLY_LIMIT);
         Ok(())
-    }
-
-    /// Waits until all writes of the batch are acknowledged. Acknowledgements are cumulative, so it
-    /// is enough to wait for the latest write to each table.
-    async fn await_acknowledgements(&mut self) {
-        let settings = &self.session.shared.settings;
-        let ack = settings.ack;
-        let began = Instant::now();
-        let deadline = began + settings.ack_timeout;
-        let mut all = true;
-        while let Some((table, receipt)) = self.session.next_awaited() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            // Past the deadline `left` is zero. The call then only tests the remaining tables.
-            all &= table.acknowledged(receipt, ack, left).await.is_ok();
-        }
-        self.session.shared.settings.ack_latencies.add(began.elapsed());
-        if !all {
-            self.pending.refuse_unacknowledged(&self.session, &mut self.reply).await;
-        }
     }
 
     /// Closes the connection after the client has read the last reply. Unread input in a socket

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::lock;
+use crate::lock::lock;
 use crate::time::unix_millis;
 
 /// Number of per-second samples that are kept of each event, as in Redis.

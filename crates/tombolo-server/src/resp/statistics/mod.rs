@@ -7,28 +7,29 @@ mod histogram;
 mod latency;
 mod slow_log;
 
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, OnceLock};
+use std::time::Duration;
+
+use tombolo_redis::CommandTable;
+use tombolo_redis::spec::Spec;
+
+use crate::lock::lock;
+
 pub(crate) use histogram::Histogram;
 pub(crate) use latency::Monitor;
 pub(crate) use slow_log::{Entry, SlowLog, Words};
-
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
-
-use super::command::{self, COMMANDS, Spec};
 
 /// Maximum number of distinct error codes that are counted, as in Redis.
 const ERROR_CODES: usize = 128;
 
 /// Counters since the start of the server, or since CONFIG RESETSTAT.
 pub(crate) struct Statistics {
-    /// For each command its figures, followed by those of its subcommands.
-    commands: Vec<Vec<Figures>>,
+    table: &'static CommandTable,
+    /// The figures of each command, by its number.
+    commands: Vec<Figures>,
     errors: Mutex<BTreeMap<String, u64>>,
     pub(crate) slow_log: SlowLog,
     pub(crate) monitor: Monitor,
@@ -48,28 +49,25 @@ pub(crate) struct Figures {
     pub(crate) durations: OnceLock<Box<Histogram>>,
 }
 
-impl Default for Statistics {
-    fn default() -> Statistics {
-        let figures = |count: usize| (0..=count).map(|_| Figures::default()).collect();
+impl Statistics {
+    pub(crate) fn new(table: &'static CommandTable) -> Statistics {
         Statistics {
-            commands: COMMANDS.iter().map(|spec| figures(spec.subcommands.len())).collect(),
+            table,
+            commands: table.all().iter().map(|_| Figures::default()).collect(),
             errors: Mutex::default(),
             slow_log: SlowLog::default(),
             monitor: Monitor::default(),
         }
     }
-}
 
-impl Statistics {
     /// The figures of the command with this number.
-    pub(crate) fn of(&self, number: u16) -> Option<&Figures> {
-        let (command, subcommand) = command::positions(number);
-        self.commands.get(command)?.get(subcommand)
+    pub(crate) fn of(&self, number: u16) -> &Figures {
+        &self.commands[usize::from(number)]
     }
 
     /// Adds calls of one command, which took `time` together.
     pub(crate) fn ran(&self, number: u16, calls: u64, time: Duration) {
-        let Some(figures) = self.of(number).filter(|_| calls > 0) else { return };
+        let figures = self.of(number);
         let nanos = time.as_nanos() as u64;
         figures.calls.fetch_add(calls, Relaxed);
         figures.nanos.fetch_add(nanos, Relaxed);
@@ -78,9 +76,7 @@ impl Statistics {
 
     /// Counts calls that a script has made. Their time is attributed to the script.
     pub(crate) fn ran_in_script(&self, number: u16, calls: u64) {
-        if let Some(figures) = self.of(number) {
-            figures.calls.fetch_add(calls, Relaxed);
-        }
+        self.of(number).calls.fetch_add(calls, Relaxed);
     }
 
     /// Counts an error reply by its code, the first word.
@@ -102,8 +98,7 @@ impl Statistics {
 
     /// The commands that were called, by their names, with their figures.
     pub(crate) fn used(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
-        // Both sequences list each command before its subcommands, so they can be zipped.
-        let named = command::all_commands().zip(self.commands.iter().flatten());
+        let named = self.table.all().iter().zip(&self.commands);
         let was_used =
             |(_, it): &(&Spec, &Figures)| it.calls.load(Relaxed) + it.rejected.load(Relaxed) > 0;
         named.filter(was_used).map(|(spec, figures)| (spec.name, figures))
@@ -111,14 +106,10 @@ impl Statistics {
 
     pub(crate) fn reset(&self) {
         lock(&self.errors).clear();
-        for figures in self.commands.iter().flatten() {
+        for figures in &self.commands {
             let Figures { calls, nanos, rejected, failed, durations } = figures;
             [calls, nanos, rejected, failed].iter().for_each(|counter| counter.store(0, Relaxed));
             durations.get().into_iter().for_each(|durations| durations.reset());
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,15 +1,12 @@
 //! The latest commands that took long, for SLOWLOG.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Mutex,
-        atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::time::Duration;
 
-use super::{super::parser::Args, lock};
+use crate::lock::lock;
 use crate::time::unix_millis;
 
 /// Maximum number of words kept per command. `WORD_BYTES` limits the bytes kept of each.
@@ -50,46 +47,21 @@ pub(crate) struct Entry {
 pub(crate) struct Words(pub(crate) Vec<Vec<u8>>);
 
 impl Words {
-    pub(crate) fn of(args: Args<'_>) -> Words {
+    /// Keeps the words of a command. Those from the position `secret` on are redacted.
+    pub(crate) fn of<'a>(
+        all: impl ExactSizeIterator<Item = &'a [u8]>,
+        secret: Option<usize>,
+    ) -> Words {
+        let count = all.len();
         // As in Redis, the last word says how many are left out.
-        let kept = if args.len() > WORDS { WORDS - 1 } else { args.len() };
-        let secrets = secrets_in(args);
-        let shown = |(at, word)| if at >= secrets { b"(redacted)".to_vec() } else { cut(word) };
-        let mut words: Vec<Vec<u8>> = args.from(0).take(kept).enumerate().map(shown).collect();
-        if kept < args.len() {
-            words.push(format!("... ({} more arguments)", args.len() - kept).into_bytes());
+        let kept = if count > WORDS { WORDS - 1 } else { count };
+        let is_secret = |at| secret.is_some_and(|secret| at >= secret);
+        let shown = |(at, word)| if is_secret(at) { b"(redacted)".to_vec() } else { cut(word) };
+        let mut words: Vec<Vec<u8>> = all.take(kept).enumerate().map(shown).collect();
+        if kept < count {
+            words.push(format!("... ({} more arguments)", count - kept).into_bytes());
         }
         Words(words)
-    }
-}
-
-/// Settings of Redis whose values are passwords. `masterauth` is refused, but the client has sent a
-/// password by then.
-const PASSWORDS: [&str; 2] = ["requirepass", "masterauth"];
-
-/// Returns the position of the first word that may be a password.
-fn secrets_in(args: Args<'_>) -> usize {
-    let is = |at: usize, name: &str| {
-        args.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
-    };
-    if is(0, "auth") {
-        1
-    } else if is(0, "hello") || is(0, "acl") && is(1, "setuser") {
-        2
-    } else if is(0, "acl") && is(1, "dryrun") {
-        // ACL DRYRUN contains another command, which may itself carry a password.
-        if ["auth", "hello", "acl", "config"].iter().any(|name| is(3, name)) {
-            4
-        } else {
-            usize::MAX
-        }
-    } else if is(0, "config") {
-        // In CONFIG SET, the password follows the name of its setting.
-        let mut names = 2..args.len();
-        let password = names.find(|at| PASSWORDS.iter().any(|name| is(*at, name)));
-        password.map_or(usize::MAX, |at| at + 1)
-    } else {
-        usize::MAX
     }
 }
 
@@ -147,28 +119,19 @@ impl SlowLog {
 #[cfg(test)]
 mod tests {
     use super::Words;
-    use crate::resp::command::tests::with_args;
+    use crate::resp::commands::row::with_args;
 
     #[test]
     fn long_commands_are_cut() {
         let line = format!("mget {}", "k ".repeat(35));
-        let Words(words) = with_args(&line, Words::of);
+        let Words(words) = with_args(&line, |args| Words::of(args.from(0), None));
         assert_eq!(words.len(), 32);
         assert_eq!(words[31], b"... (5 more arguments)");
-        let Words(words) = with_args(&format!("get {}", "k".repeat(200)), Words::of);
+        let Words(words) =
+            with_args(&format!("get {}", "k".repeat(200)), |args| Words::of(args.from(0), None));
         assert!(words[1].ends_with(b"k... (72 more bytes)"));
-        let secrets = [
-            "auth u secret",
-            "HELLO 3 auth u secret",
-            "acl SetUser u >secret",
-            "CONFIG set maxmemory 1 RequirePass secret",
-            "config set masterauth secret",
-        ];
-        for line in secrets {
-            let Words(words) = with_args(line, Words::of);
-            assert!(words.len() >= 3 && !words.concat().ends_with(b"secret"), "{words:?}");
-        }
-        let Words(words) = with_args(&format!("get {}", "k".repeat(128)), Words::of);
+        let Words(words) =
+            with_args(&format!("get {}", "k".repeat(128)), |args| Words::of(args.from(0), None));
         assert_eq!(words[1].len(), 128);
     }
 }

@@ -246,6 +246,27 @@ fn show(bytes: &[u8]) -> String {
     bytes[..bytes.len().min(500)].escape_ascii().to_string()
 }
 
+/// One node, and a client of it.
+pub fn server() -> (Server, Client) {
+    let server = Server::start(Settings::default());
+    let client = server.connect();
+    (server, client)
+}
+
+/// Three nodes that are linked. The first one leads.
+pub fn trio() -> [Server; 3] {
+    trio_with(&Settings::default())
+}
+
+pub fn trio_with(settings: &Settings) -> [Server; 3] {
+    let one = Server::start(settings.clone());
+    let [two, three] =
+        ["n2", "n3"].map(|name| Server::named(name, &[&one], settings.clone(), true));
+    let servers = [one, two, three];
+    whole(&servers);
+    servers
+}
+
 /// Two nodes that are linked.
 pub fn pair() -> [Server; 2] {
     let one = Server::start(Settings::default());
@@ -285,4 +306,11 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(begun.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
         thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// True if no record of a collection is stored, not even a hidden one.
+pub fn has_only_strings(table: &tombolo::raw::RawTable) -> bool {
+    let mut strings = 0;
+    table.for_each(|_, _| strings += 1);
+    table.len() == strings
 }

@@ -1,0 +1,33 @@
+//! Looks at the stored collections for statistics, browsers and notifications. Unlike a read, such a
+//! look counts as no use of a key, sees no write of the transaction, and is never validated.
+
+use crate::encoding::CollectionType;
+use crate::members::Members;
+use crate::transaction::Transaction;
+
+impl Transaction<'_> {
+    /// Continues a scan of the hashes, sets, sorted sets and lists at `cursor`, or starts one at 0.
+    /// Passes about `count` keys with their members to `see`. Returns the next cursor, which is 0 at
+    /// the end.
+    pub fn survey(&self, cursor: u64, count: usize, mut see: impl FnMut(&[u8], Members)) -> u64 {
+        let now = self.start.now;
+        self.records.scan_collections(cursor, count, &mut |found| {
+            let current = self.records.collection(found.key(), now);
+            let of = current.as_ref().and_then(|current| current.of());
+            if let Some(of) = of.filter(|of| *of != CollectionType::Counter) {
+                see(found.key(), Members::new(of, current, now));
+            }
+        })
+    }
+
+    /// Returns true if `key` has records besides its string: members, increments or an expiry.
+    pub fn has_parts(&self, key: &[u8]) -> bool {
+        self.records.collection(key, self.start.now).is_some()
+    }
+
+    /// Returns true if `key` has expired members or increments that are not removed yet.
+    pub fn has_remains(&self, key: &[u8]) -> bool {
+        let found = self.records.collection(key, self.start.now);
+        found.is_some_and(|found| found.lifetime().is_some() && found.remains().next().is_some())
+    }
+}

@@ -1,0 +1,38 @@
+//! The options of the HTTP interface.
+
+use std::sync::Arc;
+
+use tombolo::status::Latencies;
+use tombolo_tls::Tls;
+
+use super::access::Access;
+
+/// Options of the HTTP interface.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Rules for requests other than those for health, readiness and metrics.
+    pub access: Access,
+    /// Certificate for clients. With one, clients on other machines must use TLS.
+    pub tls: Option<Tls>,
+    /// Allows drills: requests that cut and restore links.
+    pub drills: bool,
+    /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
+    /// make room for a new one.
+    pub max_connections: usize,
+    /// Times for which Redis clients waited for acknowledgements, shown in the metrics.
+    pub ack_latencies: Arc<Latencies>,
+}
+
+impl Default for Settings {
+    /// Returns settings without a password or drills, and with enough connections for probes,
+    /// scrapers and dashboards.
+    fn default() -> Settings {
+        Settings {
+            access: Access::default(),
+            tls: None,
+            drills: false,
+            max_connections: 256,
+            ack_latencies: Arc::default(),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! MONITOR: a stream of the commands that this node receives, including those that scripts call.
+
+use std::fmt::{Display, Write as _};
+use std::io;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tokio::sync::mpsc;
+use tombolo_redis::protocol::Reply;
+
+use crate::resp::statistics::Words;
+
+/// Maximum number of lines queued for one monitor. A client that falls further behind is
+/// disconnected.
+const MOST: usize = 1024;
+/// Maximum number of commands shown per script. They arrive all at once, and must not fill a
+/// monitor's queue.
+const OF_SCRIPT: usize = MOST / 4;
+
+type Line = Arc<str>;
+
+/// The clients that have sent MONITOR.
+#[derive(Default)]
+pub(crate) struct Monitors {
+    clients: Mutex<Vec<mpsc::Sender<Line>>>,
+    /// Length of `clients`. While it is 0, commands skip the lock.
+    count: AtomicUsize,
+}
+
+impl Monitors {
+    pub(crate) fn are_there(&self) -> bool {
+        self.count.load(Relaxed) > 0
+    }
+
+    pub(crate) fn join(&self) -> Monitoring {
+        let (client, lines) = mpsc::channel(MOST);
+        let mut clients = self.lock();
+        clients.push(client);
+        self.count.store(clients.len(), Relaxed);
+        Monitoring { lines, next: None }
+    }
+
+    /// Number of commands that are shown of a script that begins now.
+    pub(crate) fn shown_of_script(&self) -> usize {
+        if self.count.load(Relaxed) > 0 { OF_SCRIPT } else { 0 }
+    }
+
+    /// Shows a command that `client` has sent in a database.
+    pub(crate) fn show(&self, database: Option<u8>, client: &dyn Display, Words(words): &Words) {
+        let line: Line = line(database, client, words).into();
+        let mut clients = self.lock();
+        // Commands never wait for a monitor: a client whose queue is full is dropped instead.
+        clients.retain(|client| client.try_send(Arc::clone(&line)).is_ok());
+        self.count.store(clients.len(), Relaxed);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<Line>>> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Queue of MONITOR lines for one client.
+pub(crate) struct Monitoring {
+    lines: mpsc::Receiver<Line>,
+    /// Line that was received and is still to be written.
+    next: Option<Line>,
+}
+
+impl Monitoring {
+    /// Resolves when a line has come, which [`Monitoring::write`] then writes.
+    pub(crate) fn poll_arrived(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.next.is_none() {
+            self.next = ready!(self.lines.poll_recv(context));
+        }
+        let is_open = self.next.is_some();
+        let unread = || io::Error::other("the client does not read the commands that it monitors");
+        Poll::Ready(if is_open { Ok(()) } else { Err(unread()) })
+    }
+
+    /// Writes the lines that have come, until the reply has more than `limit` bytes.
+    pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
+        while reply.len() <= limit
+            && let Some(line) = self.next.take().or_else(|| self.lines.try_recv().ok())
+        {
+            reply.simple(&line);
+        }
+    }
+}
+
+/// The line for a command, in the form of Redis.
+fn line(database: Option<u8>, client: &dyn Display, words: &[Vec<u8>]) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // -1 stands for a table without a number, because all numbers in Redis are 0 or more.
+    let database = database.map_or(-1, i32::from);
+    let mut line = format!("{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
+    words.iter().for_each(|word| {
+        let _ = write!(line, " \"{}\"", word.escape_ascii());
+    });
+    line
+}

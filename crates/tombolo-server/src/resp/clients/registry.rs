@@ -1,0 +1,262 @@
+//! The registry of connections, for CLIENT LIST and the limit of connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use tombolo_redis::CommandTable;
+use tombolo_redis::protocol::Protocol;
+
+use super::stale::Stale;
+use crate::lock::lock;
+use crate::resp::acl::DEFAULT_USER;
+use crate::time::unix_millis;
+
+/// All open connections. Locked when one opens, authenticates or closes, and by CLIENT LIST.
+#[derive(Default)]
+pub(crate) struct Registry {
+    latest_id: AtomicU64,
+    connections: Mutex<Connections>,
+}
+
+#[derive(Default)]
+struct Connections {
+    all: BTreeMap<u64, Arc<ClientInfo>>,
+    /// Ids of the connections that still have to authenticate.
+    strangers: BTreeSet<u64>,
+}
+
+impl Connections {
+    fn remove(&mut self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.strangers.remove(&id);
+        self.all.remove(&id)
+    }
+}
+
+impl Registry {
+    pub(crate) fn next_id(&self) -> u64 {
+        self.latest_id.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub(crate) fn add(&self, client: ClientInfo, authenticated: bool) -> Arc<ClientInfo> {
+        let client = Arc::new(client);
+        let mut connections = lock(&self.connections);
+        connections.all.insert(client.id, Arc::clone(&client));
+        if !authenticated {
+            connections.strangers.insert(client.id);
+        }
+        client
+    }
+
+    /// Notes that a connection has authenticated.
+    pub(crate) fn authenticated(&self, id: u64) {
+        lock(&self.connections).strangers.remove(&id);
+    }
+
+    /// Closes the oldest connection that has not authenticated. Returns false if there is none.
+    pub(crate) fn make_room(&self) -> bool {
+        let mut connections = lock(&self.connections);
+        let oldest = connections.strangers.first().copied();
+        // Remove the entry now, not when its task ends, so that the next call picks another
+        // connection.
+        let closed = oldest.and_then(|id| connections.remove(id));
+        closed.is_some_and(|client| {
+            client.kill();
+            true
+        })
+    }
+
+    pub(crate) fn remove(&self, id: u64) {
+        lock(&self.connections).remove(id);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        lock(&self.connections).all.len()
+    }
+
+    /// Finds a connection that still serves its client.
+    pub(crate) fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        let connections = lock(&self.connections);
+        connections.all.get(&id).filter(|client| !client.has_ended.load(Ordering::Relaxed)).cloned()
+    }
+
+    /// All open connections, oldest first.
+    pub(crate) fn clients(&self) -> Vec<Arc<ClientInfo>> {
+        lock(&self.connections).all.values().cloned().collect()
+    }
+}
+
+/// Information on a connection for CLIENT LIST and CLIENT INFO.
+pub(crate) struct ClientInfo {
+    pub(crate) id: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) local_address: SocketAddr,
+    descriptor: i32,
+    created: u64,
+    /// Start time of the latest batch and number of its last command. Updated once per batch, which
+    /// keeps the cost away from single commands.
+    seen: AtomicU64,
+    command: AtomicU16,
+    /// True once the final reply is being sent. The entry remains until the connection is closed.
+    has_ended: AtomicBool,
+    details: Mutex<Details>,
+    /// Invalidations that are waiting to be sent to the client.
+    pub(crate) stale: Stale,
+    /// Ends the wait of the client's blocking command, if there is one.
+    unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
+    /// Task that serves the connection.
+    pub(crate) task: OnceLock<AbortHandle>,
+}
+
+/// End of a client's wait by CLIENT UNBLOCK.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unblock {
+    /// The command ends as if it had timed out.
+    AsTimeout,
+    WithError,
+}
+
+/// Attributes that the client sets or selects.
+#[derive(Clone, Default)]
+pub(crate) struct Details {
+    pub(crate) name: String,
+    /// Name of the user that the client has authenticated as.
+    pub(crate) user: String,
+    pub(crate) library_name: String,
+    pub(crate) library_version: String,
+    pub(crate) protocol: Protocol,
+    pub(crate) table: String,
+    /// Numbers of subscriptions: to channels, patterns and shard channels.
+    pub(crate) subscriptions: [usize; 3],
+    /// Tracking settings, if the client has turned on CLIENT TRACKING.
+    pub(crate) cache: Option<Cache>,
+}
+
+/// Destination and mode of a client's invalidation messages.
+#[derive(Clone, Copy)]
+pub(crate) struct Cache {
+    /// Id of another connection that receives this connection's invalidations.
+    pub(crate) redirect: Option<u64>,
+    pub(crate) is_broadcast: bool,
+}
+
+impl Details {
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriptions != [0; 3]
+    }
+
+    /// Redis's letters for the state of the connection.
+    fn flags(&self) -> String {
+        let flags = [
+            (self.is_subscribed(), 'P'),
+            (self.cache.is_some(), 't'),
+            (self.cache.is_some_and(|cache| cache.is_broadcast), 'B'),
+        ];
+        let set: String =
+            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+        if set.is_empty() { "N".to_owned() } else { set }
+    }
+}
+
+impl ClientInfo {
+    pub(crate) fn new(id: u64, stream: &TcpStream) -> io::Result<ClientInfo> {
+        let now = unix_millis();
+        let details = Details { user: DEFAULT_USER.to_owned(), ..Details::default() };
+        Ok(ClientInfo {
+            id,
+            address: stream.peer_addr()?,
+            local_address: stream.local_addr()?,
+            descriptor: stream.as_raw_fd(),
+            created: now,
+            seen: AtomicU64::new(now),
+            // No command has this number, so CLIENT LIST shows `NULL`, as in Redis.
+            command: AtomicU16::new(u16::MAX),
+            has_ended: AtomicBool::new(false),
+            details: Mutex::new(details),
+            stale: Stale::default(),
+            unblock: Mutex::default(),
+            task: OnceLock::new(),
+        })
+    }
+
+    /// Seconds for which the connection has been open.
+    pub(crate) fn age(&self) -> u64 {
+        seconds_since(self.created)
+    }
+
+    /// Closes the connection, whatever it is doing.
+    pub(crate) fn kill(&self) {
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
+    }
+
+    /// Marks the next reply as the connection's last.
+    pub(crate) fn ends(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Prepares a wait that [`ClientInfo::unblock`] can end.
+    pub(crate) fn expect_unblock(&self) -> oneshot::Receiver<Unblock> {
+        let (sender, receiver) = oneshot::channel();
+        *lock(&self.unblock) = Some(sender);
+        receiver
+    }
+
+    /// Ends the wait of the client. Returns false if it does not wait.
+    pub(crate) fn unblock(&self, unblock: Unblock) -> bool {
+        let waiting = lock(&self.unblock).take();
+        waiting.is_some_and(|waiting| waiting.send(unblock).is_ok())
+    }
+
+    /// Records the time of a batch and its last command.
+    pub(crate) fn touch(&self, command: u16) {
+        self.seen.store(unix_millis(), Ordering::Relaxed);
+        self.command.store(command, Ordering::Relaxed);
+    }
+
+    pub(crate) fn details(&self) -> MutexGuard<'_, Details> {
+        lock(&self.details)
+    }
+
+    /// The line of CLIENT LIST. Fields on Redis's memory management are left out. `databases` has
+    /// the names of the tables with a number.
+    pub(crate) fn line(&self, databases: &[String], commands: &CommandTable) -> String {
+        let ClientInfo { id, address, local_address, descriptor, .. } = self;
+        let details = self.details().clone();
+        let mut line = format!("id={id} addr={address} laddr={local_address} fd={descriptor}");
+        let database = databases.iter().position(|name| *name == details.table);
+        let database = database.map_or(-1, |number| number as i32);
+        let [channels, patterns, shards] = details.subscriptions;
+        // As in Redis, -1 means that tracking is off, and 0 means tracking without a redirect.
+        let redirect = details.cache.map_or(-1, |cache| cache.redirect.unwrap_or(0) as i64);
+        let _ = write!(
+            line,
+            " name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
+             ssub={shards} multi=-1 events=r cmd={} user={} redir={redirect} resp={} \
+             lib-name={} lib-ver={} table={}",
+            details.name,
+            self.age(),
+            seconds_since(self.seen.load(Ordering::Relaxed)),
+            details.flags(),
+            commands.by_number(self.command.load(Ordering::Relaxed)).map_or("NULL", |it| it.name),
+            details.user,
+            details.protocol.number(),
+            details.library_name,
+            details.library_version,
+            details.table,
+        );
+        line
+    }
+}
+
+fn seconds_since(then: u64) -> u64 {
+    unix_millis().saturating_sub(then) / 1000
+}

@@ -1,0 +1,287 @@
+//! ACL: users and their rights.
+
+use std::sync::Arc;
+
+use tombolo_redis::acl::{Denied, Request, Selector, User, has_spaces};
+use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
+
+use super::row::{Row, boxed, help, later, now};
+use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
+use crate::resp::session::Session;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("acl", Group::Server, "Users and their rights, on every node.")),
+    now(cat, Spec::server("acl|cat", -2, 0, Group::Server, "[category]",
+        "The categories of commands, or the commands of one.")),
+    later(boxed!(deluser), Spec::server("acl|deluser", -3, ADMIN, Group::Server,
+        "username [username ...]", "Deletes users, and closes their connections.")),
+    now(dryrun, Spec::server("acl|dryrun", -4, ADMIN, Group::Server,
+        "username command [arg [arg ...]]", "Says if a user may execute a command."))
+        .secret_from(|_| Some(4)),
+    now(genpass, Spec::server("acl|genpass", -2, 0, Group::Server, "[bits]",
+        "A random password, of 256 bits by default.")),
+    now(getuser, Spec::server("acl|getuser", 3, ADMIN, Group::Server, "username",
+        "The rights of a user.")),
+    now(list, Spec::server("acl|list", 2, ADMIN, Group::Server, "",
+        "The users in the format of the ACL file.")),
+    later(boxed!(load), Spec::server("acl|load", 2, ADMIN, Group::Server, "",
+        "Replaces the users of all nodes by those in the ACL file of this one.")),
+    now(log, Spec::server("acl|log", -2, ADMIN, Group::Server, "[count|RESET]",
+        "The latest commands and logins refused here.")),
+    now(save, Spec::server("acl|save", 2, ADMIN, Group::Server, "",
+        "Writes the users to the ACL file of this node.")),
+    later(boxed!(setuser), Spec::server("acl|setuser", -3, ADMIN, Group::Server,
+        "username [rule [rule ...]]", "Changes the rights of a user, or creates it."))
+        .secret_from(|_| Some(2)),
+    now(users, Spec::server("acl|users", 2, ADMIN, Group::Server, "", "The names of the users.")),
+    now(whoami, Spec::server("acl|whoami", 2, WHILE_JOINING, Group::Server, "",
+        "The user of this connection.")),
+    help(Spec::help("acl|help", Group::Server)),
+];
+
+fn whoami(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.text(&session.login.name);
+    Ok(())
+}
+
+fn users(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let users = session.shared.users.all();
+    reply.array(users.len());
+    users.keys().for_each(|name| reply.text(name));
+    Ok(())
+}
+
+fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let users = session.shared.users.all();
+    reply.array(users.len());
+    users.iter().for_each(|(name, user)| reply.bulk(&line(name, user)));
+    Ok(())
+}
+
+fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let Some(user) = session.shared.users.find(&String::from_utf8_lossy(args.at(2))) else {
+        reply.null();
+        return Ok(());
+    };
+    // Redis has no `databases` field, so the reply omits it unless databases are restricted.
+    let has_databases = !user.root().describe_databases().is_empty();
+    reply.map(6 + usize::from(has_databases));
+    reply.text("flags");
+    let flags: Vec<_> = user.flags().collect();
+    reply.set(flags.len());
+    flags.iter().for_each(|flag| reply.text(flag));
+    reply.text("passwords");
+    let passwords = user.passwords();
+    reply.array(passwords.len());
+    passwords.for_each(|hash| reply.text(&hash));
+    describe(user.root(), reply);
+    reply.text("selectors");
+    reply.array(user.others().len());
+    for selector in user.others() {
+        reply.map(3 + usize::from(!selector.describe_databases().is_empty()));
+        describe(selector, reply);
+    }
+    Ok(())
+}
+
+/// Writes the fields of a selector. `databases` is not a Redis field, and is omitted unless
+/// databases are restricted.
+fn describe(selector: &Selector, reply: &mut Reply) {
+    reply.text("commands");
+    reply.text(&selector.describe_commands());
+    reply.text("keys");
+    reply.bulk(&selector.describe_keys());
+    reply.text("channels");
+    reply.bulk(&selector.describe_channels());
+    let databases = selector.describe_databases();
+    if !databases.is_empty() {
+        reply.text("databases");
+        reply.bulk(&databases);
+    }
+}
+
+fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len() > 3 {
+        return Err(Failure::Other(format!(
+            "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
+            quoted(args.at(1), 128)
+        )));
+    }
+    // Without a category, lists the categories.
+    let Some(name) = args.get(2) else {
+        reply.array(Category::ALL.len());
+        Category::ALL.iter().for_each(|(_, name)| reply.text(name));
+        return Ok(());
+    };
+    let category = Category::find(name)
+        .ok_or_else(|| Failure::Other(format!("ERR Unknown category '{}'", quoted(name, 128))))?;
+    let all = session.shared.commands.all().iter();
+    let commands: Vec<_> = all.filter(|spec| spec.is_in(category)).collect();
+    reply.array(commands.len());
+    commands.iter().for_each(|spec| reply.text(spec.name));
+    Ok(())
+}
+
+/// Maximum size of an ACL GENPASS password, in bits.
+const MOST_BITS: i64 = 4096;
+
+fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let bits = args.get(2).map_or(Some(256), parse_i64).ok_or(Failure::NotInteger)?;
+    if !(1..=MOST_BITS).contains(&bits) {
+        return Err(Failure::Other(format!(
+            "ERR ACL GENPASS argument must be the number of bits for the output password, a \
+             positive number up to {MOST_BITS}"
+        )));
+    }
+    // Each hexadecimal digit holds four bits.
+    let digits = (bits as usize).div_ceil(4);
+    // 256 is a multiple of 16, so every digit is equally likely.
+    let digit = |_| format!("{:x}", rand::random::<u8>() % 16);
+    let password: String = (0..digits).map(digit).collect();
+    reply.text(&password);
+    Ok(())
+}
+
+fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let log = &session.shared.settings.refusals;
+    if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"reset")) {
+        log.clear();
+        reply.ok();
+        return Ok(());
+    }
+    let count = args.get(2).map_or(Some(10), parse_i64).ok_or(Failure::NotInteger)?;
+    // As in Redis, a negative count returns no entries.
+    let entries = log.latest(usize::try_from(count).unwrap_or(0));
+    reply.array(entries.len());
+    for entry in entries {
+        reply.map(7);
+        reply.text("count");
+        reply.integer(entry.count as i64);
+        reply.text("reason");
+        reply.text(entry.reason);
+        reply.text("context");
+        reply.text(entry.context.name());
+        reply.text("object");
+        reply.bulk(&entry.object);
+        reply.text("username");
+        reply.text(&entry.user);
+        reply.text("age-seconds");
+        reply.double(entry.latest.elapsed().as_millis() as f64 / 1000.0);
+        reply.text("client-info");
+        reply.text(&entry.client);
+    }
+    Ok(())
+}
+
+fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let name = quoted(args.at(2), 256);
+    let user = session.shared.users.find(&name);
+    let user = user.ok_or_else(|| Failure::Other(format!("ERR User '{name}' not found")))?;
+    // Copy the tested command, so that its name is at position 0 as in a real request.
+    let command: Command = args.from(3).collect();
+    let command = command.args();
+    let Ok(Some(spec)) = session.shared.commands.resolve(command) else {
+        let name = quoted(command.at(0), 128);
+        return Err(Failure::Other(format!("ERR Command '{name}' not found")));
+    };
+    if !spec.takes(command.len()) {
+        return Err(Failure::Arity(spec.name));
+    }
+    let database = |number| session.shared.table_name(number);
+    let table = session.table.name();
+    let what = match user.check(&Request { spec, args: command, table, database: &database }) {
+        Ok(()) => {
+            reply.ok();
+            return Ok(());
+        }
+        Err(Denied::Key(at)) => format!("access the '{}' key", quoted(command.at(at), 1024)),
+        Err(Denied::Channel(at)) => {
+            format!("access the '{}' channel", quoted(command.at(at), 1024))
+        }
+        Err(denied) => denied.text(spec),
+    };
+    // A denial is a normal result of ACL DRYRUN, so the reply is not an error.
+    reply.text(&format!("This user has no permissions to {what}"));
+    Ok(())
+}
+
+async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let name = std::str::from_utf8(args.at(2)).ok().filter(|name| !has_spaces(name.as_bytes()));
+    let text = "ERR Usernames can't contain spaces or null characters";
+    let name = name.ok_or_else(|| Failure::other(text))?;
+    apply_rules(session, name, &args.from(3).collect::<Vec<_>>()).await?;
+    reply.ok();
+    Ok(())
+}
+
+/// Changes a user on every node, or creates the user.
+pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> Done {
+    let commands = session.shared.commands;
+    let set = |known: &mut UserMap| {
+        let mut user = known.get(name).map(|user| User::clone(user)).unwrap_or_default();
+        user.apply_all(rules, commands).map_err(|error| Failure::Other(format!("ERR {error}")))?;
+        known.insert(name.to_owned(), Arc::new(user));
+        Ok(())
+    };
+    change_users(session, set).await
+}
+
+async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.from(2).any(|name| name == DEFAULT_USER.as_bytes()) {
+        return Err(Failure::other("ERR The 'default' user cannot be removed"));
+    }
+    let delete = |known: &mut UserMap| {
+        let mut remove = |name: &[u8]| known.remove(&*String::from_utf8_lossy(name)).is_some();
+        Ok(args.from(2).filter(|name| remove(name)).count())
+    };
+    reply.count(change_users(session, delete).await?);
+    Ok(())
+}
+
+/// Error of ACL LOAD and ACL SAVE without `--acl-file`. The first sentence is Redis's.
+const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. Start the \
+                       node with --acl-file, or change users with ACL SETUSER, which all nodes \
+                       keep";
+
+async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let file = session.shared.users.file().ok_or_else(|| Failure::other(NO_FILE))?;
+    // Read the file before the change, which holds the lock on the users.
+    let read = AclFile::read(file.path(), session.shared.commands);
+    let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
+    let replace = |known: &mut UserMap| {
+        *known = read.users;
+        Ok(())
+    };
+    change_users(session, replace).await?;
+    reply.ok();
+    Ok(())
+}
+
+fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let users = &session.shared.users;
+    let file = users.file().ok_or_else(|| Failure::other(NO_FILE))?;
+    users.save(file).map_err(|error| {
+        tracing::warn!("cannot write the ACL file: {error}");
+        Failure::other(
+            "ERR There was an error trying to save the ACLs. Please check the server logs for more \
+             information",
+        )
+    })?;
+    reply.ok();
+    Ok(())
+}
+
+async fn change_users<R>(
+    session: &mut Session,
+    change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,
+) -> Result<R, Failure> {
+    let (written, result) = session.shared.users.change(change).await?;
+    if let Some((table, receipt)) = written {
+        session.writes.wrote(&table, receipt);
+    }
+    // Exempt the calling connection, which must stay open for the reply.
+    session.shared.enforce_rights(Some(session.client.id));
+    Ok(result)
+}

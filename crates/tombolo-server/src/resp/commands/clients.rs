@@ -1,0 +1,255 @@
+//! CLIENT: commands on connections, with their number, name and library.
+
+use std::time::Duration;
+
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::spec::{ADMIN, Done, Group, Spec, WHILE_JOINING};
+
+use super::kill::Kind;
+use super::row::{Row, help, now};
+use super::{kill, tracking};
+use crate::resp::clients::pause_budget::LONGEST_PAUSE;
+use crate::resp::clients::registry::Unblock;
+use crate::resp::session::Session;
+use crate::resp::session::wanted::Wanted;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("client", Group::Connection, "Information about connections.")),
+    now(id, Spec::server("client|id", 2, WHILE_JOINING, Group::Connection, "",
+        "The number of this connection.")),
+    now(getname, Spec::server("client|getname", 2, WHILE_JOINING, Group::Connection, "",
+        "The name of this connection.")),
+    now(setname, Spec::server("client|setname", 3, WHILE_JOINING, Group::Connection,
+        "connection-name", "Names this connection.")),
+    now(setinfo, Spec::server("client|setinfo", 4, WHILE_JOINING, Group::Connection,
+        "LIB-NAME libname|LIB-VER libver", "Stores the name or version of the client library.")),
+    now(info, Spec::server("client|info", 2, WHILE_JOINING, Group::Connection, "",
+        "Details of this connection.")),
+    now(list, Spec::server("client|list", -2, ADMIN, Group::Connection,
+        "[TYPE NORMAL|MASTER|REPLICA|PUBSUB] [ID id [id ...]]", "Details of all connections.")),
+    now(kill::kill, Spec::server("client|kill", -3, ADMIN, Group::Connection,
+        "ip:port|[ID id] [ADDR ip:port] [LADDR ip:port] [TYPE type] [USER name] [MAXAGE \
+         seconds] [SKIPME YES|NO]", "Closes connections.")),
+    now(tracking::tracking, Spec::server("client|tracking", -3, WHILE_JOINING, Group::Connection,
+        "ON|OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] \
+         [OPTOUT] [NOLOOP]", "Tells the client when keys change that it has read.")),
+    now(tracking::caching, Spec::server("client|caching", 3, WHILE_JOINING, Group::Connection,
+        "YES|NO", "Chooses if the client is told of the keys of the next command.")),
+    now(tracking::getredir, Spec::server("client|getredir", 2, WHILE_JOINING, Group::Connection,
+        "", "The connection that is told in the place of this one.")),
+    now(tracking::info, Spec::server("client|trackinginfo", 2, WHILE_JOINING, Group::Connection,
+        "", "The options of CLIENT TRACKING.")).keeps_caching(),
+    now(reply, Spec::server("client|reply", 3, WHILE_JOINING, Group::Connection, "ON|OFF|SKIP",
+        "Chooses the replies that the server sends.")).keeps_caching(),
+    now(unblock, Spec::server("client|unblock", -3, ADMIN, Group::Connection,
+        "client-id [TIMEOUT|ERROR]", "Ends the wait of another connection for members.")),
+    now(pause, Spec::server("client|pause", -3, ADMIN, Group::Connection, "timeout [WRITE|ALL]",
+        "Lets the commands of all clients of this node wait.")),
+    now(unpause, Spec::server("client|unpause", 2, ADMIN, Group::Connection, "",
+        "Ends the pause.")),
+    now(on_off, Spec::server("client|no-evict", 3, ADMIN, Group::Connection, "ON|OFF",
+        "Accepted without effect: no client is evicted.")),
+    now(on_off, Spec::server("client|no-touch", 3, WHILE_JOINING, Group::Connection, "ON|OFF",
+        "Accepted without effect: all reads count as use.")),
+    help(Spec::help("client|help", Group::Connection)),
+];
+
+fn id(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.integer(session.client.id as i64);
+    Ok(())
+}
+
+fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let details = session.client.details();
+    match details.name.as_str() {
+        // As in Redis, an empty name is reported as null.
+        "" => reply.null(),
+        name => reply.text(name),
+    }
+    Ok(())
+}
+
+fn setname(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    session.client.details().name =
+        check_name(args.at(2), "Client names").map(|()| own(args.at(2)))?;
+    reply.ok();
+    Ok(())
+}
+
+fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let attribute = args.at(2);
+    let value = args.at(3);
+    if attribute.eq_ignore_ascii_case(b"lib-name") {
+        check_name(value, "lib-name")?;
+        session.client.details().library_name = own(value);
+    } else if attribute.eq_ignore_ascii_case(b"lib-ver") {
+        check_name(value, "lib-ver")?;
+        session.client.details().library_version = own(value);
+    } else {
+        let attribute = quoted(attribute, 128);
+        return Err(Failure::other(format!("ERR Unrecognized option '{attribute}'")));
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// Maximum length of a client's name, which the server stores until the connection closes.
+const LONGEST_NAME: usize = 1024;
+
+/// Refuses spaces and line ends, which would break the lines of CLIENT LIST.
+pub(crate) fn check_name(name: &[u8], what: &str) -> Result<(), Failure> {
+    if name.len() > LONGEST_NAME {
+        let text = format!("ERR {what} cannot have more than {LONGEST_NAME} bytes.");
+        return Err(Failure::Other(text));
+    }
+    if name.iter().all(u8::is_ascii_graphic) {
+        return Ok(());
+    }
+    let text = format!("ERR {what} cannot contain spaces, newlines or special characters.");
+    Err(Failure::Other(text))
+}
+
+fn own(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
+fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    // The last command is recorded only once per batch, so record this one before printing it.
+    session.touch();
+    reply.verbatim(&format!("{}\n", session.describe()));
+    Ok(())
+}
+
+fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let wanted = Selection::parse(args)?;
+    session.touch();
+    let clients = session.shared.registry.clients();
+    let lines = clients.iter().filter(|client| match &wanted {
+        Selection::All => true,
+        Selection::Kind(kind) => kind.is_met(client),
+        Selection::Ids(ids) => ids.contains(&(client.id as i64)),
+    });
+    let databases = session.shared.databases();
+    let text: String = lines
+        .map(|client| format!("{}\n", client.line(&databases, session.shared.commands)))
+        .collect();
+    reply.verbatim(&text);
+    Ok(())
+}
+
+/// Selection of connections for CLIENT LIST.
+#[derive(Debug, PartialEq, Eq)]
+enum Selection {
+    All,
+    Kind(Kind),
+    Ids(Vec<i64>),
+}
+
+impl Selection {
+    fn parse(args: Args<'_>) -> Result<Selection, Failure> {
+        let Some(word) = args.get(2) else { return Ok(Selection::All) };
+        if word.eq_ignore_ascii_case(b"type") && args.len() == 4 {
+            return Kind::parse(args.at(3)).map(Selection::Kind);
+        }
+        if word.eq_ignore_ascii_case(b"id") && args.len() > 3 {
+            let ids: Option<Vec<i64>> = args.from(3).map(parse_i64).collect();
+            return ids.map(Selection::Ids).ok_or_else(|| Failure::other("ERR Invalid client ID"));
+        }
+        Err(Failure::Syntax)
+    }
+}
+
+/// Executes CLIENT REPLY.
+fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    session.wanted = match args.at(2).to_ascii_lowercase().as_slice() {
+        b"on" => Wanted::All,
+        b"off" => Wanted::None,
+        // SKIP has no effect while replies are off.
+        b"skip" if session.wanted == Wanted::None => Wanted::None,
+        b"skip" => Wanted::AllButNext,
+        _ => return Err(Failure::Syntax),
+    };
+    reply.ok();
+    Ok(())
+}
+
+/// Executes CLIENT UNBLOCK.
+fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let id = parse_i64(args.at(2)).ok_or(Failure::NotInteger)?;
+    let reason = args.get(3).unwrap_or(b"timeout").to_ascii_lowercase();
+    let unblock = match reason.as_slice() {
+        b"timeout" if args.len() < 5 => Unblock::AsTimeout,
+        b"error" if args.len() < 5 => Unblock::WithError,
+        _ => {
+            let text = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
+            return Err(Failure::other(text));
+        }
+    };
+    let client = u64::try_from(id).ok().and_then(|id| session.shared.registry.find(id));
+    // If the client is not blocked, the reply is 0 and not an error.
+    reply.integer(client.is_some_and(|client| client.unblock(unblock)).into());
+    Ok(())
+}
+
+/// NO-EVICT and NO-TOUCH: accepted without effect. No connection is closed to save memory, and
+/// every read counts as a use of its key.
+fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if !args.at(2).eq_ignore_ascii_case(b"on") && !args.at(2).eq_ignore_ascii_case(b"off") {
+        return Err(Failure::Syntax);
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// Executes CLIENT PAUSE.
+fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let text = "ERR timeout is not an integer or out of range";
+    let time = parse_i64(args.at(2)).ok_or_else(|| Failure::other(text))?;
+    let time = u64::try_from(time).map_err(|_| Failure::other("ERR timeout is negative"))?;
+    let only_writes = match args.get(3).unwrap_or(b"all").to_ascii_lowercase().as_slice() {
+        b"all" if args.len() < 5 => false,
+        b"write" if args.len() < 5 => true,
+        _ => return Err(Failure::other("ERR CLIENT PAUSE mode must be WRITE or ALL")),
+    };
+    let time = Duration::from_millis(time.min(LONGEST_PAUSE as u64));
+    session.shared.client_pause.begin(time, only_writes);
+    reply.ok();
+    Ok(())
+}
+
+fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.shared.client_pause.end();
+    reply.ok();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Kind, Selection, check_name};
+    use crate::resp::commands::row::with_args;
+
+    #[test]
+    fn client_list_selects_connections() {
+        let parse = |line| with_args(line, Selection::parse);
+        assert_eq!(parse("client list").unwrap(), Selection::All);
+        assert_eq!(parse("client list type NORMAL").unwrap(), Selection::Kind(Kind::Normal));
+        assert_eq!(parse("client list type pubsub").unwrap(), Selection::Kind(Kind::Pubsub));
+        assert_eq!(parse("client list id 0 2").unwrap(), Selection::Ids(vec![0, 2]));
+        let refusal = |line| parse(line).unwrap_err().to_string();
+        assert_eq!(refusal("client list type x"), "ERR Unknown client type 'x'");
+        assert_eq!(refusal("client list id x"), "ERR Invalid client ID");
+        assert_eq!(refusal("client list foo"), "ERR syntax error");
+    }
+
+    #[test]
+    fn client_names_have_no_spaces() {
+        assert!(check_name(b"", "Client names").is_ok());
+        assert!(check_name(b"a-b:1", "Client names").is_ok());
+        assert!(check_name(&[b'n'; 1025], "Client names").is_err());
+        assert_eq!(
+            check_name(b"a b", "Client names").unwrap_err().to_string(),
+            "ERR Client names cannot contain spaces, newlines or special characters."
+        );
+    }
+}

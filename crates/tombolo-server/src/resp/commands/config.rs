@@ -1,0 +1,369 @@
+//! CONFIG: the settings that Redis clients and tools ask for. A few can be changed.
+
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::spec::{ADMIN, Done, FAST, Group, Scope, Spec, WHILE_JOINING};
+use tombolo_redis::{DATABASES, glob};
+
+use super::acl::apply_rules;
+use super::row::{Row, boxed, help, later, now};
+use crate::declare::{DeclarationChanges, Field};
+use crate::operate;
+use crate::resp::acl::DEFAULT_USER;
+use crate::resp::notify::{Classes, KEYS, NOTIFY};
+use crate::resp::session::Session;
+use crate::resp::tuning::Tuning;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("config", Group::Server, "Settings, under Redis's names.")),
+    now(get, Spec::server("config|get", -3, ADMIN | WHILE_JOINING, Group::Server,
+        "pattern [pattern ...]", "Settings that match a pattern.")),
+    later(boxed!(set), Spec::server("config|set", -4, ADMIN, Group::Server,
+        "parameter value [parameter value ...]",
+        "Changes settings. Most are given when the node starts.").scope(scope_of_set))
+        .secret_from(password_in),
+    now(reset_counters, Spec::server("config|resetstat", 2, ADMIN, Group::Server, "",
+        "Sets the counters of INFO to 0.")),
+    help(Spec::help("config|help", Group::Server)),
+    now(no_cluster, Spec::server("cluster", -2, 0, Group::Cluster, "subcommand",
+        "Always refused: this is no Redis Cluster.")),
+    now(no_cluster, Spec::server("readonly", 1, FAST | WHILE_JOINING, Group::Connection, "",
+        "Always refused: this is no Redis Cluster.")),
+    now(no_cluster, Spec::server("readwrite", 1, FAST | WHILE_JOINING, Group::Connection, "",
+        "Always refused: this is no Redis Cluster.")),
+    now(no_cluster, Spec::server("asking", 1, FAST | WHILE_JOINING, Group::Connection, "",
+        "Always refused: this is no Redis Cluster.")),
+    help(Spec::container("module", Group::Server, "Modules, of which there are none.")),
+    now(no_modules, Spec::server("module|list", 2, ADMIN, Group::Server, "", "Always empty.")),
+    help(Spec::help("module|help", Group::Server)),
+];
+
+/// A setting under its name in Redis.
+struct Setting {
+    name: &'static str,
+    get: fn(&Session) -> String,
+    /// Parses a new value. `None` if the setting is fixed while the node runs.
+    parse: Option<Parse>,
+}
+
+/// A validated change of a setting.
+enum Change {
+    Here(Box<dyn FnOnce(&Session) + Send>),
+    /// Alteration of the selected table on every node. The alteration can still fail.
+    Table(DeclarationChanges),
+    /// Change of the notifications on every node.
+    Notices(Classes),
+}
+/// Parses a value. The error says why it is refused.
+type Parse = fn(&[u8]) -> Result<Change, String>;
+
+const fn fixed(name: &'static str, get: fn(&Session) -> String) -> Setting {
+    Setting { name, get, parse: None }
+}
+
+/// Name of the only setting that belongs to the selected table, on every node.
+const TABLE_SETTING: &str = "maxmemory-policy";
+
+const SETTINGS: &[Setting] = &[
+    fixed("maxclients", |session| session.shared.settings.max_connections.to_string()),
+    fixed("proto-max-bulk-len", |session| session.shared.settings.max_bulk.to_string()),
+    fixed("databases", |_| DATABASES.to_string()),
+    fixed("port", |session| session.shared.port.to_string()),
+    Setting {
+        name: "timeout",
+        get: |session| session.shared.idle_timeout().unwrap_or_default().as_secs().to_string(),
+        parse: Some(|value| {
+            let limit = Duration::from_secs(between(value, 0..=i32::MAX as u64)?);
+            here(move |session| session.shared.set_idle_timeout(limit))
+        }),
+    },
+    fixed("save", |_| String::new()),
+    fixed("appendonly", |_| "no".to_owned()),
+    Setting {
+        name: "maxmemory",
+        get: |session| session.shared.node.memory().limit.unwrap_or(0).to_string(),
+        parse: Some(|value| {
+            let limit = parse_memory(value).ok_or("argument must be a memory value")?;
+            here(move |session| {
+                // As in Redis, 0 stands for no limit.
+                session.shared.node.set_max_memory(Some(limit).filter(|limit| *limit > 0))
+            })
+        }),
+    },
+    Setting {
+        name: TABLE_SETTING,
+        get: |session| session.table.declaration().evict.to_string(),
+        parse: Some(|value| {
+            let mut changes = DeclarationChanges::default();
+            let set = changes.set(Field::Evict, &String::from_utf8_lossy(value));
+            set.map_err(|error| error.to_string())?;
+            Ok(Change::Table(changes))
+        }),
+    },
+    fixed("cluster-enabled", |_| "no".to_owned()),
+    fixed("io-threads", |_| "1".to_owned()),
+    fixed("latency-tracking", |_| "yes".to_owned()),
+    fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".to_owned()),
+    Setting {
+        name: "slowlog-log-slower-than",
+        get: |session| session.shared.statistics.slow_log.threshold.load(Relaxed).to_string(),
+        parse: Some(|value| {
+            let micros = parse_i64(value).ok_or(NOT_A_NUMBER)?;
+            here(move |session| session.shared.statistics.slow_log.threshold.store(micros, Relaxed))
+        }),
+    },
+    Setting {
+        name: "slowlog-max-len",
+        get: |session| session.shared.statistics.slow_log.most.load(Relaxed).to_string(),
+        parse: Some(|value| {
+            let entries = between(value, 0..=MOST_ENTRIES)?;
+            here(move |session| session.shared.statistics.slow_log.most.store(entries, Relaxed))
+        }),
+    },
+    Setting {
+        name: "acllog-max-len",
+        get: |session| session.shared.settings.refusals.most.load(Relaxed).to_string(),
+        parse: Some(|value| {
+            let entries = between(value, 0..=MOST_ENTRIES)? as usize;
+            here(move |session| session.shared.settings.refusals.most.store(entries, Relaxed))
+        }),
+    },
+    Setting {
+        name: "tracking-table-max-keys",
+        get: |session| session.shared.notifier.caches.most().to_string(),
+        parse: Some(|value| {
+            let most = between(value, 1..=KEYS as u64)?;
+            here(move |session| session.shared.notifier.limit_caches(most as usize))
+        }),
+    },
+    Setting {
+        name: "latency-monitor-threshold",
+        get: |session| session.shared.statistics.monitor.threshold.load(Relaxed).to_string(),
+        parse: Some(|value| {
+            let millis = between(value, 0..=i64::MAX as u64)?;
+            here(move |session| session.shared.statistics.monitor.threshold.store(millis, Relaxed))
+        }),
+    },
+    Setting {
+        name: NOTIFY,
+        get: |session| {
+            session.shared.notifier.refresh();
+            session.shared.notifier.notices.classes().letters()
+        },
+        parse: Some(|value| {
+            let classes = Classes::parse(value)
+                .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?;
+            Ok(Change::Notices(classes))
+        }),
+    },
+];
+
+fn here(change: impl FnOnce(&Session) + Send + 'static) -> Result<Change, String> {
+    Ok(Change::Here(Box::new(change)))
+}
+
+/// Maximum number of bytes that are kept of a [`Tuning`] value.
+const LONGEST_TUNING: usize = 64;
+
+/// Maximum number of slow log entries, each of which may take several kilobytes.
+const MOST_ENTRIES: u64 = 100_000;
+
+const NOT_A_NUMBER: &str = "argument couldn't be parsed into an integer";
+
+fn between(value: &[u8], range: RangeInclusive<u64>) -> Result<u64, String> {
+    let number = parse_i64(value).ok_or(NOT_A_NUMBER)?;
+    let number = u64::try_from(number).ok().filter(|number| range.contains(number));
+    let [least, most] = [range.start(), range.end()];
+    number.ok_or_else(|| format!("argument must be between {least} and {most} inclusive"))
+}
+
+fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let wanted = |setting: &&Setting| {
+        let name = setting.name.as_bytes();
+        args.from(2).any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name))
+    };
+    let found: Vec<_> = SETTINGS.iter().filter(wanted).collect();
+    // These settings have no effect, but test suites read back what they have set.
+    let tuning = session.shared.tuning.find(|name| {
+        args.from(2).any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
+    });
+    reply.map(found.len() + tuning.len());
+    for setting in found {
+        reply.text(setting.name);
+        reply.text(&(setting.get)(session));
+    }
+    for (name, value) in tuning {
+        reply.text(name);
+        reply.text(&value);
+    }
+    Ok(())
+}
+
+/// Executes CONFIG SET. Changes all named settings, or none if one of them is refused.
+async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if !args.len().is_multiple_of(2) {
+        return Err(Failure::Arity("config|set"));
+    }
+    if (2..args.len()).step_by(2).any(|at| args.at(at).eq_ignore_ascii_case(PASSWORD.as_bytes())) {
+        // The password is a change of the user `default`, which must reach all nodes.
+        set_password(session, args).await?;
+        reply.ok();
+        return Ok(());
+    }
+    let mut changes: Vec<Change> = Vec::new();
+    let mut names: Vec<&str> = Vec::new();
+    for at in (2..args.len()).step_by(2) {
+        if let Some(name) = Tuning::name(args.at(at)) {
+            let value = quoted(args.at(at + 1), LONGEST_TUNING);
+            changes.extend(here(move |session| session.shared.tuning.set(name, value)));
+            continue;
+        }
+        let setting = find(args.at(at))?;
+        if names.contains(&setting.name) {
+            return Err(refusal(setting.name, "duplicate parameter"));
+        }
+        names.push(setting.name);
+        let value = args.at(at + 1);
+        match setting.parse {
+            Some(parse) => {
+                changes.push(parse(value).map_err(|why| refusal(setting.name, &why))?);
+            }
+            // Accept an immutable setting if the value is unchanged: tools often set what already
+            // holds.
+            None if (setting.get)(session).as_bytes() == value => {}
+            None => {
+                let why = "can't set immutable config: give it when the node starts, by a flag, an \
+                           environment variable or the configuration file";
+                return Err(refusal(setting.name, why));
+            }
+        }
+    }
+    let mut changes_here = Vec::new();
+    let mut notices = None;
+    for change in changes {
+        match change {
+            Change::Here(change) => changes_here.push(change),
+            Change::Notices(classes) => notices = Some(classes),
+            Change::Table(changes) => {
+                operate::alter(&session.shared.node, session.table.name(), changes)?;
+            }
+        }
+    }
+    // Apply the local changes last, once no value can be refused any more.
+    changes_here.into_iter().for_each(|change| change(session));
+    if let Some(classes) = notices {
+        let (table, receipt) = session.shared.notifier.set_classes(classes).await?;
+        session.writes.wrote(&table, receipt);
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// The setting for the password of the user `default`.
+const PASSWORD: &str = "requirepass";
+
+/// Changes the password of the user `default` on every node. An empty password turns authentication
+/// off.
+async fn set_password(session: &mut Session, args: Args<'_>) -> Done {
+    if args.len() > 4 {
+        return Err(refusal(PASSWORD, "set it in a command of its own"));
+    }
+    if session.shared.settings.password.is_some() {
+        let why = "this node was started with a password: change it there, or add another one with \
+                   ACL SETUSER";
+        return Err(refusal(PASSWORD, why));
+    }
+    let rule = match args.at(3) {
+        b"" => b"nopass".to_vec(),
+        password => [b">".as_slice(), password].concat(),
+    };
+    apply_rules(session, DEFAULT_USER, &[b"resetpass", &rule]).await
+}
+
+fn find(name: &[u8]) -> Result<&'static Setting, Failure> {
+    let is_meant = |setting: &&Setting| setting.name.as_bytes().eq_ignore_ascii_case(name);
+    SETTINGS.iter().find(is_meant).ok_or_else(|| {
+        let name = quoted(name, 128);
+        Failure::Other(format!(
+            "ERR Unknown option or number of arguments for CONFIG SET - '{name}'"
+        ))
+    })
+}
+
+fn refusal(name: &str, why: &str) -> Failure {
+    Failure::Other(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
+}
+
+/// Executes CONFIG RESETSTAT.
+fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.shared.counters.reset();
+    session.shared.statistics.reset();
+    reply.ok();
+    Ok(())
+}
+
+/// Refuses CLUSTER with the error that clients expect from a Redis without cluster mode.
+fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
+    Err(Failure::other("ERR This instance has cluster support disabled"))
+}
+
+/// Answers MODULE LIST with an empty list.
+fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.array(0);
+    Ok(())
+}
+
+/// Parses a number of bytes with Redis's units, where `k` is 1000 and `kb` 1024.
+pub(crate) fn parse_memory(text: &[u8]) -> Option<u64> {
+    let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
+    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
+    let (count, unit) = text.split_at(digits);
+    let scale: u64 = match unit {
+        "" | "b" => 1,
+        // As in Redis, `k` is 1,000 and `kb` is 1,024.
+        "k" => 1_000,
+        "kb" => 1 << 10,
+        "m" => 1_000_000,
+        "mb" => 1 << 20,
+        "g" => 1_000_000_000,
+        "gb" => 1 << 30,
+        _ => return None,
+    };
+    count.parse::<u64>().ok()?.checked_mul(scale)
+}
+
+/// Returns the tables that a CONFIG SET concerns.
+fn scope_of_set(args: Args<'_>) -> Scope {
+    let mut names = args.from(2).step_by(2);
+    let alters = names.any(|name| name.eq_ignore_ascii_case(TABLE_SETTING.as_bytes()));
+    if alters { Scope::Selected } else { Scope::None }
+}
+
+/// Returns the position of the first password in a CONFIG SET. `masterauth` is refused, but the
+/// client has sent a password by then.
+fn password_in(args: Args<'_>) -> Option<usize> {
+    let is_secret = |name: &[u8]| {
+        [PASSWORD, "masterauth"].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(name))
+    };
+    args.from(0).position(is_secret).map(|at| at + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_memory;
+
+    #[test]
+    fn memory_has_the_units_of_redis() {
+        let cases = [("0", 0), ("100", 100), ("2k", 2_000), ("2KB", 2_048), ("1gb", 1 << 30)];
+        for (text, bytes) in cases {
+            assert_eq!(parse_memory(text.as_bytes()), Some(bytes), "{text}");
+        }
+        for wrong in ["", "-1", "1 mb", "1.5gb", "all", "99999999999gb"] {
+            assert_eq!(parse_memory(wrong.as_bytes()), None, "{wrong}");
+        }
+    }
+}

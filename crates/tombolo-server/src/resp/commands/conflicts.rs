@@ -1,0 +1,226 @@
+//! TOMBOLO CONFLICTS, SIBLINGS, RESOLVE and UNDO: inspection and resolution of conflicts.
+
+use tombolo::conflict::{Choice, Conflict, KeyEvent, Undecided};
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
+use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
+
+use super::row::{Row, boxed, later, now};
+use super::tables::{number_field, text_field};
+use crate::operate;
+use crate::operate::{LISTED, MOST_LISTED};
+use crate::resp::session::Session;
+use crate::resp::settings::Settings;
+use crate::time::millis;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    now(list, Spec::server("tombolo|conflicts", -2, 0, Group::Server,
+        "[TABLE table] [LIMIT count]", "Writes that merges discarded, and undecided conflicts.")
+        .listed_in(&[Category::Read]).scope(|_| Scope::All).needs_on_all(|_| Some(Access::READ))),
+    now(siblings, Spec::server("tombolo|siblings", 3, READ, Group::Server, "key",
+        "All values of a key.").keys(Keys(2, 2, 1))),
+    later(boxed!(resolve), Spec::server("tombolo|resolve", -5, 0, Group::Server,
+        "table key TAKE dot|VALUE value|DELETE",
+        "Resolves a conflict: decides what the key holds.").keys(Keys(3, 3, 1))
+        .needs(Access::WRITE, Access::WRITE).listed_in(&[Category::Write])
+        .scope(|_| Scope::Named(2))),
+    later(boxed!(undo), Spec::server("tombolo|undo", 3, 0, Group::Server, "id",
+        "Reverts the outcome of a merge.").listed_in(&[Category::Write]).scope(|_| Scope::All)
+        .needs_on_all(|_| Some(Access::BOTH))),
+];
+
+fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let wanted = Wanted::parse(args)?;
+    // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
+    let is_unrestricted = session.login.is_unrestricted;
+    let name = wanted.table.as_deref();
+    let tables = operate::tables_in_conflict(&session.shared.node, name, is_unrestricted)?;
+    let listing = operate::conflicts(&tables, wanted.limit);
+    reply.map(4);
+    reply.text("conflicts");
+    reply.array(listing.conflicts.len());
+    listing.conflicts.iter().for_each(|one| conflict(one, reply));
+    reply.text("undecided");
+    reply.array(listing.undecided.len());
+    listing.undecided.iter().for_each(|one| undecided(one, reply));
+    number_field("conflicts_left_out", listing.conflicts_left_out as u64, reply);
+    number_field("undecided_left_out", listing.undecided_left_out as u64, reply);
+    Ok(())
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Wanted {
+    table: Option<String>,
+    limit: usize,
+}
+
+impl Wanted {
+    fn parse(args: Args<'_>) -> Result<Wanted, Failure> {
+        let mut wanted = Wanted { table: None, limit: LISTED };
+        let mut words = args.from(2);
+        while let Some(word) = words.next() {
+            let wrong = || Failure::option(word, "TABLE table or LIMIT count");
+            let value = words.next().ok_or_else(wrong)?;
+            match word.to_ascii_lowercase().as_slice() {
+                b"table" => wanted.table = Some(whole_name(value)),
+                b"limit" => {
+                    let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
+                    let limit = limit.filter(|limit| (1..=MOST_LISTED).contains(limit));
+                    wanted.limit = limit.ok_or_else(|| {
+                        Failure::Other(format!("ERR LIMIT is a number from 1 to {MOST_LISTED}"))
+                    })?;
+                }
+                _ => return Err(wrong()),
+            }
+        }
+        Ok(wanted)
+    }
+}
+
+fn conflict(conflict: &Conflict, reply: &mut Reply) {
+    reply.map(10);
+    text_field("id", &conflict.id, reply);
+    number_field("at", millis(conflict.at), reply);
+    text_field("table", &conflict.table, reply);
+    // RESOLVE needs the exact key, and `key_text` may have lost bytes that are not UTF-8.
+    reply.text("key");
+    reply.bulk(&conflict.key);
+    text_field("key_text", &conflict.key_text, reply);
+    text_field("policy", &conflict.policy, reply);
+    text_field("outcome", &conflict.outcome.to_string(), reply);
+    reply.text("kept");
+    match &conflict.kept {
+        Some(kept) => event(kept, reply),
+        None => reply.null(),
+    }
+    reply.text("lost");
+    events(&conflict.lost, reply);
+    optional_field("settled", conflict.settled.map(millis), reply);
+}
+
+fn undecided(undecided: &Undecided, reply: &mut Reply) {
+    reply.map(6);
+    text_field("table", &undecided.table, reply);
+    reply.text("key");
+    reply.bulk(&undecided.key);
+    text_field("key_text", &undecided.key_text, reply);
+    number_field("since", millis(undecided.since), reply);
+    text_field("cause", &undecided.cause, reply);
+    reply.text("siblings");
+    events(&undecided.siblings, reply);
+}
+
+fn events(events: &[KeyEvent], reply: &mut Reply) {
+    reply.array(events.len());
+    events.iter().for_each(|one| event(one, reply));
+}
+
+fn event(event: &KeyEvent, reply: &mut Reply) {
+    reply.map(5);
+    text_field("dot", &event.dot, reply);
+    number_field("written", millis(event.written), reply);
+    reply.text("value");
+    match &event.value {
+        Some(value) => reply.bulk(value),
+        None => reply.null(),
+    }
+    optional_field("expires", event.expires.map(millis), reply);
+    reply.text("outcome");
+    reply.boolean(event.outcome);
+}
+
+fn optional_field(name: &str, value: Option<u64>, reply: &mut Reply) {
+    match value {
+        Some(value) => number_field(name, value, reply),
+        None => {
+            reply.text(name);
+            reply.null();
+        }
+    }
+}
+
+fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    events(&session.table.siblings(args.at(2)), reply);
+    Ok(())
+}
+
+/// New content of a key, as given to RESOLVE.
+enum Decision<'a> {
+    Take(String),
+    Value(&'a [u8]),
+    Delete,
+}
+
+impl<'a> Decision<'a> {
+    fn parse(args: Args<'a>) -> Result<Decision<'a>, Failure> {
+        let is = |name: &[u8]| args.at(4).eq_ignore_ascii_case(name);
+        match (args.get(5), args.len()) {
+            (Some(dot), 6) if is(b"take") => Ok(Decision::Take(quoted(dot, 512))),
+            (Some(value), 6) if is(b"value") => Ok(Decision::Value(value)),
+            (None, _) if is(b"delete") => Ok(Decision::Delete),
+            _ => Err(Failure::other(
+                "ERR give the new content of the key: TAKE dot, VALUE value or DELETE",
+            )),
+        }
+    }
+}
+
+async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let decision = Decision::parse(args)?;
+    let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
+    // `Choice` borrows the text of the dot, which `decision` owns.
+    let choice = match &decision {
+        Decision::Take(dot) => Choice::Take(dot),
+        Decision::Value(value) => Choice::Value(value),
+        Decision::Delete => Choice::Delete,
+    };
+    let Settings { ack, ack_timeout, .. } = session.shared.settings;
+    let receipt = operate::resolve(&table, args.at(3), choice, ack, ack_timeout).await?;
+    session.writes.settled(&table, receipt);
+    reply.ok();
+    Ok(())
+}
+
+async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let is_unrestricted = session.login.is_unrestricted;
+    let tables = operate::tables_in_conflict(&session.shared.node, None, is_unrestricted)?;
+    let Settings { ack, ack_timeout, .. } = session.shared.settings;
+    let id = quoted(args.at(2), 64);
+    let (table, receipt) = operate::undo(&tables, &id, ack, ack_timeout).await?;
+    session.writes.settled(&table, receipt);
+    reply.ok();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Decision, LISTED, Wanted};
+    use crate::resp::commands::row::with_args;
+
+    #[test]
+    fn options_select_conflicts() {
+        let parsed = |line| with_args(line, |args| Wanted::parse(args).unwrap());
+        assert_eq!(parsed("tombolo conflicts"), Wanted { table: None, limit: LISTED });
+        let wanted = Wanted { table: Some("t".to_owned()), limit: 5 };
+        assert_eq!(parsed("tombolo conflicts limit 5 TABLE t"), wanted);
+    }
+
+    #[test]
+    fn wrong_options_are_refused() {
+        let cases = [
+            ("tombolo conflicts table", "syntax error"),
+            ("tombolo conflicts t x", "TABLE table or LIMIT count"),
+            ("tombolo conflicts limit 0", "LIMIT is a number from 1"),
+            ("tombolo conflicts limit 1000000", "LIMIT is a number from 1"),
+        ];
+        for (line, part) in cases {
+            let refusal = with_args(line, |args| Wanted::parse(args).unwrap_err().to_string());
+            assert!(refusal.contains(part), "{line}: {refusal}");
+        }
+        for words in ["take", "value", "delete now", "keep", "take a b"] {
+            let line = format!("tombolo resolve t k {words}");
+            let refusal = with_args(&line, |args| Decision::parse(args).err().unwrap().to_string());
+            assert!(refusal.contains("TAKE dot, VALUE value or DELETE"), "{words}: {refusal}");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! SLOWLOG and LATENCY: commands that took long.
+
+use std::collections::VecDeque;
+use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
+
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
+use tombolo_redis::spec::{ADMIN, Done, Group, Scope, Spec};
+
+use super::row::{Row, help, now};
+use crate::resp::session::Session;
+use crate::resp::statistics::Entry;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("slowlog", Group::Server, "The latest commands that took long.")),
+    now(slow_log, Spec::server("slowlog|get", -2, ADMIN, Group::Server, "[count]",
+        "The entries, the newest first.")),
+    now(slow_log_len, Spec::server("slowlog|len", 2, ADMIN, Group::Server, "",
+        "The number of entries.")),
+    now(slow_log_reset, Spec::server("slowlog|reset", 2, ADMIN, Group::Server, "",
+        "Deletes the entries.")),
+    help(Spec::help("slowlog|help", Group::Server)),
+    now(monitor, Spec::server("monitor", 1, ADMIN, Group::Server, "",
+        "Shows the commands of all clients of this node.").scope(|_| Scope::All)),
+    help(Spec::container("latency", Group::Server, "The times that commands take.")),
+    now(latest, Spec::server("latency|latest", 2, ADMIN, Group::Server, "",
+        "The latest and the longest time of slow commands.")),
+    now(history, Spec::server("latency|history", 3, ADMIN, Group::Server, "event",
+        "The seconds in which commands were slow.")),
+    now(reset, Spec::server("latency|reset", -2, ADMIN, Group::Server, "[event [event ...]]",
+        "Forgets slow commands.")),
+    now(doctor, Spec::server("latency|doctor", 2, ADMIN, Group::Server, "",
+        "Slow commands in words.")),
+    now(histogram, Spec::server("latency|histogram", -2, ADMIN, Group::Server,
+        "[command [command ...]]", "The calls of commands by their duration.")),
+    help(Spec::help("latency|help", Group::Server)),
+];
+
+/// Number of entries that SLOWLOG GET returns by default.
+const ENTRIES: i64 = 10;
+
+fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let count = match args.get(2) {
+        None => Some(ENTRIES),
+        Some(count) => parse_i64(count).filter(|count| *count >= -1),
+    };
+    let refusal = || Failure::other("ERR count should be greater than or equal to -1");
+    // A count of -1 asks for all entries.
+    let most = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
+    let entries = session.shared.statistics.slow_log.latest(most);
+    reply.array(entries.len());
+    for Entry { number, at, micros, words, address, client } in entries {
+        reply.array(6);
+        [number, at, micros].iter().for_each(|value| reply.integer(*value as i64));
+        reply.array(words.0.len());
+        words.0.iter().for_each(|word| reply.bulk(word));
+        reply.text(&address);
+        reply.text(&client);
+    }
+    Ok(())
+}
+
+fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(session.shared.statistics.slow_log.len());
+    Ok(())
+}
+
+fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.shared.statistics.slow_log.clear();
+    reply.ok();
+    Ok(())
+}
+
+fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let events = session.shared.statistics.monitor.events();
+    reply.array(events.len());
+    for (name, samples) in events {
+        let (second, millis) = samples.seconds.back().copied().unwrap_or_default();
+        reply.array(4);
+        reply.text(name);
+        [second, millis, samples.most].iter().for_each(|value| reply.integer(*value as i64));
+    }
+    Ok(())
+}
+
+fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let events = session.shared.statistics.monitor.events();
+    // An unknown event gives an empty history, not an error.
+    let is_meant = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
+    let found = events.into_iter().find(|(name, _)| is_meant(name));
+    let seconds: VecDeque<_> = found.map(|(_, samples)| samples.seconds).unwrap_or_default();
+    reply.array(seconds.len());
+    for (second, millis) in seconds {
+        reply.array(2);
+        reply.integer(second as i64);
+        reply.integer(millis as i64);
+    }
+    Ok(())
+}
+
+fn reset(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let names: Vec<&[u8]> = args.from(2).collect();
+    reply.count(session.shared.statistics.monitor.reset(&names));
+    Ok(())
+}
+
+fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let monitor = &session.shared.statistics.monitor;
+    let mut text = String::new();
+    for (name, samples) in monitor.events() {
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            text,
+            "{name}: slow in {} seconds, {} ms at worst. SLOWLOG GET shows the commands.",
+            samples.seconds.len(),
+            samples.most
+        );
+    }
+    if text.is_empty() {
+        text = match monitor.threshold.load(Ordering::Relaxed) {
+            0 => "The latency monitor is off: CONFIG SET latency-monitor-threshold milliseconds.\n",
+            _ => "No command was slower than latency-monitor-threshold.\n",
+        }
+        .to_owned();
+    }
+    reply.verbatim(&text);
+    Ok(())
+}
+
+fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let is_wanted = |name: &str| {
+        // The name of a command stands for its subcommands, too.
+        let command = name.split('|').next().unwrap_or_default();
+        args.len() == 2
+            || args.from(2).any(|word| {
+                [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
+            })
+    };
+    let used = session.shared.statistics.used();
+    let found: Vec<_> = used
+        .filter(|(name, _)| is_wanted(name))
+        .filter_map(|(name, figures)| Some((name, figures, figures.durations.get()?)))
+        .collect();
+    reply.map(found.len());
+    for (name, figures, durations) in found {
+        reply.text(name);
+        reply.map(2);
+        reply.text("calls");
+        reply.integer(figures.calls.load(Ordering::Relaxed) as i64);
+        reply.text("histogram_usec");
+        let powers = durations.by_powers();
+        reply.map(powers.len());
+        for (limit, calls) in powers {
+            reply.integer(limit as i64);
+            reply.integer(calls as i64);
+        }
+    }
+    Ok(())
+}
+
+fn monitor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.monitoring = Some(Box::new(session.shared.monitors.join()));
+    reply.ok();
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! FLUSHALL.
+
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec::{Category, Done, Group, Scope, Spec, WRITE};
+
+use super::row::{Row, boxed, later};
+use crate::databases::has_keys;
+use crate::resp::data::write_to;
+use crate::resp::failure;
+use crate::resp::session::Session;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    later(boxed!(flushall), Spec::server("flushall", -1, WRITE, Group::Server, "[ASYNC|SYNC]",
+        "Deletes every key of the selected table and of all numbered ones.")
+        .listed_in(&[Category::Keyspace, Category::Dangerous]).scope(|_| Scope::All)),
+];
+
+/// Empties the selected table and all tables with a database number, each in one transaction. Other
+/// tables stay, because they may belong to programs that do not use the Redis protocol.
+async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len() > 2 || !args.get(1).is_none_or(is_mode) {
+        return Err(Failure::Syntax);
+    }
+    let others = session.shared.databases().into_iter().filter(|name| name != session.table.name());
+    let others = others.filter_map(|name| session.shared.node.raw_table(&name));
+    let tables: Vec<_> = others.chain([session.table.clone()]).filter(has_keys).collect();
+    if tables.iter().any(|table| session.holds_pause(table)) {
+        // The deletes would wait for this very connection.
+        return Err(Failure::Paused);
+    }
+    for table in tables {
+        drop(table.unpaused().await.map_err(failure::of_write)?);
+        session.shared.notifier.flushes(&table);
+        let flushed = write_to(session, &table, &[b"flushdb"], &[]).await;
+        flushed.map_err(|error| session.shared.failure_of(error))??;
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// True for ASYNC or SYNC, the modes of a FLUSH command. Both behave the same here.
+pub(super) fn is_mode(word: &[u8]) -> bool {
+    word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync")
+}

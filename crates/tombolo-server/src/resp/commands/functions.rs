@@ -1,0 +1,241 @@
+//! FUNCTION: the libraries whose functions FCALL can name.
+
+use tombolo_redis::lua::{Library, LibraryFunction};
+use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
+use tombolo_redis::spec::{Category, Done, Group, Spec};
+use tombolo_redis::{glob, rdb};
+
+use super::flush::is_mode;
+use super::row::{Row, boxed, help, later, now};
+use super::scripts;
+use crate::resp::session::Session;
+use crate::resp::sources::{Libraries, Loaded};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("function", Group::Scripting, "Libraries of functions in Lua.")),
+    later(boxed!(load), Spec::server("function|load", -3, 0, Group::Scripting,
+        "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING)),
+    later(boxed!(delete), Spec::server("function|delete", 3, 0, Group::Scripting, "library-name",
+        "Deletes a library.").listed_in(CHANGING)),
+    later(boxed!(flush), Spec::server("function|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
+        "Deletes all libraries.").listed_in(CHANGING)),
+    now(list, Spec::server("function|list", -2, 0, Group::Scripting,
+        "[LIBRARYNAME library-name-pattern] [WITHCODE]", "The libraries and their functions.")),
+    now(dump, Spec::server("function|dump", 2, 0, Group::Scripting, "",
+        "All libraries, for RESTORE here or in Redis.")),
+    later(boxed!(restore), Spec::server("function|restore", -3, 0, Group::Scripting,
+        "serialized-value [FLUSH|APPEND|REPLACE]", "Loads what DUMP returned.")
+        .listed_in(CHANGING)),
+    now(scripts::kill, Spec::server("function|kill", 2, 0, Group::Scripting, "",
+        "Ends the functions and scripts that run on this node.")),
+    now(stats, Spec::server("function|stats", 2, 0, Group::Scripting, "",
+        "The numbers of libraries and functions.")),
+    help(Spec::help("function|help", Group::Scripting)),
+];
+
+/// Maximum number of libraries in a cluster.
+const MOST: usize = 1_000;
+
+/// Categories of the subcommands that change libraries.
+const CHANGING: &[Category] = &[Category::Write, Category::Scripting];
+
+/// Change of the libraries on all nodes.
+struct Change {
+    /// Sources of the libraries to load.
+    sources: Vec<Vec<u8>>,
+    /// Names of the libraries to delete.
+    gone: Vec<String>,
+    replaces: bool,
+    replies_with_name: bool,
+}
+
+impl Change {
+    fn deleting(gone: Vec<String>) -> Change {
+        Change { sources: Vec::new(), gone, replaces: true, replies_with_name: false }
+    }
+}
+
+async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let options = args.len() - 3;
+    let mut replaces = false;
+    for word in args.from(2).take(options) {
+        if replaces || !word.eq_ignore_ascii_case(b"replace") {
+            let word = quoted(word, 128);
+            return Err(Failure::Other(format!("ERR Unknown option given: {word}")));
+        }
+        replaces = true;
+    }
+    let sources = vec![args.at(args.len() - 1).to_vec()];
+    let change = Change { sources, gone: Vec::new(), replaces, replies_with_name: true };
+    apply(session, change, reply).await
+}
+
+async fn delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let libraries = Libraries(&session.shared.node).all();
+    let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
+    let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
+    apply(session, Change::deleting(vec![found.library.name]), reply).await
+}
+
+async fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len() > 3 {
+        return Err(wrong_arguments(args));
+    }
+    if !args.get(2).is_none_or(is_mode) {
+        return Err(Failure::other("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
+    }
+    let libraries = Libraries(&session.shared.node).all().into_iter();
+    apply(session, Change::deleting(libraries.map(|it| it.library.name).collect()), reply).await
+}
+
+async fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len() > 4 {
+        return Err(wrong_arguments(args));
+    }
+    let text = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
+    let policy = args.get(3).unwrap_or(b"append").to_ascii_lowercase();
+    // FLUSH deletes all libraries first, so none can be in the way.
+    let (replaces, flushes) = match &policy[..] {
+        b"append" => (false, false),
+        b"replace" => (true, false),
+        b"flush" => (true, true),
+        _ => return Err(Failure::other(text)),
+    };
+    let sources = rdb::decode_libraries(args.at(2)).map_err(|it| Failure::Other(it.to_string()))?;
+    let libraries = if flushes { Libraries(&session.shared.node).all() } else { Vec::new() };
+    let gone = libraries.into_iter().map(|it| it.library.name).collect();
+    let change = Change { sources, gone, replaces, replies_with_name: false };
+    apply(session, change, reply).await
+}
+
+fn wrong_arguments(args: Args<'_>) -> Failure {
+    let name = quoted(args.at(1), 128);
+    let text = "unknown subcommand or wrong number of arguments for";
+    Failure::Other(format!("ERR {text} '{name}'. Try FUNCTION HELP."))
+}
+
+async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Result<(), Failure> {
+    let Change { sources, gone, replaces, replies_with_name } = change;
+    // Load on a blocking thread: a library's code may run long, and other clients must be served.
+    let load = |source: Vec<u8>| Ok(Loaded { library: Library::load(&source)?, source });
+    let load_all = move || sources.into_iter().map(load).collect::<Result<Vec<_>, String>>();
+    let loaded = tokio::task::spawn_blocking(load_all).await;
+    // The blocking task is cancelled only when the runtime shuts down.
+    let new = loaded.map_err(|_| Failure::Stopped)?.map_err(Failure::Other)?;
+    let table = Libraries(&session.shared.node).table().await?;
+    let mut kept = Libraries(&session.shared.node).all();
+    kept.retain(|known| !gone.contains(&known.library.name));
+    let is_new = |known: &Loaded| new.iter().any(|it| it.library.name == known.library.name);
+    if let Some(known) = kept.iter().find(|known| is_new(known) && !replaces) {
+        let name = &known.library.name;
+        let name = if replies_with_name { format!("'{name}'") } else { name.clone() };
+        return Err(Failure::Other(format!("ERR Library {name} already exists")));
+    }
+    kept.retain(|known| !is_new(known));
+    check_names(&kept, &new)?;
+    if kept.len() + new.len() > MOST {
+        return Err(Failure::Other(format!("ERR the nodes keep {MOST} libraries; delete others")));
+    }
+    if let Some(receipt) = Libraries::replace(&table, &gone, &new)? {
+        session.writes.wrote(&table, receipt);
+    }
+    match new.first().filter(|_| replies_with_name) {
+        Some(new) => reply.text(&new.library.name),
+        None => reply.ok(),
+    }
+    Ok(())
+}
+
+/// Checks that no function of a new library has the same name as a function of another library.
+fn check_names(kept: &[Loaded], new: &[Loaded]) -> Result<(), Failure> {
+    for (place, loaded) in new.iter().enumerate() {
+        for LibraryFunction { name, .. } in &loaded.library.functions {
+            let mut others = kept.iter().chain(&new[..place]);
+            if others.any(|other| other.function(name).is_some()) {
+                return Err(Failure::Other(format!("ERR Function {name} already exists")));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut pattern = None;
+    let mut with_code = false;
+    let mut words = args.from(2);
+    while let Some(word) = words.next() {
+        match word.to_ascii_lowercase().as_slice() {
+            b"withcode" if !with_code => with_code = true,
+            b"libraryname" if pattern.is_none() => {
+                let text = "ERR library name argument was not given";
+                pattern = Some(words.next().ok_or_else(|| Failure::other(text))?);
+            }
+            _ => {
+                let word = quoted(word, 128);
+                return Err(Failure::Other(format!("ERR Unknown argument {word}")));
+            }
+        }
+    }
+    let mut found = Libraries(&session.shared.node).all();
+    // Redis compares the names of libraries without regard to case.
+    found.retain(|loaded| {
+        let name = loaded.library.name.to_ascii_lowercase();
+        let matches =
+            |pattern: &[u8]| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes());
+        pattern.is_none_or(matches)
+    });
+    reply.array(found.len());
+    for Loaded { library, source } in found {
+        reply.map(if with_code { 4 } else { 3 });
+        reply.text("library_name");
+        reply.text(&library.name);
+        reply.text("engine");
+        reply.text("LUA");
+        reply.text("functions");
+        reply.array(library.functions.len());
+        library.functions.iter().for_each(|function| describe(function, reply));
+        if with_code {
+            reply.text("library_code");
+            reply.bulk(&source);
+        }
+    }
+    Ok(())
+}
+
+fn describe(function: &LibraryFunction, reply: &mut Reply) {
+    reply.map(3);
+    reply.text("name");
+    reply.text(&function.name);
+    reply.text("description");
+    match &function.description {
+        Some(text) => reply.text(text),
+        None => reply.null(),
+    }
+    reply.text("flags");
+    reply.set(function.flags.len());
+    function.flags.iter().for_each(|flag| reply.simple(flag));
+}
+
+fn dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let libraries = Libraries(&session.shared.node).all();
+    reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
+    Ok(())
+}
+
+fn stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let (libraries, functions) = Libraries(&session.shared.node).counts();
+    reply.map(2);
+    // Report no running script, because functions may run on another node, the leader.
+    reply.text("running_script");
+    reply.null();
+    reply.text("engines");
+    reply.map(1);
+    reply.text("LUA");
+    reply.map(2);
+    reply.text("libraries_count");
+    reply.count(libraries);
+    reply.text("functions_count");
+    reply.count(functions);
+    Ok(())
+}

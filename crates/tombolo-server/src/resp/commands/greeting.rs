@@ -1,0 +1,252 @@
+//! Connection commands: PING, AUTH, HELLO, SELECT and the like.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
+use tombolo_redis::spec::{
+    ADMIN, AT_ONCE, Done, FAST, Group, LISTENING, NO_AUTH, Spec, WHILE_JOINING,
+};
+use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
+
+use super::clients::check_name;
+use super::row::{Row, boxed, later, now};
+use crate::databases::Selected;
+use crate::declare::PATIENCE;
+use crate::resp::acl::DEFAULT_USER;
+use crate::resp::session::Session;
+use crate::resp::session::listening::Listening;
+use crate::resp::session::login::Login;
+use crate::resp::session::wanted::Wanted;
+use crate::resp::session::watches::Watches;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    later(boxed!(hello), Spec::server("hello", -1, FAST | NO_AUTH | WHILE_JOINING,
+        Group::Connection, "[protover [AUTH username password] [SETNAME clientname]]",
+        "Chooses the version of the protocol.")).secret_from(|_| Some(2)),
+    later(boxed!(auth), Spec::server("auth", -2, FAST | NO_AUTH | WHILE_JOINING,
+        Group::Connection, "[username] password", "Authenticates the connection."))
+        .secret_from(|_| Some(1)),
+    now(quit, Spec::server("quit", -1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
+        Group::Connection, "", "Ends the connection.")),
+    now(reset, Spec::server("reset", 1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
+        Group::Connection, "", "Resets the connection to its initial state.")),
+    now(role, Spec::server("role", 1, FAST | ADMIN | WHILE_JOINING, Group::Server, "",
+        "Always master, because every node takes writes.")),
+];
+
+pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if session.listening.restricts(reply.protocol) && args.len() <= 2 {
+        // A subscribed RESP2 client expects the reply to PING in the form of a message.
+        reply.array(2);
+        reply.text("pong");
+        reply.bulk(args.get(1).unwrap_or_default());
+        return Ok(());
+    }
+    pong(args, reply)
+}
+
+/// Replies as a master without replicas, because every node takes writes.
+fn role(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.array(3);
+    reply.text("master");
+    reply.integer(0);
+    reply.array(0);
+    Ok(())
+}
+
+fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.ok();
+    session.closes = true;
+    Ok(())
+}
+
+fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let shared = Arc::clone(&session.shared);
+    session.login = Login::new(&shared, session.client.address);
+    session.select(Selected { table: shared.default_table.clone(), number: Some(0) });
+    session.wanted = Wanted::All;
+    session.monitoring = None;
+    // Dropping the connection's pauses ends them.
+    session.pauses.clear();
+    session.listening = Listening::default();
+    session.note_subscriptions();
+    session.tracking = None;
+    session.queue = None;
+    session.watches = Watches::default();
+    let mut details = session.client.details();
+    details.name.clear();
+    details.user.clone_from(&session.login.name);
+    details.protocol = Protocol::Resp2;
+    details.cache = None;
+    reply.protocol = Protocol::Resp2;
+    reply.simple("RESET");
+    Ok(())
+}
+
+async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (user, password) = match args.len() {
+        2 if session.shared.users.default_user().needs_no_password() => {
+            return Err(Failure::other(
+                "ERR AUTH <password> called without any password configured for the default \
+                 user. Are you sure your configuration is correct?",
+            ));
+        }
+        // The old form of AUTH has only a password, that of the user `default`.
+        2 => (DEFAULT_USER.as_bytes(), args.at(1)),
+        3 => (args.at(1), args.at(2)),
+        _ => return Err(Failure::Syntax),
+    };
+    log_in(session, args.at(0), user, password).await?;
+    reply.ok();
+    Ok(())
+}
+
+/// Delay after a wrong password, which limits a connection to ten guesses per second.
+// A fuzzer would spend all its time in this pause.
+const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
+
+/// Authenticates the client. A wrong password is logged, and refused after a delay.
+async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> Done {
+    let done = session.log_in(command, user, password);
+    if let Err(Failure::WrongPassword) = done {
+        session.shared.settings.refusals.warn_of_wrong_password(session.client.address);
+        tokio::time::sleep(GUESS_PAUSE).await;
+    }
+    done
+}
+
+/// Options of HELLO after the protocol version.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Greeting<'a> {
+    credentials: Option<(&'a [u8], &'a [u8])>,
+    name: Option<&'a [u8]>,
+}
+
+impl<'a> Greeting<'a> {
+    fn parse(args: Args<'a>) -> Result<Greeting<'a>, Failure> {
+        let mut greeting = Greeting::default();
+        let mut words = args.from(2);
+        while let Some(word) = words.next() {
+            // An option that lacks its values is reported like an unknown option.
+            if word.eq_ignore_ascii_case(b"auth") && words.len() >= 2 {
+                greeting.credentials = words.next().zip(words.next());
+            } else if word.eq_ignore_ascii_case(b"setname") && words.len() >= 1 {
+                greeting.name = words.next();
+            } else {
+                let word = quoted(word, 128);
+                return Err(Failure::other(format!("ERR Syntax error in HELLO option '{word}'")));
+            }
+        }
+        Ok(greeting)
+    }
+}
+
+async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let protocol = match args.get(1).map(parse_i64) {
+        None => None,
+        Some(Some(2)) => Some(Protocol::Resp2),
+        Some(Some(3)) => Some(Protocol::Resp3),
+        Some(Some(_)) => return Err(Failure::other("NOPROTO unsupported protocol version")),
+        Some(None) => {
+            let text = "ERR Protocol version is not an integer or out of range";
+            return Err(Failure::other(text));
+        }
+    };
+    let greeting = Greeting::parse(args)?;
+    // Every option is checked before anything changes, so that a refused HELLO has no effect.
+    greeting.name.map_or(Ok(()), |name| check_name(name, "Client names"))?;
+    if let Some((user, password)) = greeting.credentials {
+        log_in(session, args.at(0), user, password).await?;
+    }
+    if !session.login.is_done {
+        return Err(Failure::other(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
+             HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
+             select the RESP protocol version at the same time",
+        ));
+    }
+    let mut details = session.client.details();
+    if let Some(name) = greeting.name {
+        details.name = String::from_utf8_lossy(name).into_owned();
+    }
+    if let Some(protocol) = protocol {
+        details.protocol = protocol;
+        reply.protocol = protocol;
+    }
+    welcome(session, reply);
+    Ok(())
+}
+
+/// Replies to HELLO. The server calls itself `redis`, because clients choose their features by name
+/// and version.
+fn welcome(session: &Session, reply: &mut Reply) {
+    reply.map(7);
+    reply.text("server");
+    reply.text("redis");
+    reply.text("version");
+    reply.text(REDIS_VERSION);
+    reply.text("proto");
+    reply.integer(reply.protocol.number().into());
+    reply.text("id");
+    reply.integer(session.client.id as i64);
+    reply.text("mode");
+    // In cluster mode, clients would ask for slots and for the addresses of other nodes.
+    reply.text("standalone");
+    reply.text("role");
+    reply.text("master");
+    reply.text("modules");
+    reply.array(0);
+}
+
+/// Selects a table by its name, or by its number. A numbered table is created if it is missing.
+pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let shared = &session.shared;
+    let number = parse_i64(args.at(1)).map(|number| {
+        let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);
+        known.ok_or_else(|| Failure::other("ERR DB index is out of range"))
+    });
+    let number = number.transpose()?;
+    let name = number.map_or_else(|| quoted(args.at(1), 256), |number| shared.table_name(number));
+    let table = match (shared.node.raw_table(&name), number) {
+        (Some(table), _) => table,
+        (None, Some(number)) => shared.open_database(number).await?,
+        (None, None) => {
+            let text =
+                format!("ERR there is no table '{name}'; TOMBOLO CREATE {name} would create it");
+            return Err(Failure::Other(text));
+        }
+    };
+    // The first sync of a table that another node has just created takes only milliseconds. A node
+    // that is still joining may take long, so its clients get LOADING from their next command.
+    if !table.is_writable() && shared.default_table.is_writable() {
+        let _ = tokio::time::timeout(PATIENCE, table.writable()).await;
+    }
+    session.select(Selected { table, number });
+    match session.queue {
+        None => reply.ok(),
+        // Inside MULTI, EXEC selects the table again and sends the real reply.
+        Some(_) => reply.simple("QUEUED"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Greeting;
+    use crate::resp::commands::row::with_args;
+
+    #[test]
+    fn hello_takes_a_name_and_credentials() {
+        with_args("hello 3 setname n AUTH u p", |args| {
+            let name = Some(b"n".as_slice());
+            let credentials = Some((b"u".as_slice(), b"p".as_slice()));
+            assert_eq!(Greeting::parse(args).unwrap(), Greeting { credentials, name });
+        });
+        for (line, word) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
+            let refusal = with_args(line, |args| Greeting::parse(args).unwrap_err().to_string());
+            assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{word}'"));
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! INFO: server statistics, with Redis's sections and field names.
+
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, fs, process};
+
+use tombolo::raw::RawTable;
+use tombolo_redis::REDIS_VERSION;
+use tombolo_redis::protocol::{Args, Reply};
+use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
+
+use super::census::Census;
+use super::row::{Row, now};
+use crate::resp::session::Session;
+use crate::resp::session::listening::Listens;
+use crate::resp::shared::Shared;
+use crate::resp::sources::{Libraries, Scripts};
+use crate::time::unix_millis;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    now(info, Spec::server("info", -1, WHILE_JOINING, Group::Server, "[section ...]",
+        "Statistics of the server.").listed_in(&[Category::Dangerous])),
+];
+
+type Section = fn(&Shared, &mut String) -> fmt::Result;
+
+/// The smallest group of INFO sections that includes a given section, as in Redis.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Extent {
+    Default,
+    All,
+    Everything,
+}
+
+const SECTIONS: [(&str, Extent, Section); 13] = [
+    ("Server", Extent::Default, server),
+    ("Clients", Extent::Default, clients),
+    ("Memory", Extent::Default, memory),
+    ("Persistence", Extent::Default, persistence),
+    ("Stats", Extent::Default, stats),
+    ("Replication", Extent::Default, replication),
+    ("CPU", Extent::Default, cpu),
+    ("Commandstats", Extent::All, command_stats),
+    ("Errorstats", Extent::Default, error_stats),
+    ("Latencystats", Extent::All, latency_stats),
+    ("Cluster", Extent::Default, cluster),
+    // This section inspects every table, which is too costly for the INFO that clients send on
+    // connect.
+    ("Tombolo", Extent::Everything, tombolo),
+    ("Keyspace", Extent::Default, keyspace),
+];
+
+fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut text = String::new();
+    for (name, group, write) in SECTIONS {
+        let is_wanted = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
+            b"default" => group == Extent::Default,
+            b"all" => group <= Extent::All,
+            b"everything" => true,
+            word => name.as_bytes().eq_ignore_ascii_case(word),
+        };
+        let wanted =
+            if args.len() == 1 { is_wanted(b"default") } else { args.from(1).any(is_wanted) };
+        if wanted {
+            if !text.is_empty() {
+                text.push_str("\r\n");
+            }
+            text += &format!("# {name}\r\n");
+            // Writing to a string cannot fail.
+            let _ = write(&session.shared, &mut text);
+        }
+    }
+    reply.verbatim(&text);
+    Ok(())
+}
+
+fn server(shared: &Shared, text: &mut String) -> fmt::Result {
+    let uptime = shared.started.elapsed().as_secs();
+    write!(text, "redis_version:{REDIS_VERSION}\r\n")?;
+    write!(text, "tombolo_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
+    write!(text, "node:{}\r\n", shared.node.name())?;
+    write!(text, "redis_mode:standalone\r\n")?;
+    write!(text, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
+    write!(text, "arch_bits:{}\r\n", usize::BITS)?;
+    write!(text, "process_id:{}\r\n", process::id())?;
+    write!(text, "run_id:{}\r\n", shared.run_id)?;
+    write!(text, "tcp_port:{}\r\n", shared.port)?;
+    write!(text, "server_time_usec:{}\r\n", unix_millis() * 1000)?;
+    write!(text, "uptime_in_seconds:{uptime}\r\n")?;
+    write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)
+}
+
+fn clients(shared: &Shared, text: &mut String) -> fmt::Result {
+    write!(text, "connected_clients:{}\r\n", shared.registry.len())?;
+    write!(text, "maxclients:{}\r\n", shared.settings.max_connections)?;
+    write!(text, "blocked_clients:{}\r\n", shared.blocked.count())?;
+    write!(text, "tracking_clients:{}\r\n", shared.notifier.caches.count())
+}
+
+fn memory(shared: &Shared, text: &mut String) -> fmt::Result {
+    let memory = shared.node.memory();
+    let used = memory.used;
+    let resident = resident_bytes().unwrap_or(used);
+    let limit = memory.limit.unwrap_or(0);
+    for (name, bytes) in
+        [("used_memory", used), ("used_memory_rss", resident), ("maxmemory", limit)]
+    {
+        write!(text, "{name}:{bytes}\r\n{name}_human:{}\r\n", for_people(bytes))?;
+    }
+    write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
+    let policy = shared.default_table.declaration().evict;
+    write!(text, "maxmemory_policy:{policy}\r\n")?;
+    let (libraries, functions) = Libraries(&shared.node).counts();
+    write!(text, "number_of_cached_scripts:{}\r\n", Scripts(&shared.node).count())?;
+    write!(text, "number_of_functions:{functions}\r\nnumber_of_libraries:{libraries}\r\n")
+}
+
+/// Writes a size as Redis does: `512B`, `1.50M`.
+fn for_people(bytes: u64) -> String {
+    let units = [('T', 1u64 << 40), ('G', 1 << 30), ('M', 1 << 20), ('K', 1 << 10)];
+    match units.into_iter().find(|(_, size)| bytes >= *size) {
+        Some((unit, size)) => format!("{:.2}{unit}", bytes as f64 / size as f64),
+        None => format!("{bytes}B"),
+    }
+}
+
+/// Resident memory of the process. Known on Linux only.
+fn resident_bytes() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kibibytes * 1024)
+}
+
+/// The numbered tables that exist, with their numbers.
+fn databases(shared: &Shared) -> impl Iterator<Item = (usize, RawTable)> {
+    let names = shared.databases().into_iter().enumerate();
+    names.filter_map(|(number, name)| Some((number, shared.node.raw_table(&name)?)))
+}
+
+/// Reports whether the node is loading. Clients delay their first command until loading ends. So a
+/// table that can never load, because its declarations conflict, is ignored.
+fn persistence(shared: &Shared, text: &mut String) -> fmt::Result {
+    let is_open = databases(shared).all(|(_, table)| table.is_writable());
+    let tables = if is_open { Vec::new() } else { shared.node.status().tables };
+    let loading = tables.iter().any(|table| !table.writable && table.conflict.is_none());
+    write!(text, "loading:{}\r\n", u8::from(loading))?;
+    if loading {
+        let progress = tables.iter().filter_map(|table| table.progress.as_ref());
+        let longest = progress.filter_map(|it| it.remaining).max().unwrap_or_default();
+        // Clients retry after this time, so it must not be 0.
+        write!(text, "loading_eta_seconds:{}\r\n", longest.as_millis().div_ceil(1000).max(1))?;
+    }
+    write!(text, "rdb_bgsave_in_progress:0\r\naof_enabled:0\r\n")
+}
+
+fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
+    let counters = &shared.counters;
+    let counters = [
+        ("total_connections_received", &counters.connections),
+        ("total_commands_processed", &counters.commands),
+        ("instantaneous_ops_per_sec", &counters.commands_per_second),
+        ("rejected_connections", &counters.rejected_connections),
+        ("keyspace_hits", &counters.hits),
+        ("keyspace_misses", &counters.misses),
+        ("total_net_input_bytes", &counters.received_bytes),
+        ("total_net_output_bytes", &counters.sent_bytes),
+    ];
+    for (name, counter) in counters {
+        write!(text, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
+    }
+    let expired: u64 = databases(shared).map(|(_, table)| table.expired()).sum();
+    write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", shared.node.memory().evicted)?;
+    let topics = shared.node.topics();
+    let count = |kind: Listens| topics.keys().filter_map(|topic| kind.channel(topic)).count();
+    write!(text, "pubsub_channels:{}\r\n", count(Listens::Channel))?;
+    write!(text, "pubsub_patterns:{}\r\n", shared.node.topic_patterns().len())?;
+    write!(text, "pubsubshard_channels:{}\r\n", count(Listens::Shard))?;
+    let [keys, copies] = shared.notifier.cached();
+    write!(text, "tracking_total_keys:{keys}\r\ntracking_total_items:{copies}\r\n")?;
+    write!(text, "tracking_total_prefixes:{}\r\n", shared.notifier.caches.prefixes())?;
+    let errors: u64 = shared.statistics.errors().values().sum();
+    write!(text, "total_error_replies:{errors}\r\n")
+}
+
+fn command_stats(shared: &Shared, text: &mut String) -> fmt::Result {
+    for (name, figures) in shared.statistics.used() {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let calls = load(&figures.calls);
+        // Measured in nanoseconds, because most commands take less than a microsecond.
+        let micros = load(&figures.nanos) as f64 / 1e3;
+        let each = if calls == 0 { 0.0 } else { micros / calls as f64 };
+        let rejected = load(&figures.rejected);
+        let failed = load(&figures.failed);
+        write!(
+            text,
+            "cmdstat_{name}:calls={calls},usec={micros:.0},usec_per_call={each:.2},\
+             rejected_calls={rejected},failed_calls={failed}\r\n"
+        )?;
+    }
+    Ok(())
+}
+
+fn error_stats(shared: &Shared, text: &mut String) -> fmt::Result {
+    let errors = shared.statistics.errors();
+    errors.iter().try_for_each(|(code, count)| write!(text, "errorstat_{code}:count={count}\r\n"))
+}
+
+fn latency_stats(shared: &Shared, text: &mut String) -> fmt::Result {
+    for (name, figures) in shared.statistics.used() {
+        let Some(durations) = figures.durations.get() else { continue };
+        let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
+        write!(
+            text,
+            "latency_percentiles_usec_{name}:p50={half:.3},p99={most:.3},p99.9={nearly_all:.3}\r\n"
+        )?;
+    }
+    Ok(())
+}
+
+/// Reports the processor time of the whole process. Known on Linux only.
+fn cpu(_: &Shared, text: &mut String) -> fmt::Result {
+    let Some((user, system)) = processor_ticks() else { return Ok(()) };
+    // Linux counts these times in hundredths of a second on every architecture of today.
+    for (name, ticks) in [("used_cpu_sys", system), ("used_cpu_user", user)] {
+        write!(text, "{name}:{}.{:02}0000\r\n", ticks / 100, ticks % 100)?;
+    }
+    Ok(())
+}
+
+fn processor_ticks() -> Option<(u64, u64)> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    // The second field, the name of the program, may contain spaces. It ends with a bracket.
+    let (_, fields) = stat.rsplit_once(')')?;
+    // The remaining text starts at field 3, the state. Fields 14 and 15 are user and system time.
+    let mut times = fields.split_whitespace().skip(11).map(str::parse);
+    Some((times.next()?.ok()?, times.next()?.ok()?))
+}
+
+fn cluster(_: &Shared, text: &mut String) -> fmt::Result {
+    write!(text, "cluster_enabled:0\r\n")
+}
+
+/// Reports the role `master`, because every node takes writes.
+fn replication(shared: &Shared, text: &mut String) -> fmt::Result {
+    write!(text, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
+    write!(text, "tombolo_links:{}\r\n", shared.node.other_nodes().len())
+}
+
+fn tombolo(shared: &Shared, text: &mut String) -> fmt::Result {
+    let status = shared.node.status();
+    write!(text, "cluster:{}\r\n", status.cluster)?;
+    write!(text, "cluster_address:{}\r\n", status.address)?;
+    write!(text, "summary:{}\r\n", status.verdict_line)?;
+    write!(text, "members:{}\r\n", status.members.len())?;
+    // Write one line per table, so that tools which parse Redis's INFO can show the tables.
+    for table in &status.tables {
+        write!(
+            text,
+            "table_{}:records={},fingerprint={:016x},complete={}\r\n",
+            table.name, table.records, table.fingerprint, table.complete
+        )?;
+    }
+    Ok(())
+}
+
+/// Lists the numbered tables that are not empty, as Redis does.
+fn keyspace(shared: &Shared, text: &mut String) -> fmt::Result {
+    for (database, table) in databases(shared) {
+        let Census { keys, expires, average_ttl } = Census::of(&table);
+        if keys > 0 {
+            write!(text, "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl}\r\n")?;
+        }
+    }
+    Ok(())
+}

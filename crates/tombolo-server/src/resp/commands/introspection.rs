@@ -1,0 +1,187 @@
+//! COMMAND and the HELP subcommands: the command table as clients query it.
+
+use tombolo_redis::protocol::{Args, Command, Failure, Reply};
+use tombolo_redis::spec::{
+    ADMIN, Category, Done, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
+};
+use tombolo_redis::{CommandTable, glob};
+
+use super::row::{Row, help, now};
+use crate::resp::session::Session;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    now(command, Spec::server("command", -1, WHILE_JOINING, Group::Server, "",
+        "Describes the commands.").listed_in(&[Category::Connection])),
+    now(count, Spec::server("command|count", 2, WHILE_JOINING, Group::Server, "",
+        "The number of commands.")),
+    now(docs, Spec::server("command|docs", -2, WHILE_JOINING, Group::Server, "[command-name ...]",
+        "Summaries of commands.")),
+    now(info, Spec::server("command|info", -2, WHILE_JOINING, Group::Server, "[command-name ...]",
+        "Arity, flags and keys of commands.")),
+    now(list, Spec::server("command|list", -2, WHILE_JOINING, Group::Server,
+        "[FILTERBY MODULE name|ACLCAT category|PATTERN pattern]", "The names of the commands.")),
+    now(get_keys, Spec::server("command|getkeys", -4, WHILE_JOINING, Group::Server,
+        "command [arg [arg ...]]", "The keys in a command.")),
+    help(Spec::help("command|help", Group::Server)),
+];
+
+/// First version of Tombolo with these commands.
+const SINCE: &str = "0.1.0";
+
+fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.shared.commands;
+    reply.array(table.commands().count());
+    table.commands().for_each(|spec| describe(table, spec, reply));
+    Ok(())
+}
+
+fn count(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.shared.commands;
+    reply.count(table.commands().count());
+    Ok(())
+}
+
+fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.shared.commands;
+    if args.len() == 2 {
+        return command(session, args, reply);
+    }
+    reply.array(args.len() - 2);
+    for name in args.from(2) {
+        match table.named(name) {
+            // A few bytes can ask for the same long description again and again.
+            Some(_) if reply.has_overflowed() => break,
+            Some(spec) => describe(table, spec, reply),
+            None => reply.null(),
+        }
+    }
+    Ok(())
+}
+
+fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.shared.commands;
+    let found: Vec<_> = match args.len() {
+        2 => table.commands().collect(),
+        _ => args.from(2).filter_map(|name| table.named(name)).collect(),
+    };
+    reply.map(found.len());
+    for spec in found {
+        if !reply.has_overflowed() {
+            document(table, spec, reply);
+        }
+    }
+    Ok(())
+}
+
+fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.shared.commands;
+    let filter: fn(&Spec, &[u8]) -> bool = match (args.get(2), args.get(3), args.len()) {
+        (None, ..) => |_, _| true,
+        (Some(by), Some(what), 5) if by.eq_ignore_ascii_case(b"filterby") => {
+            match what.to_ascii_lowercase().as_slice() {
+                // The server has no modules, so no command belongs to one.
+                b"module" => |_, _| false,
+                b"aclcat" => {
+                    |spec, value| Category::find(value).is_some_and(|wanted| spec.is_in(wanted))
+                }
+                b"pattern" => {
+                    |spec, value| glob::matches(&value.to_ascii_lowercase(), spec.name.as_bytes())
+                }
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        _ => return Err(Failure::Syntax),
+    };
+    let value = args.get(4).unwrap_or_default();
+    let names: Vec<_> = table.all().iter().filter(|spec| filter(spec, value)).collect();
+    reply.array(names.len());
+    names.iter().for_each(|spec| reply.text(spec.name));
+    Ok(())
+}
+
+/// Executes COMMAND GETKEYS.
+fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.shared.commands;
+    let command: Command = args.from(2).collect();
+    let args = command.args();
+    // The three errors use Redis's exact wording, because client libraries match on it.
+    let Ok(Some(spec)) = table.resolve(args) else {
+        return Err(Failure::other("ERR Invalid command specified"));
+    };
+    if !spec.has_keys() {
+        return Err(Failure::other("ERR The command has no key arguments"));
+    }
+    if !spec.takes(args.len()) {
+        return Err(Failure::other("ERR Invalid number of arguments specified for command"));
+    }
+    let keys: Vec<usize> = spec.key_positions(args).collect();
+    reply.array(keys.len());
+    keys.iter().for_each(|at| reply.bulk(args.at(*at)));
+    Ok(())
+}
+
+/// Writes the ten elements that COMMAND INFO has for a command.
+fn describe(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
+    let Keys(first, last, step) = spec.keys;
+    let flags = flags(spec);
+    let categories: Vec<Category> = spec.categories().collect();
+    reply.array(10);
+    reply.text(spec.name);
+    reply.integer(spec.arity);
+    reply.set(flags.len());
+    flags.iter().for_each(|flag| reply.simple(flag));
+    [first, last, step].iter().for_each(|place| reply.integer(*place));
+    reply.set(categories.len());
+    categories.iter().for_each(|category| reply.simple(&format!("@{}", category.name())));
+    // Command tips and key specifications. Left empty: the key positions above say the same.
+    reply.set(0);
+    reply.set(0);
+    reply.set(table.subcommands(spec).len());
+    table.subcommands(spec).iter().for_each(|sub| describe(table, sub, reply));
+}
+
+fn document(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
+    reply.text(spec.name);
+    reply.map(if table.subcommands(spec).is_empty() { 3 } else { 4 });
+    reply.text("summary");
+    reply.text(spec.summary);
+    reply.text("since");
+    reply.text(SINCE);
+    reply.text("group");
+    reply.text(spec.group.name());
+    if !table.subcommands(spec).is_empty() {
+        reply.text("subcommands");
+        reply.map(table.subcommands(spec).len());
+        table.subcommands(spec).iter().for_each(|sub| document(table, sub, reply));
+    }
+}
+
+fn flags(spec: &Spec) -> Vec<&'static str> {
+    let names = [
+        (READ, "readonly"),
+        (WRITE, "write"),
+        (FAST, "fast"),
+        (NO_AUTH, "no_auth"),
+        (ADMIN, "admin"),
+    ];
+    let mut flags: Vec<_> =
+        names.into_iter().filter(|(flag, _)| spec.has(*flag)).map(|(_, name)| name).collect();
+    if spec.is_in(Category::Blocking) {
+        flags.push("blocking");
+    }
+    if spec.has_movable_keys() {
+        flags.push("movablekeys");
+    }
+    if !spec.is_for_scripts() {
+        flags.push("noscript");
+    }
+    if spec.group == Group::Pubsub {
+        flags.push("pubsub");
+    }
+    if !spec.has(READ | WRITE) {
+        // Commands that touch no records also work while a table waits for its first sync.
+        flags.extend(["loading", "stale"]);
+    }
+    flags
+}

@@ -1,0 +1,56 @@
+//! MULTI, DISCARD, WATCH and UNWATCH. The dispatch queues the commands, and runs EXEC.
+
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
+
+use super::row::{Row, exec, now};
+use crate::resp::session::Session;
+use crate::resp::session::queue::Queue;
+use crate::resp::session::watches::Watches;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    now(multi, Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
+        "Begins a transaction.")).keeps_caching(),
+    exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
+        "Executes the commands since MULTI together.")),
+    now(discard, Spec::server("discard", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions,
+        "", "Forgets the commands since MULTI.")),
+    now(watch, Spec::server("watch", -2, READ | FAST | AT_ONCE | WHILE_JOINING,
+        Group::Transactions, "key [key ...]",
+        "Lets the next EXEC do nothing if one of the keys changes before.").keys(Keys(1, -1, 1))
+        .needs(Access::NEITHER, Access::NEITHER)),
+    now(unwatch, Spec::server("unwatch", 1, FAST | WHILE_JOINING, Group::Transactions, "",
+        "Forgets the watched keys.")),
+];
+
+fn multi(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    if session.queue.is_some() {
+        return Err(Failure::other("ERR MULTI calls can not be nested"));
+    }
+    session.queue = Some(Box::new(Queue::new(session.selected())));
+    reply.ok();
+    Ok(())
+}
+
+fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let queue = session.queue.take().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
+    session.select(queue.home);
+    unwatch(session, args, reply)
+}
+
+fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if session.queue.is_some() {
+        return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
+    }
+    session.check_has_keys()?;
+    session.watches.add(&session.table, args.from(1))?;
+    reply.ok();
+    Ok(())
+}
+
+fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.watches = Watches::default();
+    reply.ok();
+    Ok(())
+}

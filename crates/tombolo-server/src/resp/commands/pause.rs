@@ -1,0 +1,60 @@
+//! TOMBOLO PAUSE and UNPAUSE.
+
+use std::time::Duration;
+
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, whole_name};
+use tombolo_redis::spec::{ADMIN, Done, Group, Scope, Spec};
+
+use super::row::{Row, now};
+use crate::operate;
+use crate::resp::clients::pause_budget::{LONGEST_PAUSE, REFILL, TimedPause};
+use crate::resp::session::Session;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    now(pause, Spec::server("tombolo|pause", 4, ADMIN, Group::Server, "table milliseconds",
+        "Pauses a table on this node for a time, or until UNPAUSE.").scope(|_| Scope::Named(2))),
+    now(unpause, Spec::server("tombolo|unpause", 3, ADMIN, Group::Server, "table",
+        "Ends a PAUSE of this connection.").scope(|_| Scope::Named(2))),
+];
+
+/// Limit of the pauses that one connection holds.
+const MOST_PAUSES: usize = 1024;
+
+fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
+    let time = parse_i64(args.at(3)).filter(|time| (1..=LONGEST_PAUSE).contains(time));
+    let time = time.ok_or_else(|| {
+        let text = format!("ERR a pause takes 1 to {LONGEST_PAUSE} milliseconds, and then ends");
+        Failure::Other(text)
+    })?;
+    // Remove the pauses that have timed out, so that they do not count against the limit.
+    session.pauses.retain(|pause| !pause.has_ended());
+    if session.pauses.len() >= MOST_PAUSES {
+        return Err(Failure::other("ERR this connection has paused too often; UNPAUSE first"));
+    }
+    let time = Duration::from_millis(time as u64);
+    let charge = session.shared.pause_budget.charge(time).map_err(|left| {
+        Failure::Other(format!(
+            "ERR tables of this node were paused for too long, and {} milliseconds of pause are \
+             left; each {REFILL} milliseconds without a pause give one back",
+            left.as_millis()
+        ))
+    })?;
+    session.pauses.push(TimedPause::new(&table, time, charge));
+    reply.ok();
+    Ok(())
+}
+
+fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let name = whole_name(args.at(2));
+    let Some(held) = session.pauses.iter().rposition(|pause| pause.holds(&name)) else {
+        return Err(Failure::Other(format!(
+            "ERR this connection has not paused table {name:?}; a pause ends after its \
+             time, with UNPAUSE on the connection that sent PAUSE, or with that connection"
+        )));
+    };
+    drop(session.pauses.remove(held));
+    reply.ok();
+    Ok(())
+}

@@ -1,0 +1,193 @@
+//! Channels: PUBLISH, SUBSCRIBE and their variants. A channel is a topic of the cluster, so that
+//! Rust programs share it.
+
+use std::collections::BTreeMap;
+
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec::{Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
+use tombolo_redis::{glob, spec};
+
+use super::row::{Row, help, now};
+use crate::resp::session::Session;
+use crate::resp::session::listening::Listens;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    now(subscribe, Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+        "channel [channel ...]", "Listens to channels.").channels(Channels::All)),
+    now(psubscribe, Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+        "pattern [pattern ...]", "Listens to all channels that match patterns.")
+        .channels(Channels::Patterns)),
+    now(ssubscribe, Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+        "shardchannel [shardchannel ...]", "Listens to shard channels.").keys(Keys(1, -1, 1))
+        .channels(Channels::All)),
+    now(unsubscribe, Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+        "[channel [channel ...]]", "Ends subscriptions to channels.")),
+    now(punsubscribe, Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+        "[pattern [pattern ...]]", "Ends subscriptions to patterns.")),
+    now(sunsubscribe, Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+        "[shardchannel [shardchannel ...]]", "Ends subscriptions to shard channels.")
+        .keys(Keys(1, -1, 1))),
+    help(Spec::container("pubsub", Group::Pubsub, "Channels with subscribers on any linked node.")),
+    now(channels, Spec::server("pubsub|channels", -2, 0, Group::Pubsub, "[pattern]",
+        "The channels that have subscribers.")),
+    now(numsub, Spec::server("pubsub|numsub", -2, 0, Group::Pubsub, "[channel [channel ...]]",
+        "The number of subscribers of channels.")),
+    now(numpat, Spec::server("pubsub|numpat", 2, 0, Group::Pubsub, "",
+        "The number of patterns that have subscribers.")),
+    now(shard_channels, Spec::server("pubsub|shardchannels", -2, 0, Group::Pubsub, "[pattern]",
+        "The shard channels that have subscribers.")),
+    now(shard_numsub, Spec::server("pubsub|shardnumsub", -2, 0, Group::Pubsub,
+        "[shardchannel [shardchannel ...]]", "The number of subscribers of shard channels.")),
+    help(Spec::help("pubsub|help", Group::Pubsub).listed_in(&[])),
+];
+
+/// PUBLISH and SPUBLISH.
+pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let is_shard = matches!(session.spec().run, spec::Run::Publish { is_shard: true });
+    let receivers = session.publish(is_shard, args.at(1), args.at(2));
+    reply.count(receivers.map_err(|error| Failure::Other(format!("ERR {error}")))?);
+    Ok(())
+}
+
+fn subscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    listen(Listens::Channel, session, args, reply)
+}
+
+fn psubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    listen(Listens::Pattern, session, args, reply)
+}
+
+fn ssubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    listen(Listens::Shard, session, args, reply)
+}
+
+fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    // Another node may just have turned notifications on.
+    session.shared.notifier.refresh();
+    let limit = session.shared.settings.max_unread;
+    let mut added = Vec::new();
+    for name in args.from(1) {
+        match session.listening.subscribe(kind, name, &session.shared.node, limit) {
+            Ok(true) => added.push(name),
+            Ok(false) => {}
+            Err(error) => {
+                // The error replaces all confirmations, so undo the subscriptions that this command
+                // added.
+                added.iter().for_each(|name| session.listening.unsubscribe(kind, name));
+                return Err(Failure::Other(format!("ERR {error}")));
+            }
+        }
+        let count = confirmed(kind, session);
+        confirm(kind, "subscribe", Some(name), count, reply);
+    }
+    session.note_subscriptions();
+    Ok(())
+}
+
+fn unsubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    stop_listening(Listens::Channel, session, args, reply)
+}
+
+fn punsubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    stop_listening(Listens::Pattern, session, args, reply)
+}
+
+fn sunsubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    stop_listening(Listens::Shard, session, args, reply)
+}
+
+fn stop_listening(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let names = match args.len() {
+        1 => session.listening.names(kind),
+        _ => args.from(1).map(<[u8]>::to_vec).collect(),
+    };
+    // Like Redis, confirms even if there was no subscription to end.
+    if names.is_empty() {
+        confirm(kind, "unsubscribe", None, confirmed(kind, session), reply);
+    }
+    for name in &names {
+        session.listening.unsubscribe(kind, name);
+        // Write pending messages first: no message may follow the unsubscribe confirmation of its
+        // channel.
+        let mut come = Reply::new(reply.protocol);
+        session.listening.write(&mut come, usize::MAX);
+        reply.raw(come.bytes());
+        confirm(kind, "unsubscribe", Some(name), confirmed(kind, session), reply);
+    }
+    session.note_subscriptions();
+    Ok(())
+}
+
+/// Number of subscriptions that a confirmation reports. Shard channels are counted separately.
+fn confirmed(kind: Listens, session: &Session) -> usize {
+    let count = |kind| session.listening.count(kind);
+    match kind {
+        Listens::Shard => count(Listens::Shard),
+        Listens::Channel | Listens::Pattern => count(Listens::Channel) + count(Listens::Pattern),
+    }
+}
+
+fn confirm(kind: Listens, what: &str, name: Option<&[u8]>, count: usize, reply: &mut Reply) {
+    let letter = match kind {
+        Listens::Channel => "",
+        Listens::Pattern => "p",
+        Listens::Shard => "s",
+    };
+    reply.push(3);
+    reply.text(&format!("{letter}{what}"));
+    match name {
+        Some(name) => reply.bulk(name),
+        None => reply.null(),
+    }
+    reply.count(count);
+}
+
+fn channels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    list(Listens::Channel, session, args, reply)
+}
+
+fn shard_channels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    list(Listens::Shard, session, args, reply)
+}
+
+/// Lists the channels that have subscribers on any linked node.
+fn list(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len() > 3 {
+        return Err(Failure::Syntax);
+    }
+    let topics = session.shared.node.topics();
+    let mut matcher = args.get(2).map(glob::Matcher::new);
+    let mut is_wanted = |name: &[u8]| matcher.as_mut().is_none_or(|matcher| matcher.matches(name));
+    let found: Vec<&[u8]> = topics
+        .keys()
+        // Skip the topics that belong to another kind of channel.
+        .filter_map(|topic| kind.channel(topic))
+        .filter(|name| is_wanted(name))
+        .collect();
+    reply.array(found.len());
+    found.iter().for_each(|name| reply.bulk(name));
+    Ok(())
+}
+
+fn numsub(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    count_each(Listens::Channel, session, args, reply)
+}
+
+fn shard_numsub(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    count_each(Listens::Shard, session, args, reply)
+}
+
+fn count_each(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.array(2 * (args.len() - 2));
+    for name in args.from(2) {
+        reply.bulk(name);
+        reply.count(session.shared.node.subscribers(kind.topic(name)));
+    }
+    Ok(())
+}
+
+fn numpat(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(BTreeMap::len(&session.shared.node.topic_patterns()));
+    Ok(())
+}

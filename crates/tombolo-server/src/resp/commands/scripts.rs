@@ -1,0 +1,64 @@
+//! SCRIPT: the scripts that EVALSHA can name.
+
+use tombolo_redis::lua;
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec::{Done, Group, Spec};
+
+use super::flush::is_mode;
+use super::row::{Row, boxed, help, later, now};
+use crate::resp::session::Session;
+use crate::resp::sources::Scripts;
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("script", Group::Scripting, "Loaded scripts.")),
+    later(boxed!(load), Spec::server("script|load", 3, 0, Group::Scripting, "script",
+        "Loads a script on every node.")).script_at(2),
+    now(exists, Spec::server("script|exists", -3, 0, Group::Scripting, "sha1 [sha1 ...]",
+        "Tests for each script if it is loaded.")),
+    now(kill, Spec::server("script|kill", 2, 0, Group::Scripting, "",
+        "Ends the scripts that run on this node.")),
+    now(flush, Spec::server("script|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
+        "Forgets all scripts.")),
+    help(Spec::help("script|help", Group::Scripting)),
+];
+
+async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let text = args.at(2).to_vec();
+    // Compile on a blocking thread: a long text takes long, and other clients must be served.
+    let checked = tokio::task::spawn_blocking(move || lua::check(&text)).await;
+    // The blocking task is cancelled only when the runtime shuts down.
+    checked.map_err(|_| Failure::Stopped)?.map_err(Failure::Other)?;
+    let (table, receipt) = Scripts(&session.shared.node).keep(args.at(2), None).await?;
+    session.writes.wrote(&table, receipt);
+    reply.text(&lua::sha1_of(args.at(2)));
+    Ok(())
+}
+
+fn exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.array(args.len() - 2);
+    for sha1 in args.from(2) {
+        reply.integer(Scripts(&session.shared.node).find(sha1).is_some().into());
+    }
+    Ok(())
+}
+
+pub(super) fn kill(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    if !lua::kill() {
+        let text = "NOTBUSY No scripts in execution right now. Those that write run on the leader.";
+        return Err(Failure::other(text));
+    }
+    reply.ok();
+    Ok(())
+}
+
+fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if args.len() > 3 || args.get(2).is_some_and(|word| !is_mode(word)) {
+        return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+    }
+    if let Some((table, receipt)) = Scripts(&session.shared.node).flush()? {
+        session.writes.wrote(&table, receipt);
+    }
+    reply.ok();
+    Ok(())
+}

@@ -1,0 +1,407 @@
+//! TOMBOLO subcommands on the cluster and its tables.
+
+use tombolo::Declaration;
+use tombolo::status::{HeldStatus, LinkStatus, MemberStatus, PreviewStatus, TableStatus};
+use tombolo_redis::DATABASES;
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
+use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINING};
+
+use super::config::parse_memory;
+use super::row::{Row, boxed, help, later, now};
+use crate::declare::{DeclarationChanges, Field, PATIENCE};
+use crate::resp::failure;
+use crate::resp::session::Session;
+use crate::time::millis;
+use crate::{declare, operate};
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Row] = &[
+    help(Spec::container("tombolo", Group::Server, "Commands that Redis does not have.")
+        .listed_in(&[Category::Operate])),
+    now(status, Spec::server("tombolo|status", 2, WHILE_JOINING, Group::Server, "",
+        "The cluster as this node sees it.").listed_in(&[Category::Read])),
+    now(list, Spec::server("tombolo|tables", 2, 0, Group::Server, "", "The tables.")
+        .listed_in(&[Category::Read])),
+    later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
+        "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
+         [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] [CONSISTENCY eventual|ordered] \
+         [MAX_MEMORY bytes] [EVICT policy] [INDEX number]", "Creates a table on every node.")
+        .scope(|_| Scope::Named(2))),
+    now(alter, Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
+        "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
+         [CONSISTENCY eventual|ordered] [MAX_MEMORY bytes|0] [EVICT policy]",
+        "Alters a table on every node.").scope(|_| Scope::Named(2))),
+    now(drop, Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
+        "Drops a table with all its records, on every node.").scope(|_| Scope::Named(2))),
+    now(progress, Spec::server("tombolo|progress", 2, WHILE_JOINING, Group::Server, "",
+        "Progress of the syncs that fill tables.").listed_in(&[Category::Read])),
+    now(converged, Spec::server("tombolo|converged", -2, 0, Group::Server, "[table]",
+        "Compares tables between all members.").listed_in(&[Category::Read])
+        .scope(|_| Scope::Named(2))),
+    now(forget, Spec::server("tombolo|forget", 3, ADMIN | WHILE_JOINING, Group::Server, "node",
+        "Forgets a member that is down and does not come back.")),
+    now(approve, Spec::server("tombolo|approve", 3, ADMIN, Group::Server, "table",
+        "Merges a table that waits for an operator's approval.").scope(|_| Scope::Named(2))),
+    now(choose, Spec::server("tombolo|choose", 3, ADMIN, Group::Server, "table",
+        "Replaces the other islands' changes to a table by this node's.")
+        .scope(|_| Scope::Named(2))),
+    now(fingerprint, Spec::server("tombolo|fingerprint", -2, 0, Group::Server, "[table]",
+        "A checksum that is equal on nodes with equal content.").listed_in(&[Category::Read])
+        .scope(|args| if args.len() > 2 { Scope::Named(2) } else { Scope::Selected })),
+    help(Spec::help("tombolo|help", Group::Server)),
+];
+
+fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let status = session.shared.node.status();
+    reply.map(10);
+    text_field("name", &status.name, reply);
+    text_field("cluster", &status.cluster, reply);
+    text_field("version", &status.version, reply);
+    text_field("address", &status.address, reply);
+    text_field("summary", &status.verdict_line, reply);
+    text_field("leader", &status.leader, reply);
+    reply.text("rehearsing");
+    reply.boolean(status.rehearsing);
+    array_field("members", &status.members, member, reply);
+    array_field("links", &status.links, link, reply);
+    array_field("tables", &status.tables, table, reply);
+    Ok(())
+}
+
+fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let tables = session.shared.node.status().tables;
+    reply.array(tables.len());
+    tables.iter().for_each(|one| table(one, reply));
+    Ok(())
+}
+
+fn member(member: &MemberStatus, reply: &mut Reply) {
+    reply.map(5);
+    text_field("name", &member.name, reply);
+    text_field("address", &member.address, reply);
+    text_field("state", &member.state.to_string(), reply);
+    number_field("since", millis(member.since), reply);
+    reply.text("self");
+    reply.boolean(member.is_self);
+}
+
+fn link(link: &LinkStatus, reply: &mut Reply) {
+    reply.map(4);
+    text_field("peer", &link.peer, reply);
+    number_field("lag_ops", link.lag_ops, reply);
+    number_field("lag_bytes", link.lag_bytes, reply);
+    reply.text("round_trip_ms");
+    reply.double(link.round_trip.as_secs_f64() * 1000.0);
+}
+
+fn table(table: &TableStatus, reply: &mut Reply) {
+    reply.map(14);
+    text_field("name", &table.name, reply);
+    text_field("declaration", &table.declaration.to_string(), reply);
+    number_field("epoch", table.epoch.into(), reply);
+    number_field("records", table.records as u64, reply);
+    number_field("tombstones", table.tombstones as u64, reply);
+    number_field("hidden", table.hidden, reply);
+    number_field("siblings", table.siblings as u64, reply);
+    number_field("undecided", table.ledger.undecided as u64, reply);
+    number_field("conflicts", table.ledger.kept as u64, reply);
+    text_field("fingerprint", &format!("{:016x}", table.fingerprint), reply);
+    reply.text("writable");
+    reply.boolean(table.writable);
+    reply.text("complete");
+    reply.boolean(table.complete);
+    array_field("held", &table.held, held, reply);
+    number_field("guards", table.paused.as_ref().map_or(0, |it| it.guards as u64), reply);
+}
+
+fn held(held: &HeldStatus, reply: &mut Reply) {
+    reply.map(4);
+    text_field("peer", &held.peer, reply);
+    number_field("since", millis(held.since), reply);
+    reply.text("apart");
+    reply.boolean(held.apart);
+    reply.text("preview");
+    match &held.preview {
+        Some(found) => preview(found, reply),
+        None => reply.null(),
+    }
+}
+
+fn preview(preview: &PreviewStatus, reply: &mut Reply) {
+    reply.map(8);
+    number_field("looked", millis(preview.looked), reply);
+    number_field("adds", preview.adds, reply);
+    number_field("updates", preview.updates, reply);
+    number_field("deletes", preview.deletes, reply);
+    number_field("conflicts", preview.conflicts, reply);
+    // `PreviewStatus` has its lists of keys in this order.
+    for (name, keys) in ["added", "deleted", "conflicting"].into_iter().zip(&preview.keys) {
+        array_field(name, keys, |key, reply| reply.bulk(key), reply);
+    }
+}
+
+fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let tables = session.shared.node.status().tables;
+    let open: Vec<_> =
+        // A table can be incomplete without progress: it then waits for a peer to sync with.
+        tables.iter().filter(|table| table.progress.is_some() || !table.complete).collect();
+    reply.array(open.len());
+    for table in open {
+        let progress = table.progress.as_ref();
+        reply.map(6);
+        text_field("table", &table.name, reply);
+        number_field("expected", progress.map_or(0, |it| it.expected), reply);
+        number_field("received", progress.map_or(0, |it| it.received), reply);
+        reply.text("remaining_ms");
+        match progress.and_then(|it| it.remaining) {
+            Some(rest) => reply.integer(i64::try_from(rest.as_millis()).unwrap_or(i64::MAX)),
+            None => reply.null(),
+        }
+        let from = progress.map_or(&[][..], |it| &it.from);
+        array_field("from", from, |peer, reply| reply.text(peer), reply);
+        array_field("missing", &table.missing, |peer, reply| reply.text(peer), reply);
+    }
+    Ok(())
+}
+
+fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let name = args.get(2).map(whole_name);
+    let tables = operate::tables(&session.shared.node, name.as_deref())?;
+    reply.map(tables.len());
+    for table in tables {
+        let found = table.converged();
+        reply.text(table.name());
+        reply.map(2);
+        reply.text("converged");
+        reply.boolean(found.converged);
+        reply.text("members");
+        reply.array(found.members.len());
+        for member in found.members {
+            reply.map(5);
+            text_field("node", &member.node, reply);
+            reply.text("known");
+            reply.boolean(member.known);
+            number_field("lacks", member.lacks, reply);
+            number_field("ahead", member.ahead, reply);
+            reply.text("differs");
+            reply.boolean(member.differs);
+        }
+    }
+    Ok(())
+}
+
+fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    session
+        .shared
+        .node
+        .admin()
+        .approve(&whole_name(args.at(2)))
+        .map_err(operate::OperationError::from)?;
+    reply.ok();
+    Ok(())
+}
+
+fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let name = whole_name(args.at(2));
+    session.shared.node.admin().forget(&name).map_err(operate::OperationError::from)?;
+    reply.ok();
+    Ok(())
+}
+
+fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    session
+        .shared
+        .node
+        .admin()
+        .choose_side(&whole_name(args.at(2)))
+        .map_err(operate::OperationError::from)?;
+    reply.ok();
+    Ok(())
+}
+
+pub(super) fn text_field(name: &str, value: &str, reply: &mut Reply) {
+    reply.text(name);
+    reply.text(value);
+}
+
+pub(super) fn number_field(name: &str, value: u64, reply: &mut Reply) {
+    reply.text(name);
+    // RESP integers are signed. A greater number is shown as the greatest that fits.
+    reply.integer(i64::try_from(value).unwrap_or(i64::MAX));
+}
+
+fn array_field<T>(name: &str, items: &[T], write: fn(&T, &mut Reply), reply: &mut Reply) {
+    reply.text(name);
+    reply.array(items.len());
+    items.iter().for_each(|item| write(item, reply));
+}
+
+fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = match args.get(2) {
+        None => session.table.clone(),
+        Some(name) => operate::table(&session.shared.node, &whole_name(name))?,
+    };
+    reply.text(&format!("{:016x}", table.fingerprint()));
+    Ok(())
+}
+
+async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (name, declaration, index) = parse_create(args)?;
+    let node = &session.shared.node;
+    declare::check_room(node, &name).map_err(failure::of_write)?;
+    // Succeeds for a table that exists with this declaration, so that it can get a number later.
+    declare::declare(node, &name, declaration, PATIENCE).await.map_err(failure::of_create)?;
+    if let Some(index) = index {
+        session.shared.give_number(index, &name).await?;
+    }
+    reply.ok();
+    Ok(())
+}
+
+fn parse_create(args: Args<'_>) -> Result<(String, Declaration, Option<u8>), Failure> {
+    // Invalid UTF-8 becomes replacement characters, which `check_name` refuses.
+    let name = String::from_utf8_lossy(args.at(2)).into_owned();
+    declare::check_name(&name).map_err(|text| Failure::Other(format!("ERR {text}")))?;
+    let (changes, index) = parse_changes(args)?;
+    let declaration = changes.declaration();
+    // An invalid declaration fails here, before the command has to wait.
+    declaration.check().map_err(|error| Failure::Other(format!("ERR {error}")))?;
+    Ok((name, declaration, index))
+}
+
+fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (changes, index) = parse_changes(args)?;
+    if index.is_some() {
+        let text = "ERR CREATE gives a table its INDEX, also one that is there already";
+        return Err(Failure::other(text));
+    }
+    operate::alter(&session.shared.node, &whole_name(args.at(2)), changes)?;
+    reply.ok();
+    Ok(())
+}
+
+fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    operate::drop(&session.shared.node, &whole_name(args.at(2)))?;
+    reply.ok();
+    Ok(())
+}
+
+/// Options of CREATE and ALTER.
+const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS, CONSISTENCY, MAX_MEMORY, \
+                       EVICT or INDEX, each with a value";
+
+/// Parses the options of CREATE and ALTER. The database number is returned separately, because it
+/// is not part of a declaration.
+fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Failure> {
+    let mut changes = DeclarationChanges::default();
+    let mut index = None;
+    let mut words = args.from(3);
+    while let Some(word) = words.next() {
+        // Options with a word as value are fields of the declaration. The others take numbers.
+        let field = match word.to_ascii_lowercase().as_slice() {
+            b"kind" => Some(Field::Kind),
+            b"policy" => Some(Field::Policy),
+            b"owner_down" => Some(Field::OwnerDown),
+            b"merge" => Some(Field::Merge),
+            b"consistency" => Some(Field::Consistency),
+            b"evict" => Some(Field::Evict),
+            b"ttl" | b"fragments" | b"max_memory" | b"index" => None,
+            _ => return Err(Failure::option(word, OPTIONS)),
+        };
+        let value = words.next().ok_or_else(|| Failure::option(word, OPTIONS))?;
+        match field {
+            None if word.eq_ignore_ascii_case(b"ttl") => changes.ttl = Some(parse_ttl(value)?),
+            None if word.eq_ignore_ascii_case(b"max_memory") => {
+                changes.max_memory = Some(parse_size(value)?);
+            }
+            None if word.eq_ignore_ascii_case(b"index") => index = Some(parse_index(value)?),
+            None => changes.fragments = Some(parse_count(value, "FRAGMENTS", "fragments")?),
+            Some(field) => {
+                let value = String::from_utf8_lossy(value);
+                changes
+                    .set(field, &value)
+                    .map_err(|error| Failure::Other(format!("ERR {error}")))?;
+            }
+        }
+    }
+    Ok((changes, index))
+}
+
+fn parse_index(value: &[u8]) -> Result<u8, Failure> {
+    let index = parse_i64(value).and_then(|index| u8::try_from(index).ok());
+    let index = index.filter(|index| (1..DATABASES).contains(index));
+    index
+        .ok_or_else(|| Failure::Other(format!("ERR INDEX is a number from 1 to {}", DATABASES - 1)))
+}
+
+fn parse_ttl(value: &[u8]) -> Result<u64, Failure> {
+    let millis = parse_i64(value).and_then(|millis| u64::try_from(millis).ok());
+    let value = quoted(value, 128);
+    let refused = || format!("ERR TTL '{value}' is not a number of milliseconds");
+    let millis = millis.ok_or_else(|| Failure::Other(refused()))?;
+    declare::check_ttl(millis).map_err(|text| Failure::Other(format!("ERR {text}")))
+}
+
+fn parse_size(value: &[u8]) -> Result<u64, Failure> {
+    let refused = || format!("ERR MAX_MEMORY '{}' is not a memory value", quoted(value, 128));
+    parse_memory(value).ok_or_else(|| Failure::Other(refused()))
+}
+
+/// Parses a number. The node checks later that it is in the range allowed for the option.
+fn parse_count(value: &[u8], option: &str, what: &str) -> Result<u16, Failure> {
+    let count = parse_i64(value).and_then(|count| u16::try_from(count).ok());
+    let value = quoted(value, 128);
+    count.ok_or_else(|| Failure::Other(format!("ERR {option} '{value}' is not a number of {what}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_create;
+    use crate::resp::commands::row::with_args;
+
+    #[test]
+    fn declarations_are_parsed() {
+        let parsed = |line| with_args(line, |args| parse_create(args).unwrap());
+        assert_eq!(parsed("tombolo create sessions").0, "sessions");
+        let (name, declaration, index) = parsed(
+            "tombolo create a.b index 7 policy LAST_VERSION(/V,per=/Id) kind Bag MERGE hold \
+             owner_down HIDE TTL 60000 Fragments 8",
+        );
+        assert_eq!((name.as_str(), index), ("a.b", Some(7)));
+        let text = "kind=bag policy=last_version(/V,per=/Id) owner_down=hide merge=hold \
+             ttl=60000ms fragments=8";
+        assert_eq!(declaration.to_string(), text);
+    }
+
+    #[test]
+    fn wrong_arguments_are_refused() {
+        let cases = [
+            ("tombolo create 12", "must not be a number"),
+            ("tombolo create \"a b\"", "1 to 100 letters"),
+            ("tombolo create \"\"", "1 to 100 letters"),
+            ("tombolo create a kind list", "\"list\" is not a kind: set, ordered_set or bag"),
+            ("tombolo create a policy lww", "\"lww\" is not a policy: last_writer_wins, newest"),
+            ("tombolo create a owner_down gone", "keep or hide"),
+            ("tombolo create a merge never", "auto or hold"),
+            ("tombolo create a owner_down hide", "declare policy=newest"),
+            ("tombolo create a policy last_modified(per=/id)", "only kind=bag has"),
+            ("tombolo create a kind", "syntax error at 'kind'"),
+            ("tombolo create a foo bar", "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS"),
+            ("tombolo create a index 16", "INDEX is a number from 1 to 15"),
+            ("tombolo create a index 0", "INDEX is a number from 1 to 15"),
+            ("tombolo create a fragments 0", "a table has 1 to 64 fragments, not 0"),
+            ("tombolo create a fragments many", "FRAGMENTS 'many' is not a number"),
+            ("tombolo create a consistency strict", "eventual or ordered"),
+            ("tombolo create a kind bag consistency ordered", "declare consistency=eventual"),
+            ("tombolo create a max_memory 0", "a max_memory of 0 leaves no room"),
+            ("tombolo create a max_memory all", "MAX_MEMORY 'all' is not a memory value"),
+            ("tombolo create a ttl 0", "a ttl of 0 would end every record at once"),
+            ("tombolo create a ttl soon", "TTL 'soon' is not a number of milliseconds"),
+            ("tombolo create a ttl 9223372036854775807", "too long"),
+        ];
+        for (line, part) in cases {
+            let refusal = with_args(line, |args| parse_create(args).unwrap_err().to_string());
+            assert!(refusal.contains(part), "{line}: {refusal}");
+        }
+    }
+}

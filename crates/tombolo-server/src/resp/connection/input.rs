@@ -1,0 +1,65 @@
+//! Reading from a client, also while its command waits.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, Interest};
+use tokio::time::sleep;
+
+use super::read_buffer::ReadBuffer;
+use crate::resp::shared::Counters;
+use crate::socket::Socket;
+
+/// Bytes of further commands that a blocked connection reads, to find the end of its input.
+const READ_AHEAD: usize = 1 << 20;
+
+/// Interval at which a blocked connection with more input than that looks for its end.
+const LOOK: Duration = Duration::from_millis(10);
+
+/// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
+pub(super) async fn hung_up(
+    stream: &mut Socket,
+    buffer: &mut ReadBuffer,
+    counters: &Counters,
+) -> io::Error {
+    while buffer.unread().len() < READ_AHEAD {
+        match poll_fn(|context| poll_receive(stream, buffer, counters, context)).await {
+            Ok(0) => return io::ErrorKind::ConnectionAborted.into(),
+            Err(error) => return error,
+            Ok(_) => {}
+        }
+    }
+    while stream.tcp().ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+        // Unread input keeps the socket ready, so sleep to avoid a busy loop.
+        sleep(LOOK).await;
+    }
+    io::ErrorKind::ConnectionAborted.into()
+}
+
+/// Reads input into the buffer. Returns the number of bytes, which is 0 at the end of the input.
+pub(super) fn poll_receive(
+    stream: &mut Socket,
+    buffer: &mut ReadBuffer,
+    counters: &Counters,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
+    // An idle connection holds no buffer: it is only taken once the socket is readable.
+    let mut received = stream.poll_read_ready(context).map_ok(|()| 0);
+    if let Poll::Ready(Ok(_)) = received {
+        // A new future for each poll loses nothing, because reading keeps its state in the socket.
+        received = pin!(stream.read_buf(buffer.make_room())).poll(context);
+        buffer.received();
+    }
+    match received {
+        Poll::Ready(Ok(bytes)) => {
+            counters.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+        Poll::Ready(Err(_)) => {}
+        Poll::Pending => buffer.release(),
+    }
+    received
+}

@@ -1,0 +1,231 @@
+//! The rest of a command that has to wait: for a pause, for the leader, or for an element.
+//!
+//! The command stays at the front of the read buffer until it has ended, so it is never copied.
+
+use std::future::ready;
+use std::io;
+use std::sync::Arc;
+
+use tombolo::AtomicError;
+use tombolo_redis::Ended;
+use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
+use tombolo_redis::spec::Done;
+
+use super::Connection;
+use super::input::hung_up;
+use crate::resp::commands::row::Later;
+use crate::resp::data::{Pop, read_answer};
+use crate::resp::dispatch;
+use crate::resp::dispatch::{Pipeline, Step};
+use crate::resp::shared::Blocked;
+
+impl Connection {
+    /// Takes the current command from `step` to its end, and consumes its `size` bytes.
+    pub(super) async fn finish(&mut self, mut step: Step, size: usize) -> io::Result<()> {
+        // The time of the earlier commands ends here.
+        self.session.meter.read_clock(&self.session.shared.statistics);
+        let mut pop = None;
+        let mut blocked = None;
+        loop {
+            let args = self.parser.args(self.read_buffer.unread());
+            // A blocking command joins the line before it asks the leader, so it misses no element
+            // that comes while the answer is on its way.
+            if matches!(step, Step::Leader | Step::Empty)
+                && pop.is_none()
+                && let Ok(Some(wait)) = self.session.spec().wait(args)
+            {
+                pop = Some(Pop::join(&self.session, wait, args));
+                step = dispatch::again(&mut self.session, args, false, &mut self.reply);
+            }
+            step = match (step, &mut pop) {
+                (Step::Done, _) => break,
+                (Step::Paused, _) => self.after_pause(&mut blocked).await?,
+                (Step::Empty, Some(pop)) => self.after_arrival(pop, &mut blocked).await?,
+                (Step::Empty, None) => unreachable!("only a blocking command finds nothing"),
+                (Step::Leader, _) => match self.travel(size).await {
+                    Step::Done => return Ok(()),
+                    step => step,
+                },
+                (Step::Later(run), _) => {
+                    let start = self.reply.begin(self.session.shared.settings.max_reply);
+                    let done = run(&mut self.session, args, &mut self.reply).await;
+                    self.conclude(done, start)
+                }
+                (Step::Waits(run), _) => self.unless_left(run).await?,
+            };
+        }
+        self.end(size, true);
+        Ok(())
+    }
+
+    fn conclude(&mut self, done: Done, start: usize) -> Step {
+        dispatch::conclude(&mut self.session, done.map(|()| Step::Done), start, &mut self.reply)
+    }
+
+    /// Counts the current command, and consumes it.
+    fn end(&mut self, size: usize, is_last: bool) {
+        dispatch::count(&mut self.session, self.parser.args(self.read_buffer.unread()), is_last);
+        self.read_buffer.consume(size);
+        if is_last {
+            self.session.touch();
+            self.session.meter.report(&self.session.shared.counters);
+        }
+    }
+
+    fn again(&mut self, has_turn: bool) -> Step {
+        let args = self.parser.args(self.read_buffer.unread());
+        dispatch::again(&mut self.session, args, has_turn, &mut self.reply)
+    }
+
+    async fn after_pause(&mut self, blocked: &mut Option<Blocked>) -> io::Result<Step> {
+        let pause =
+            dispatch::Pause::holding(&self.session, self.parser.args(self.read_buffer.unread()));
+        let turn = self.block(pause.ended(), blocked).await?;
+        Ok(self.again(turn.is_some()))
+    }
+
+    async fn after_arrival(
+        &mut self,
+        pop: &mut Pop,
+        blocked: &mut Option<Blocked>,
+    ) -> io::Result<Step> {
+        let woken = self.block(pop.wait(), blocked).await?;
+        if let Ok(true) = woken {
+            // An element may have come together with the end of the input. It must stay in its list.
+            let Connection { stream, read_buffer, session, .. } = self;
+            return tokio::select! {
+                biased;
+                error = hung_up(stream, read_buffer, &session.shared.counters) => Err(error),
+                () = ready(()) => Ok(()),
+            }
+            .map(|()| self.again(false));
+        }
+        let start = self.reply.begin(usize::MAX);
+        // Redis answers every blocking command that has timed out with a null array, even BLMOVE.
+        let done = woken.map(|_| self.reply.null_array());
+        Ok(self.conclude(done, start))
+    }
+
+    /// Waits for something that other clients have to do. Fails if the client leaves meanwhile.
+    async fn block<T>(
+        &mut self,
+        until: impl Future<Output = T>,
+        blocked: &mut Option<Blocked>,
+    ) -> io::Result<T> {
+        // The client may need the earlier replies to produce what this command waits for.
+        self.send().await?;
+        let Connection { stream, read_buffer, session, .. } = self;
+        let left = async {
+            blocked.get_or_insert_with(|| session.shared.blocked.enter());
+            hung_up(stream, read_buffer, &session.shared.counters).await
+        };
+        let result = tokio::select! {
+            // Polled first, so that the client counts as blocked only once it has its place in line.
+            biased;
+            result = until => result,
+            error = left => return Err(error),
+        };
+        session.meter.restart();
+        Ok(result)
+    }
+
+    /// Runs a command that waits for as long as the client likes. Fails if the client leaves.
+    async fn unless_left(&mut self, run: Later) -> io::Result<Step> {
+        self.send().await?;
+        let Connection { stream, read_buffer, parser, session, reply, .. } = self;
+        let command: Command = parser.args(read_buffer.unread()).from(0).collect();
+        let shared = Arc::clone(&session.shared);
+        let _blocked = shared.blocked.enter();
+        let start = reply.begin(shared.settings.max_reply);
+        let done = tokio::select! {
+            biased;
+            done = run(session, command.args(), reply) => done,
+            error = hung_up(stream, read_buffer, &shared.counters) => return Err(error),
+        };
+        self.session.meter.restart();
+        Ok(self.conclude(done, start))
+    }
+
+    /// Sends the current command to the leader, with those behind it that may join. If the result is
+    /// [`Step::Done`], all commands that have run are consumed.
+    ///
+    /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
+    async fn travel(&mut self, size: usize) -> Step {
+        let args = self.parser.args(self.read_buffer.unread());
+        let mut pipeline = Pipeline::new(&self.session, args, self.reply.protocol);
+        if self.singly == 0 {
+            self.gather(&mut pipeline, size);
+        }
+        self.singly = self.singly.saturating_sub(1);
+        let sent = pipeline.send(&mut self.session).await;
+        // The way to the leader is not the commands' run time.
+        self.session.meter.restart();
+        let failure = match sent {
+            Ok(answer) => match read_answer(&mut self.session, &answer) {
+                Ok(answer) => return self.end_each(answer.replies.map(Ok)),
+                Err(failure) => failure,
+            },
+            Err(error @ (AtomicError::Refused(_) | AtomicError::Write(_))) => {
+                return self.refused(self.session.shared.failure_of(error), pipeline.len());
+            }
+            Err(error) => self.session.shared.failure_of(error),
+        };
+        // The client expects one reply for each command, so the error is repeated.
+        let error = failure.to_string();
+        self.end_each((0..pipeline.len()).map(|_| Err(Failure::other(&error))))
+    }
+
+    /// Offers the complete commands behind the current one to a pipeline. Consumes nothing.
+    fn gather(&mut self, pipeline: &mut Pipeline, size: usize) {
+        let mut input = &self.read_buffer.unread()[size..];
+        // Parse as authenticated, because the current command has passed its checks.
+        while let Ok(Advance { used, outcome: Outcome::Command }) = self.parser.advance(input, true)
+        {
+            if !pipeline.offer(&self.session, self.parser.args(input)) {
+                return;
+            }
+            input = &input[used..];
+        }
+        // The rest is parsed again in its turn, and an error is reported then.
+        self.parser.restart();
+    }
+
+    /// Parses the first command in the read buffer once more. Returns its size.
+    fn parse_again(&mut self) -> usize {
+        let advance = self.parser.advance(self.read_buffer.unread(), true);
+        advance.expect("the command was parsed before").used
+    }
+
+    /// Handles a pipeline of `count` commands that has had no effect. Each may still succeed alone,
+    /// for example a delete while the memory is full.
+    fn refused(&mut self, failure: Failure, count: usize) -> Step {
+        let is_paused = matches!(failure, Failure::Paused) && self.session.table.is_paused();
+        if count == 1 && !is_paused {
+            return self.end_each([Err(failure)].into_iter());
+        }
+        self.singly = if is_paused { 0 } else { count };
+        let size = self.parse_again();
+        let step = self.again(false);
+        if let Step::Done = step {
+            self.end(size, true);
+        }
+        step
+    }
+
+    /// Ends the first commands in the read buffer, each with what the leader has answered.
+    fn end_each<'a>(
+        &mut self,
+        answers: impl ExactSizeIterator<Item = Result<Ended<'a>, Failure>>,
+    ) -> Step {
+        let count = answers.len();
+        for (place, ended) in answers.enumerate() {
+            let size = self.parse_again();
+            let args = self.parser.args(self.read_buffer.unread());
+            match dispatch::answered(&mut self.session, args, place == 0, ended, &mut self.reply) {
+                Step::Done => self.end(size, place + 1 == count),
+                step => return step,
+            }
+        }
+        Step::Done
+    }
+}

@@ -1,0 +1,120 @@
+//! The conditions under which a command may run: its form, the client's rights, and pauses.
+
+use std::sync::Arc;
+
+use tombolo::raw::{RawTable, Turn};
+use tombolo_redis::protocol::{Args, Failure, Protocol};
+use tombolo_redis::spec::{ADMIN, AT_ONCE, Done, LISTENING, NO_AUTH, READ, Spec, WRITE};
+
+use crate::resp::commands::row::Run;
+use crate::resp::commands::run_of;
+use crate::resp::session::Session;
+use crate::resp::shared::Shared;
+use crate::resp::sources::{Stored, writes};
+
+/// Checks that this connection may send a command.
+#[inline]
+pub(super) fn check(
+    session: &mut Session,
+    spec: &'static Spec,
+    args: Args<'_>,
+    protocol: Protocol,
+) -> Done {
+    if !spec.takes(args.len()) {
+        return Err(Failure::Arity(spec.name));
+    }
+    if !session.login.is_unrestricted && !spec.has(NO_AUTH) {
+        session.authorize(spec, args)?;
+    }
+    if !spec.has(LISTENING) && session.listening.restricts(protocol) {
+        return Err(Failure::Listening(spec.name));
+    }
+    if spec.has(READ | WRITE) {
+        session.check_open()?;
+    }
+    Ok(())
+}
+
+/// True if a command has to wait for the end of CLIENT PAUSE. An operator's commands never wait, so
+/// that the pause can be ended, and nor do those that end or reset the connection.
+#[inline]
+pub(super) fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    let counts = || match spec.has(WRITE) {
+        true => may_write(session, spec, args),
+        false => spec.counts_as_write() || may_write(session, spec, args),
+    };
+    session.shared.client_pause.holds(counts)
+        && !spec.has(ADMIN)
+        && !(spec.has(NO_AUTH) && spec.has(AT_ONCE))
+}
+
+/// True if a command has to wait for the end of TOMBOLO PAUSE.
+///
+/// # Errors
+///
+/// If this connection holds the pause, so that the command would wait for itself.
+#[inline]
+pub(super) fn is_table_paused(
+    session: &Session,
+    spec: &Spec,
+    args: Args<'_>,
+) -> Result<bool, Failure> {
+    let table = written_table(session);
+    // A table that was dropped during its pause holds nobody any more.
+    if !table.is_paused() || table.is_withdrawn() || !may_write(session, spec, args) {
+        return Ok(false);
+    }
+    if session.holds_pause(table) {
+        let text = "ERR this connection has paused the table: UNPAUSE it first, or write on another \
+                    connection";
+        return Err(Failure::other(text));
+    }
+    Ok(true)
+}
+
+/// The pause that holds a command.
+pub(crate) enum Pause {
+    OfClients(Arc<Shared>),
+    OfTable(RawTable),
+}
+
+impl Pause {
+    /// Returns the pause that holds the current command.
+    pub(crate) fn holding(session: &Session, args: Args<'_>) -> Pause {
+        match is_client_paused(session, session.spec(), args) {
+            true => Pause::OfClients(Arc::clone(&session.shared)),
+            false => Pause::OfTable(written_table(session).clone()),
+        }
+    }
+
+    /// Waits for the end of the pause. Returns the command's turn at a table: the writers that came
+    /// later wait until it is dropped.
+    pub(crate) async fn ended(&self) -> Option<Turn<'_>> {
+        match self {
+            Pause::OfClients(shared) => {
+                shared.client_pause.ended().await;
+                None
+            }
+            // A table that was dropped has no turns. The checks then word the error.
+            Pause::OfTable(table) => table.unpaused().await.ok(),
+        }
+    }
+}
+
+/// The table that a write of the current command goes to.
+#[inline]
+fn written_table(session: &Session) -> &RawTable {
+    let place = session.queue.as_ref().and_then(|queue| queue.place.as_ref());
+    place.map_or(&session.table, |place| &place.table)
+}
+
+/// True if a command may write to the selected table.
+pub(super) fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    match run_of(spec) {
+        Run::OnData => {
+            writes(spec, args, Stored::named_by(&session.shared.node, spec, args).as_ref())
+        }
+        Run::Exec => session.queue.as_ref().is_some_and(|queue| queue.writes),
+        Run::Now(_) | Run::Later(_) | Run::Waits(_) => spec.has(WRITE),
+    }
+}

@@ -1,0 +1,133 @@
+//! The end of a command: its error, its place in the statistics, and what others are shown of it.
+
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec::{ADMIN, Done, FAST, Spec};
+
+use crate::resp::commands::row::Later;
+use crate::resp::commands::row_of;
+use crate::resp::session::Session;
+use crate::resp::statistics::Words;
+
+/// The state of a command after an attempt to run it.
+pub(crate) enum Step {
+    /// The reply is written.
+    Done,
+    /// The command waits for the end of a pause.
+    Paused,
+    /// The command has to travel to the leader.
+    Leader,
+    /// A blocking command has found no element.
+    Empty,
+    /// The command goes on in this function.
+    Later(Later),
+    /// As `Later`, for as long as the client likes.
+    Waits(Later),
+}
+
+/// Ends an attempt whose reply begins at `start`. An error replaces the reply.
+#[inline]
+pub(crate) fn conclude(
+    session: &mut Session,
+    attempted: Result<Step, Failure>,
+    start: usize,
+    reply: &mut Reply,
+) -> Step {
+    if let Some(tracking) = &mut session.tracking
+        && !matches!(attempted, Ok(Step::Leader | Step::Later(_)))
+    {
+        tracking.ends(session.writes.current());
+    }
+    match attempted {
+        Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
+        Ok(step) => return step,
+        Err(failure) => replace_if_failed(session, Err(failure), start, reply),
+    }
+    session.wanted.end(reply, start);
+    session.writes.replied(start..reply.len());
+    Step::Done
+}
+
+/// Replaces the reply from `start` on by an error, if the command has failed or said too much.
+#[inline]
+pub(super) fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Reply) {
+    let failure = match done {
+        Ok(()) if !reply.has_overflowed() => return,
+        Ok(()) => Failure::ReplyTooLarge(session.shared.settings.max_reply),
+        Err(failure) => failure,
+    };
+    let error = failure.to_string();
+    session.meter.failed(&session.shared.statistics, session.command, &error);
+    reply.truncate(start);
+    reply.error(&error);
+}
+
+/// Refuses a command that was too large to be read.
+pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut Reply) {
+    received(session, None);
+    if let Some(queue) = &mut session.queue {
+        queue.is_spoiled = true;
+    }
+    let start = reply.begin(usize::MAX);
+    conclude(session, Err(failure), start, reply);
+}
+
+/// Makes a command the current one.
+#[inline]
+pub(super) fn received(session: &mut Session, spec: Option<&'static Spec>) {
+    session.command = spec;
+    session.meter.received();
+    session.wanted.begin();
+}
+
+/// Counts the command that has ended. `is_last` is true if no further command has arrived.
+#[inline]
+pub(crate) fn count(session: &mut Session, args: Args<'_>, is_last: bool) {
+    let Some(spec) = session.command else { return };
+    let statistics = &session.shared.statistics;
+    let Some(time) = session.meter.ended(statistics, spec, is_last) else { return };
+    if statistics.monitor.wants(time) {
+        statistics.monitor.add(spec.has(FAST), time);
+    }
+    if statistics.slow_log.wants(time) {
+        let name = session.client.details().name.clone();
+        statistics.slow_log.add(time, shown(spec, args), session.client.address.to_string(), name);
+    }
+}
+
+/// Shows a command to the clients that monitor this node.
+#[inline]
+pub(super) fn show_to_monitors(session: &Session, spec: &Spec, args: Args<'_>) {
+    let monitors = &session.shared.monitors;
+    // As in Redis, administrative commands are hidden, because they may contain secrets.
+    if monitors.are_there() && !spec.has(ADMIN) {
+        monitors.show(session.number, &session.client.address, &shown(spec, args));
+    }
+}
+
+/// Returns the words of a command as other clients may see them.
+fn shown(spec: &Spec, args: Args<'_>) -> Words {
+    Words::of(args.from(0), row_of(spec).and_then(|row| (row.secret_from)(args)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Words, shown};
+    use crate::resp::commands::{TABLE, row::with_args};
+
+    #[test]
+    fn no_password_is_shown() {
+        let secrets = [
+            "auth u secret",
+            "HELLO 3 auth u secret",
+            "acl SetUser u >secret",
+            "CONFIG set maxmemory 1 RequirePass secret",
+            "acl dryrun u auth secret",
+            "config set masterauth secret",
+        ];
+        for line in secrets {
+            let Words(words) =
+                with_args(line, |args| shown(TABLE.resolve(args).unwrap().unwrap(), args));
+            assert!(words.len() >= 3 && !words.concat().ends_with(b"secret"), "{words:?}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The commands between MULTI and EXEC.
+
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec;
+use tombolo_redis::spec::{Done, READ, Route, ScriptKind, Spec, WRITE};
+
+use super::checks::may_write;
+use super::ending::Step;
+use crate::databases::Selected;
+use crate::resp::commands::row::{Run, boxed};
+use crate::resp::commands::{row_of, run_of, select};
+use crate::resp::session::Session;
+use crate::resp::session::queue::Queue;
+
+/// Growth of a queue, in bytes, after which the node's memory is checked.
+const CHECKED_EVERY: usize = 1 << 20;
+/// Approximate memory of a queued command besides its words, in bytes.
+const OVERHEAD: usize = 64;
+
+/// Queues a command if it has passed its checks. As in Redis, a refusal spoils the transaction.
+pub(super) fn queue(
+    session: &mut Session,
+    checked: Result<&'static Spec, Failure>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Result<Step, Failure> {
+    let spec = checked.and_then(|spec| add(session, spec, args).map(|()| spec));
+    let spec = spec.inspect_err(|_| spoil(session))?;
+    if let spec::Run::Select = spec.run {
+        // Selected at once, so that the next commands are checked in their own table.
+        return Ok(Step::Later(boxed!(select_now)));
+    }
+    reply.simple("QUEUED");
+    Ok(Step::Done)
+}
+
+async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    select(session, args, reply).await.inspect_err(|_| spoil(session))
+}
+
+fn spoil(session: &mut Session) {
+    if let Some(queue) = &mut session.queue {
+        queue.is_spoiled = true;
+    }
+}
+
+fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
+    let is_on_data = spec.has(READ | WRITE);
+    if is_on_data {
+        let is_alone = matches!(spec.route(args), Route::Transfer(_));
+        if is_alone || !matches!(run_of(spec), Run::OnData) {
+            return Err(Failure::NotInside(spec.name));
+        }
+        session.check_has_keys()?;
+    }
+    let writes = is_on_data && may_write(session, spec, args);
+    let Session { queue: Some(queue), table, number, shared, .. } = session else {
+        unreachable!("the dispatch queues only after MULTI");
+    };
+    // A transaction has no limit but memory.
+    let before = queue.bytes;
+    queue.bytes += OVERHEAD + args.from(0).map(<[u8]>::len).sum::<usize>();
+    let is_due = before / CHECKED_EVERY != queue.bytes / CHECKED_EVERY;
+    if is_due && shared.node.memory().percent().is_some_and(|percent| percent >= 100) {
+        *queue = Box::new(Queue::new(queue.home.clone()));
+        return Err(Failure::MemoryFull);
+    }
+    let script_at = match spec.run {
+        spec::Run::Script(ScriptKind::Text) => Some(1),
+        _ => row_of(spec).and_then(|row| row.script_at),
+    };
+    queue.scripts.extend(script_at.map(|at| args.at(at).to_vec()));
+    if !is_on_data {
+        queue.order.push((spec, Some(args.from(0).collect())));
+        return Ok(());
+    }
+    let place =
+        queue.place.get_or_insert_with(|| Selected { table: table.clone(), number: *number });
+    if place.table.name() != table.name() {
+        return Err(Failure::OneDatabase);
+    }
+    queue.on_data.push(args.from(0));
+    queue.order.push((spec, None));
+    queue.writes |= writes;
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! The attempts to run a command.
+
+use tombolo_data::Order;
+use tombolo_redis::Executed;
+use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
+use tombolo_redis::spec::{AT_ONCE, LONG, READ, Route, Spec, WRITE};
+
+use super::checks::{check, is_client_paused, is_table_paused};
+use super::ending::{Step, conclude, received, show_to_monitors};
+use super::exec::exec;
+use super::queueing::queue;
+use crate::resp::commands::row::{Run, boxed};
+use crate::resp::commands::{row_of, run_of};
+use crate::resp::data::{execute_here, execute_long, transfer};
+use crate::resp::session::Session;
+use crate::resp::session::wanted::Wanted;
+
+/// Runs a command that has just arrived, as far as possible without waiting.
+#[inline]
+pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
+    let start = reply.begin(session.shared.settings.max_reply);
+    let attempted = first_attempt(session, args, reply);
+    conclude(session, attempted, start, reply)
+}
+
+/// Runs the current command again after a wait. `has_turn` is true if it has waited for a paused
+/// table, and is now the first in line.
+pub(crate) fn again(
+    session: &mut Session,
+    args: Args<'_>,
+    has_turn: bool,
+    reply: &mut Reply,
+) -> Step {
+    let start = reply.begin(session.shared.settings.max_reply);
+    // The client may have lost its rights while it waited.
+    if !session.follows_user() {
+        session.closes = true;
+        return Step::Done;
+    }
+    let spec = session.spec();
+    let checked = check(session, spec, args, reply.protocol);
+    let attempted = checked.and_then(|()| attempt(session, spec, args, has_turn, reply));
+    conclude(session, attempted, start, reply)
+}
+
+#[inline]
+fn first_attempt(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Result<Step, Failure> {
+    let found = session.shared.commands.resolve(args);
+    received(session, *found.as_ref().unwrap_or(&None));
+    let checked = found.and_then(|found| {
+        let spec = found.ok_or_else(|| unknown(session, args))?;
+        check(session, spec, args, reply.protocol).map(|()| spec)
+    });
+    if let Ok(spec) = checked {
+        show_to_monitors(session, spec, args);
+    }
+    if session.queue.is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
+        return queue(session, checked, args, reply);
+    }
+    let spec = checked?;
+    session.meter.starts(&session.shared.statistics, spec);
+    if let Some(tracking) = &mut session.tracking
+        && !row_of(spec).is_some_and(|row| row.keeps_caching)
+    {
+        tracking.take_choice();
+    }
+    attempt(session, spec, args, false, reply)
+}
+
+/// Runs a command that the client may send, unless a pause holds it.
+#[inline]
+fn attempt(
+    session: &mut Session,
+    spec: &'static Spec,
+    args: Args<'_>,
+    has_turn: bool,
+    reply: &mut Reply,
+) -> Result<Step, Failure> {
+    if is_client_paused(session, spec, args) || !has_turn && is_table_paused(session, spec, args)? {
+        return Ok(Step::Paused);
+    }
+    let start = reply.len();
+    match run_of(spec) {
+        Run::Now(run) => run(session, args, reply).map(|()| Step::Done),
+        Run::Later(run) => Ok(Step::Later(run)),
+        Run::Waits(run) => Ok(Step::Waits(run)),
+        Run::Exec => Ok(Step::Later(boxed!(exec))),
+        Run::OnData => match on_data(session, spec, args, reply) {
+            // The table was paused after the check above.
+            Err(Failure::Paused) if !session.holds_pause(&session.table) => {
+                reply.truncate(start);
+                Ok(Step::Paused)
+            }
+            attempted => attempted,
+        },
+    }
+}
+
+/// Sends a command on data the way that its row gives.
+#[inline]
+fn on_data(
+    session: &mut Session,
+    spec: &Spec,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Result<Step, Failure> {
+    if spec.has(READ | WRITE) {
+        session.check_has_keys()?;
+    }
+    // An invalid timeout is an error even if there is an element.
+    spec.wait(args)?;
+    if let Some(tracking) = &mut session.tracking {
+        tracking.begins(spec, args);
+    }
+    let order = match spec.route(args) {
+        Route::Transfer(_) => return Ok(Step::Later(boxed!(transfer))),
+        _ if spec.has(LONG) => return Ok(Step::Later(boxed!(execute_long))),
+        Route::Read => None,
+        Route::Write => Some(Order::Table),
+        Route::Leader => Some(Order::Leader),
+    };
+    Ok(match execute_here(session, spec, order, args, reply)? {
+        Some(Executed::Replied) => Step::Done,
+        Some(Executed::Nothing) => Step::Empty,
+        None => Step::Leader,
+    })
+}
+
+fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
+    let name = args.at(0);
+    if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+        // This is an HTTP request. A web page can make a browser send one here, with commands in
+        // its body. So close the connection without a reply, before the body is read.
+        tracing::warn!(
+            "closed a Redis connection that sent an HTTP request, maybe a cross-site attack"
+        );
+        session.closes = true;
+        session.wanted = Wanted::None;
+    }
+    let mut shown = String::new();
+    for arg in args.from(1) {
+        if shown.len() >= 128 {
+            break;
+        }
+        shown += &format!("'{}' ", quoted(arg, 128 - shown.len()));
+    }
+    let name = quoted(name, 128);
+    Failure::Other(format!("ERR unknown command '{name}', with args beginning with: {shown}"))
+}

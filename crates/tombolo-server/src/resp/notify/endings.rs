@@ -1,0 +1,89 @@
+//! Keyspace notifications for collections that expire or become empty.
+//!
+//! The table reports only changes of single records. Clients expect one `del` or `expired` event
+//! for the whole key.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use tombolo::WatchEvent;
+use tombolo::raw::{RawTable, cluster_time};
+use tombolo_data::{Aspect, Subject};
+
+use super::notices;
+use super::notices::{EXPIRED, Name};
+
+/// The collections of a table that are expiring or losing members.
+#[derive(Default)]
+pub(super) struct Endings {
+    /// Keys that were reported as expired, and whose records are still being deleted.
+    expired: HashSet<Arc<[u8]>>,
+    /// Key of the collection from which the latest events deleted records.
+    shrunk: Option<Arc<[u8]>>,
+}
+
+impl Endings {
+    /// Returns the Redis event names for a change of `key`, or of the part of it that `subject` names.
+    pub(super) fn names(
+        &mut self,
+        table: &RawTable,
+        key: &Arc<[u8]>,
+        subject: Subject<'_>,
+        event: &WatchEvent,
+    ) -> &'static [Name] {
+        if subject.aspect == Aspect::Lifetime {
+            return self.names_of_lifetime(table, key, subject, event);
+        }
+        let is_string = subject.aspect == Aspect::String;
+        if let WatchEvent::Delete { expires, .. } = event {
+            // A counter that was set and then incremented has two expiries. Report only that of its
+            // increments.
+            let has_increments = || table.look(|at| at.has_remains(key));
+            let is_over = is_string && expires.is_some_and(|at| at <= cluster_time());
+            if self.expired.contains(key) || is_over && has_increments() {
+                return &[];
+            }
+            if !is_string {
+                self.shrunk = Some(Arc::clone(key));
+            }
+        } else {
+            self.expired.remove(key);
+            if notices::is_spent(subject, event) {
+                self.shrunk = Some(Arc::clone(key));
+            }
+        }
+        match is_string {
+            true => notices::names(event),
+            false => notices::names_of_member(table, subject, event),
+        }
+    }
+
+    fn names_of_lifetime(
+        &mut self,
+        table: &RawTable,
+        key: &Arc<[u8]>,
+        subject: Subject<'_>,
+        event: &WatchEvent,
+    ) -> &'static [Name] {
+        self.expired.remove(key);
+        let (WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) = event else {
+            return &[];
+        };
+        if subject.is_removal(value) {
+            // The lifetime of a deleted collection ends too. Report an expiry only if records remain.
+            if !table.look(|at| at.has_remains(key)) {
+                return &[];
+            }
+            self.expired.insert(Arc::clone(key));
+            return EXPIRED;
+        }
+        if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
+    }
+
+    /// Returns the key whose last member the latest events have deleted. `next` is the key of the
+    /// event that follows them, if there is one.
+    pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
+        let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
+        (!table.look(|at| at.exists(&key))).then_some(key)
+    }
+}

@@ -1,0 +1,309 @@
+//! Table changes, as the source of keyspace notifications and cache invalidations.
+//!
+//! No table is watched until a client asks for one of these. Then one task per table reads the
+//! changes from all nodes, until no client needs them. A connection that has written does the same
+//! work before it replies. So, as in Redis, a write's messages are on their way when its client
+//! gets the reply.
+
+mod caches;
+mod endings;
+mod notices;
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, Waker};
+
+use tombolo::raw::{Filter, RawTable, Watch};
+use tombolo::{Node, Receipt, WatchEvent};
+use tombolo_data::{Aspect, Subject};
+use tombolo_redis::protocol::Failure;
+
+use self::caches::Written;
+use self::endings::Endings;
+use self::notices::Name;
+use super::clients::registry::Registry;
+use super::failure;
+use super::own_tables::own_table;
+use crate::databases::{has_keys, table_names};
+use crate::lock::lock;
+
+pub(crate) use caches::{Caches, KEYS, Readers};
+pub(crate) use notices::{Classes, Notices};
+
+/// Maximum number of changes that are reported before yielding to other tasks.
+const TURN: usize = 256;
+/// Marker for a table that has no database number.
+const UNNUMBERED: u8 = u8::MAX;
+/// Table of the settings that all nodes share, under their names in Redis.
+const SETTINGS: &str = "tombolo:settings";
+/// Name of the setting with the classes of notifications.
+pub(crate) const NOTIFY: &str = "notify-keyspace-events";
+
+/// The tables whose changes are followed, and the clients that want to know of them.
+pub(crate) struct Notifier {
+    node: Node,
+    tables: Mutex<BTreeMap<String, Arc<Followed>>>,
+    /// Held while the classes of `notices` are taken over from the table of settings.
+    refreshing: Mutex<()>,
+    pub(crate) notices: Notices,
+    pub(crate) caches: Caches,
+}
+
+/// A table whose changes are followed.
+pub(crate) struct Followed {
+    pub(crate) table: RawTable,
+    /// Database number of the table, for notifications.
+    database: AtomicU8,
+    pub(crate) readers: Readers,
+    /// State of the watch. Lock it before `readers`.
+    reading: Mutex<Reading>,
+}
+
+/// The position in the changes of a table.
+struct Reading {
+    watch: Watch,
+    endings: Endings,
+    /// Waker of the table's task. Connections also use this waker when they poll the watch.
+    task: Waker,
+}
+
+/// A batch of changes that are reported together, usually those of one command.
+#[derive(Default)]
+struct Turn {
+    /// Keys that are stale in the caches of clients.
+    written: Vec<Written>,
+    /// The latest notification, if it was on a collection or a counter.
+    latest: Option<(Arc<[u8]>, Name)>,
+}
+
+impl Notifier {
+    pub(crate) fn new(node: Node, registry: Arc<Registry>) -> Notifier {
+        Notifier {
+            node,
+            tables: Mutex::default(),
+            refreshing: Mutex::default(),
+            notices: Notices::default(),
+            caches: Caches::new(registry),
+        }
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.notices.classes().any() || self.caches.any()
+    }
+
+    fn followed(&self) -> Vec<Arc<Followed>> {
+        lock(&self.tables).values().cloned().collect()
+    }
+
+    fn find(&self, table: &str) -> Option<Arc<Followed>> {
+        lock(&self.tables).get(table).cloned()
+    }
+
+    /// Number of the keys that clients have cached, and of the copies that they have.
+    pub(crate) fn cached(&self) -> [usize; 2] {
+        let counts = self.followed().into_iter().map(|followed| followed.readers.count());
+        counts.fold([0, 0], |[keys, copies], [more, of_them]| [keys + more, copies + of_them])
+    }
+
+    /// Stops following a table if no client needs changes. Returns true if it stopped.
+    fn drop_unwanted(&self, name: &str) -> bool {
+        // Check under the lock, because a client may be starting to follow the table right now.
+        let mut tables = lock(&self.tables);
+        let unwanted = !self.is_wanted();
+        if unwanted {
+            tables.remove(name);
+        }
+        unwanted
+    }
+
+    /// Invalidates the caches of all tracking clients, because a table is being flushed.
+    pub(crate) fn flushes(&self, table: &RawTable) {
+        if let Some(followed) = self.find(table.name()) {
+            followed.readers.forget_all(&self.caches);
+        }
+    }
+
+    /// Limits the keys of each table that clients may have cached.
+    pub(crate) fn limit_caches(&self, most: usize) {
+        self.caches.set_most(most);
+        self.followed().iter().for_each(|followed| followed.readers.make_room(&self.caches));
+    }
+
+    /// Follows a table from its next change on.
+    pub(crate) fn follow(self: &Arc<Notifier>, table: &RawTable) -> Arc<Followed> {
+        self.follow_by(table, |table| table.watch_changes(Filter::All))
+    }
+
+    fn follow_by(
+        self: &Arc<Notifier>,
+        table: &RawTable,
+        watch: impl FnOnce(&RawTable) -> Watch,
+    ) -> Arc<Followed> {
+        let mut tables = lock(&self.tables);
+        // The task of a dropped table has ended, and another table may have its name now.
+        tables.retain(|_, followed| !followed.table.is_withdrawn());
+        let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
+            // The watch begins here and not in the task, because the client may read at once.
+            let watch = watch(table);
+            let task = Waker::noop().clone();
+            let followed = Arc::new(Followed {
+                table: table.clone(),
+                database: AtomicU8::new(UNNUMBERED),
+                readers: Readers::default(),
+                reading: Mutex::new(Reading { watch, endings: Endings::default(), task }),
+            });
+            // The task must not keep the node running.
+            tokio::spawn(run(Arc::downgrade(self), Arc::downgrade(&followed)));
+            followed
+        });
+        Arc::clone(followed)
+    }
+
+    /// Reloads the notification classes, which any node may have set. If notifications are on,
+    /// follows all tables that have a database number.
+    pub(crate) fn refresh(self: &Arc<Notifier>) {
+        let _alone = lock(&self.refreshing);
+        let letters = self.node.raw_table(SETTINGS).and_then(|it| it.get(NOTIFY.as_bytes()));
+        let classes = letters.and_then(|letters| Classes::parse(&letters)).unwrap_or_default();
+        let were_on = self.notices.classes().any();
+        self.notices.set(classes);
+        if !classes.any() {
+            return;
+        }
+        for (number, name) in (0_u8..).zip(table_names(&self.node)) {
+            // A database that nobody has selected yet has no table.
+            let Some(table) = self.node.raw_table(&name).filter(has_keys) else { continue };
+            let followed = match were_on {
+                // A table that appears later is followed from its first record on.
+                true => self.follow_by(&table, |table| table.watch(Filter::All)),
+                false => self.follow(&table),
+            };
+            followed.database.store(number, Ordering::Relaxed);
+        }
+    }
+
+    /// Sets the notification classes on every node. Programs set them only at startup, but their
+    /// subscribers may fail over to another node.
+    pub(crate) async fn set_classes(
+        self: &Arc<Notifier>,
+        classes: Classes,
+    ) -> Result<(RawTable, Receipt), Failure> {
+        let table = own_table(&self.node, SETTINGS).await?;
+        table.accept_writes_when_full();
+        let receipt = table.put(NOTIFY.as_bytes(), classes.letters().as_bytes(), None);
+        self.refresh();
+        Ok((table, receipt.map_err(failure::of_write)?))
+    }
+
+    /// Sends the notifications and invalidations for the changes that a table has had so far.
+    pub(crate) fn catch_up(&self, table: &RawTable) {
+        if self.is_wanted()
+            && let Some(followed) = self.find(table.name())
+        {
+            // Ignore the result: the table's task detects a dropped table by itself.
+            let _ = followed.tell(self);
+        }
+    }
+}
+
+/// Reports the changes of a table until the table is dropped or no client needs them.
+async fn run(notifier: Weak<Notifier>, followed: Weak<Followed>) {
+    poll_fn(|context| {
+        let (Some(notifier), Some(followed)) = (notifier.upgrade(), followed.upgrade()) else {
+            return Poll::Ready(());
+        };
+        if notifier.drop_unwanted(followed.table.name()) {
+            return Poll::Ready(());
+        }
+        lock(&followed.reading).task.clone_from(context.waker());
+        // `tell` is ready once the table was dropped, which invalidates everything cached from it.
+        followed.tell(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
+    })
+    .await;
+}
+
+impl Followed {
+    /// Reports pending changes to clients, and registers the task's waker for further changes.
+    /// Returns `Ready` if the table was dropped.
+    fn tell(&self, notifier: &Notifier) -> Poll<()> {
+        let Reading { watch, endings, task } = &mut *lock(&self.reading);
+        let mut context = Context::from_waker(task);
+        let mut turn = Turn::default();
+        let mut read = 0;
+        while read < TURN
+            && let Poll::Ready(event) = watch.poll_latest(&mut context)
+        {
+            let Some(event) = event else { return Poll::Ready(()) };
+            self.on_event(notifier, &event, endings, &mut turn);
+            read += 1;
+        }
+        // More changes may be pending, and the watch has not registered the waker for them.
+        if read == TURN {
+            task.wake_by_ref();
+        } else {
+            self.tell_emptied(notifier, endings, None);
+        }
+        if !turn.written.is_empty() {
+            self.readers.tell(&notifier.caches, &self.table, turn.written);
+        }
+        Poll::Pending
+    }
+
+    /// Tells subscribers of a change, and notes its key for the caches of clients.
+    fn on_event(
+        &self,
+        notifier: &Notifier,
+        event: &WatchEvent,
+        endings: &mut Endings,
+        turn: &mut Turn,
+    ) {
+        let key = match event {
+            WatchEvent::Insert { key, .. }
+            | WatchEvent::Update { key, .. }
+            | WatchEvent::Delete { key, .. }
+            | WatchEvent::Hidden { key, .. }
+            | WatchEvent::Shown { key, .. }
+            | WatchEvent::Conflict { key, .. } => key,
+            WatchEvent::Reset => {
+                *endings = Endings::default();
+                return self.readers.forget_all(&notifier.caches);
+            }
+            _ => return,
+        };
+        let subject = Subject::of(key);
+        if matches!(event, WatchEvent::Delete { .. }) && notices::is_spent(subject, event) {
+            // The removal was reported when the increments were cancelled.
+            return;
+        }
+        let is_member = subject.aspect != Aspect::String;
+        // Clients know a collection only by its key, not by the record keys of its members.
+        let key = if is_member { subject.key.into() } else { Arc::clone(key) };
+        let database = self.database.load(Ordering::Relaxed);
+        // The channels of notifications have the number of the database in their names.
+        if database != UNNUMBERED {
+            self.tell_emptied(notifier, endings, Some(&key));
+            let names = endings.names(&self.table, &key, subject, event);
+            // As in Redis, a command is one event, also if it changes several records.
+            let has_records = is_member || self.table.look(|at| at.has_parts(&key));
+            let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
+            if !names.is_empty() && (notice.is_none() || notice != turn.latest) {
+                notifier.notices.tell(&notifier.node, database, names, &key);
+                turn.latest = notice;
+            }
+        }
+
+        match turn.written.iter_mut().rfind(|known| known.key == key) {
+            Some(known) => known.is_member |= is_member,
+            None => turn.written.push(Written { key, is_member }),
+        }
+    }
+
+    fn tell_emptied(&self, notifier: &Notifier, endings: &mut Endings, next: Option<&[u8]>) {
+        if let Some(key) = endings.emptied(&self.table, next) {
+            let database = self.database.load(Ordering::Relaxed);
+            notifier.notices.tell(&notifier.node, database, notices::DELETED, &key);
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Keyspace notifications: messages on channels that name a key or an event.
+
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use tombolo::raw::{RawTable, cluster_time};
+use tombolo::{Node, WatchEvent};
+use tombolo_data::{Aspect, CollectionType, Subject};
+
+use crate::collections::members;
+
+/// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
+/// for key-miss events.
+const LETTERS: &[u8; 14] = b"g$lshzxetdnKEm";
+/// Classes that the letter `A` stands for.
+const ALL: u16 = (1 << 10) - 1;
+
+/// Set of classes of events, with the value of `notify-keyspace-events`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Classes(u16);
+
+impl Classes {
+    /// Parses the letters. Returns `None` if one is unknown.
+    pub(crate) fn parse(letters: &[u8]) -> Option<Classes> {
+        letters.iter().try_fold(Classes::default(), |Classes(all), letter| match letter {
+            b'A' => Some(Classes(all | ALL)),
+            letter => Some(Classes(all | Classes::of(*letter)?.0)),
+        })
+    }
+
+    fn of(letter: u8) -> Option<Classes> {
+        let position = LETTERS.iter().position(|known| *known == letter)?;
+        Some(Classes(1 << position))
+    }
+
+    fn has(self, letter: u8) -> bool {
+        Classes::of(letter).is_some_and(|class| self.0 & class.0 != 0)
+    }
+
+    /// True if keyspace or keyevent channels are enabled.
+    pub(crate) fn any(self) -> bool {
+        self.has(b'K') || self.has(b'E')
+    }
+
+    /// The letters as Redis writes them.
+    pub(crate) fn letters(self) -> String {
+        let has_all = self.0 & ALL == ALL;
+        let rest = if has_all { Classes(self.0 & !ALL) } else { self };
+        let letters = LETTERS.iter().filter(|letter| rest.has(**letter));
+        let all = has_all.then_some(&b'A');
+        all.into_iter().chain(letters).map(|letter| char::from(*letter)).collect()
+    }
+}
+
+/// The notifications that are enabled.
+#[derive(Default)]
+pub(crate) struct Notices(AtomicU16);
+
+impl Notices {
+    pub(crate) fn classes(&self) -> Classes {
+        Classes(self.0.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set(&self, classes: Classes) {
+        self.0.store(classes.0, Ordering::Relaxed);
+    }
+
+    /// Tells the subscribers on this node of a change. Other nodes do the same for theirs.
+    pub(super) fn tell(&self, node: &Node, database: u8, names: &[Name], key: &[u8]) {
+        let classes = self.classes();
+        let wanted = names.iter().filter(|(class, _)| classes.has(*class));
+        for (_, name) in wanted {
+            // Both forms may be on: one channel for each key, and one for each kind of event.
+            if classes.has(b'K') {
+                let channel = [format!("__keyspace@{database}__:").as_bytes(), key].concat();
+                node.publish_here(channel, name);
+            }
+            if classes.has(b'E') {
+                node.publish_here(format!("__keyevent@{database}__:{name}"), key);
+            }
+        }
+    }
+}
+
+/// Class letter and Redis name of an event.
+pub(super) type Name = (u8, &'static str);
+
+pub(super) const DELETED: &[Name] = &[(b'g', "del")];
+pub(super) const EXPIRED: &[Name] = &[(b'x', "expired")];
+
+/// True if the event concerns a counter record whose increments have all been cancelled.
+pub(super) fn is_spent(subject: Subject<'_>, event: &WatchEvent) -> bool {
+    let (WatchEvent::Insert { value, .. }
+    | WatchEvent::Update { value, .. }
+    | WatchEvent::Delete { value, .. }) = event
+    else {
+        return false;
+    };
+    matches!(subject.aspect, Aspect::Increments(..)) && subject.is_removal(value)
+}
+
+/// Returns the Redis event names for a change of a collection.
+pub(super) fn names_of_member(
+    table: &RawTable,
+    subject: Subject<'_>,
+    event: &WatchEvent,
+) -> &'static [Name] {
+    let is_gone = matches!(event, WatchEvent::Delete { .. } | WatchEvent::Hidden { .. })
+        || is_spent(subject, event);
+    let is_left = |name| members(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    let aspect = match subject.aspect {
+        // A member may consist of increments alone. If the member remains, it was overwritten, and
+        // that write has its own event.
+        Aspect::Increments(of, name) if is_gone && !is_left(name) => Aspect::Member(of, name),
+        aspect => aspect,
+    };
+    match (aspect, is_gone) {
+        (Aspect::Member(CollectionType::Hash, _), false) => &[(b'h', "hset")],
+        (Aspect::Member(CollectionType::Hash, _), true) => &[(b'h', "hdel")],
+        (Aspect::Member(CollectionType::SortedSet, _), false) => &[(b'z', "zadd")],
+        (Aspect::Member(CollectionType::SortedSet, _), true) => &[(b'z', "zrem")],
+        (Aspect::Member(CollectionType::Set, _), false) => &[(b's', "sadd")],
+        (Aspect::Member(CollectionType::Set, _), true) => &[(b's', "srem")],
+        (Aspect::Member(CollectionType::List, _), false) => names_of_element(subject, event),
+        (Aspect::Member(CollectionType::List, place), true) => {
+            names_of_removal(table, subject, place)
+        }
+        (Aspect::Increments(CollectionType::Hash, _), false) => &[(b'h', "hincrby")],
+        (Aspect::Increments(CollectionType::SortedSet, _), false) => &[(b'z', "zincr")],
+        _ => &[],
+    }
+}
+
+/// Returns the event names for a written list element. The element's position reveals the command.
+fn names_of_element(subject: Subject<'_>, event: &WatchEvent) -> &'static [Name] {
+    match (event, subject.was_pushed_right()) {
+        (WatchEvent::Update { .. }, _) => &[(b'l', "lset")],
+        (_, Some(true)) => &[(b'l', "rpush")],
+        (_, Some(false)) => &[(b'l', "lpush")],
+        (_, None) => &[(b'l', "linsert")],
+    }
+}
+
+/// Returns the event names for a removed list element, from its position relative to the others.
+fn names_of_removal(table: &RawTable, subject: Subject<'_>, place: &[u8]) -> &'static [Name] {
+    let list = members(table, subject.key);
+    let left = list.as_ref();
+    let first = left.and_then(|left| left.range(0..1).next());
+    let last = left.and_then(|left| left.range_back(0..left.len()).next());
+    let is_right = match first.zip(last) {
+        Some((first, _)) if place < first.name() => false,
+        Some((_, last)) if place > last.name() => true,
+        Some(_) => return &[(b'l', "lrem")],
+        // The only element was at both ends. Assume a queue, which is popped opposite to where it
+        // is pushed.
+        None => subject.was_pushed_right() == Some(false),
+    };
+    if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
+}
+
+/// Returns the Redis event names for a change of a string.
+pub(super) fn names(event: &WatchEvent) -> &'static [Name] {
+    match event {
+        // A delete carries no reason, so a record that is past its expiry counts as expired.
+        WatchEvent::Delete { expires: Some(at), .. } if *at <= cluster_time() => EXPIRED,
+
+        WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,
+
+        WatchEvent::Insert { expires: Some(_), .. } => {
+            &[(b'n', "new"), (b'$', "set"), (b'g', "expire")]
+        }
+        WatchEvent::Insert { .. } => &[(b'n', "new"), (b'$', "set")],
+        // The value before is not known, so SET with an expiry and EXPIRE look the same.
+        WatchEvent::Update { expires: Some(_), .. } => &[(b'$', "set"), (b'g', "expire")],
+        _ => &[(b'$', "set")],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Classes;
+
+    #[test]
+    fn classes_are_written_as_redis_does() {
+        let cases = [
+            ("", ""),
+            ("KEA", "AKE"),
+            ("Kx", "xK"),
+            ("EKdtexzhsl$g", "AKE"),
+            ("KEmn", "nKEm"),
+            ("lzst", "lszt"),
+        ];
+        for (given, written) in cases {
+            let classes = Classes::parse(given.as_bytes()).unwrap();
+            assert_eq!(classes.letters(), written, "{given}");
+            assert_eq!(classes.any(), given.contains(['K', 'E']), "{given}");
+        }
+        assert_eq!(Classes::parse(b"Kq"), None);
+    }
+}

@@ -1,0 +1,45 @@
+//! The user of a connection.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tombolo_redis::acl::User;
+
+use crate::resp::acl::DEFAULT_USER;
+use crate::resp::shared::Shared;
+
+/// The user that a connection acts as.
+pub(crate) struct Login {
+    pub(crate) name: String,
+    pub(crate) user: Arc<User>,
+    /// False if the client still has to authenticate.
+    pub(crate) is_done: bool,
+    /// Cached result of [`Login::needs_no_checks`], which every command would have to compute.
+    pub(crate) is_unrestricted: bool,
+    /// Generation of the cluster's users at which `user` was looked up.
+    pub(super) generation: u64,
+    /// Password that the client gave before this node knew the cluster's users. It is checked again
+    /// once they are known. `Some(None)` if the client gave none.
+    pub(super) early: Option<Option<Box<[u8]>>>,
+}
+
+impl Login {
+    /// Login of a client that has not authenticated.
+    pub(crate) fn new(shared: &Shared, client: SocketAddr) -> Login {
+        // Check this before reading the users. If they become known in between, `follows_user`
+        // checks again.
+        let early = (!shared.users.are_known()).then_some(None);
+        let generation = shared.users.refresh();
+        let user = shared.users.default_user();
+        let is_done = shared.admits(&user, None, client);
+        let name = DEFAULT_USER.to_owned();
+        let mut login = Login { name, user, is_done, is_unrestricted: false, generation, early };
+        login.is_unrestricted = login.needs_no_checks();
+        login
+    }
+
+    /// True if the client may do everything, and its login will not be checked again.
+    pub(super) fn needs_no_checks(&self) -> bool {
+        self.is_done && self.early.is_none() && self.user.is_unrestricted()
+    }
+}

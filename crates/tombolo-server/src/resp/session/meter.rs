@@ -1,0 +1,131 @@
+//! Counts and times the commands of a connection, for the statistics.
+
+use std::mem::take;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use tombolo_redis::Notes;
+use tombolo_redis::spec::Spec;
+
+use crate::resp::shared::Counters;
+use crate::resp::statistics::Statistics;
+
+/// The figures that a connection has not added to those of the server yet.
+pub(crate) struct Meter {
+    since: Instant,
+    /// Numbers of the commands that have run since the clock was read, with the calls of each.
+    runs: Vec<(u16, u64)>,
+    /// True once the current command has passed all checks and runs.
+    started: bool,
+    commands: u64,
+    /// Number of keys that reads have found. `misses` counts those not found.
+    hits: u64,
+    misses: u64,
+}
+
+impl Default for Meter {
+    fn default() -> Meter {
+        let since = Instant::now();
+        Meter { since, runs: Vec::new(), started: false, commands: 0, hits: 0, misses: 0 }
+    }
+}
+
+impl Meter {
+    /// Restarts the clock. The time until now, such as that of a wait, belongs to no command.
+    pub(crate) fn restart(&mut self) {
+        self.since = Instant::now();
+    }
+
+    /// Records that a command was received but has not passed its checks yet.
+    #[inline]
+    pub(crate) fn received(&mut self) {
+        self.started = false;
+        self.commands += 1;
+    }
+
+    /// Notes that a command starts.
+    #[inline]
+    pub(crate) fn starts(&mut self, statistics: &Statistics, spec: &Spec) {
+        self.started = true;
+        // Earlier short commands share one measurement. End it, so that it excludes this command's
+        // time.
+        if !self.runs.is_empty() && is_timed_alone(statistics, spec) {
+            self.read_clock(statistics);
+        }
+    }
+
+    /// Records the end of a command. `is_last` is true if no further command has arrived. Returns
+    /// the time of the command if the slow log or the latency monitor wants it.
+    #[inline]
+    pub(crate) fn ended(
+        &mut self,
+        statistics: &Statistics,
+        spec: &Spec,
+        is_last: bool,
+    ) -> Option<Duration> {
+        // A command that was refused before it ran counts as rejected, not as a call.
+        if !self.started {
+            return None;
+        }
+        self.count(spec);
+        if !is_last && !is_timed_alone(statistics, spec) {
+            return None;
+        }
+        // In a shared measurement the slow command is unknown.
+        let is_alone = self.runs == [(spec.number, 1)];
+        let time = self.read_clock(statistics);
+        let is_slow = statistics.slow_log.wants(time) || statistics.monitor.wants(time);
+        (is_alone && is_slow).then_some(time)
+    }
+
+    /// Counts a call whose time is not measured separately.
+    #[inline]
+    pub(crate) fn count(&mut self, spec: &Spec) {
+        match self.runs.last_mut() {
+            Some((latest, calls)) if *latest == spec.number => *calls += 1,
+            _ => self.runs.push((spec.number, 1)),
+        }
+    }
+
+    /// Counts the keys that a command has looked up.
+    #[inline]
+    pub(crate) fn looked_up(&mut self, notes: &Notes) {
+        self.hits += notes.hits;
+        self.misses += notes.misses;
+    }
+
+    /// Counts an error reply to a command, which may be unknown.
+    pub(crate) fn failed(&self, statistics: &Statistics, spec: Option<&Spec>, error: &str) {
+        statistics.replied(error);
+        if let Some(figures) = spec.map(|spec| statistics.of(spec.number)) {
+            let counter = if self.started { &figures.failed } else { &figures.rejected };
+            counter.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Shares the time since the last call among the commands that have run. Returns that time.
+    pub(crate) fn read_clock(&mut self, statistics: &Statistics) -> Duration {
+        let now = Instant::now();
+        let time = now - self.since;
+        self.since = now;
+        let all: u64 = self.runs.iter().map(|(_, calls)| calls).sum();
+        for (number, calls) in self.runs.drain(..) {
+            statistics.ran(number, calls, time.mul_f64(calls as f64 / all as f64));
+        }
+        time
+    }
+
+    /// Adds the commands and lookups since the last call to the counters of the server.
+    pub(crate) fn report(&mut self, counters: &Counters) {
+        counters.commands.fetch_add(take(&mut self.commands), Relaxed);
+        // Most writes look up nothing, and this test is cheaper than updating the shared counters.
+        if self.hits + self.misses > 0 {
+            counters.hits.fetch_add(take(&mut self.hits), Relaxed);
+            counters.misses.fetch_add(take(&mut self.misses), Relaxed);
+        }
+    }
+}
+
+fn is_timed_alone(statistics: &Statistics, spec: &Spec) -> bool {
+    !spec.is_short() || statistics.slow_log.looks_closely()
+}

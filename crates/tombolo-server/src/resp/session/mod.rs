@@ -1,0 +1,14 @@
+//! The state of a connection between two commands. `state` composes the other parts.
+
+pub(super) mod listening;
+pub(super) mod login;
+pub(super) mod meter;
+pub(super) mod queue;
+mod rights;
+mod state;
+pub(super) mod tracking;
+pub(super) mod wanted;
+pub(super) mod watches;
+pub(super) mod writes;
+
+pub(crate) use state::Session;

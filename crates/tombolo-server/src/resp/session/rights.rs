@@ -1,0 +1,161 @@
+//! The login of a session, and the check of its rights.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tombolo_redis::acl::{Denied, Request, User};
+use tombolo_redis::protocol::{Args, Failure};
+use tombolo_redis::spec::{Spec, WHILE_JOINING};
+
+use super::listening::Listens;
+use super::login::Login;
+use super::state::Session;
+use crate::resp::acl::{DEFAULT_USER, log};
+
+impl Session {
+    /// Authenticates the client as a user.
+    pub(crate) fn log_in(
+        &mut self,
+        command: &[u8],
+        name: &[u8],
+        password: &[u8],
+    ) -> Result<(), Failure> {
+        let name = String::from_utf8_lossy(name).into_owned();
+        let users = &self.shared.users;
+        let early = (!users.are_known()).then(|| Some(password.into()));
+        let admits =
+            |user: &Arc<User>| self.shared.admits(user, Some(password), self.client.address);
+        // Read the generation before the user. A change in between only causes another lookup.
+        let generation = users.refresh();
+        let Some(user) = users.find(&name).filter(admits) else {
+            // Answer LOADING: the cluster may have this user, and clients do not retry after
+            // WRONGPASS.
+            if name != DEFAULT_USER && early.is_some() {
+                return Err(Failure::Loading);
+            }
+            self.log_refusal("auth", self.context(), command, Some(name));
+            return Err(Failure::WrongPassword);
+        };
+        self.client.details().user.clone_from(&name);
+        self.login = Login { name, user, is_done: true, is_unrestricted: false, generation, early };
+        self.login.is_unrestricted = self.login.needs_no_checks();
+        self.shared.registry.authenticated(self.client.id);
+        Ok(())
+    }
+
+    /// Applies changes of the connection's user. Returns false if the connection must close,
+    /// because the user was deleted or lost a subscribed channel.
+    pub(crate) fn follows_user(&mut self) -> bool {
+        let users = &self.shared.users;
+        let early = self.login.early.clone();
+        self.login.early.take_if(|_| users.are_known());
+        // A client admitted before the users were known may have too many rights, so refresh them
+        // now.
+        let generation = if early.is_some() { users.refresh() } else { users.generation() };
+        if generation == self.login.generation && early.is_none() {
+            return true;
+        }
+        // A user that was deleted and created again is another one, whatever its name.
+        let is_same = |user: &Arc<User>| user.id == self.login.user.id || early.is_some();
+        let Some(user) = users.find(&self.login.name).filter(is_same) else { return false };
+        if early.is_some() || !self.login.is_done {
+            // The user may need another password in this cluster, or need none any more.
+            let password = early.flatten();
+            self.login.is_done =
+                self.shared.admits(&user, password.as_deref(), self.client.address);
+        }
+        self.login.user = user;
+        self.login.is_unrestricted = self.login.needs_no_checks();
+        // These would go on sending data to a client whose early login turned out to be wrong.
+        if !self.login.is_done && (self.listening.is_subscribed() || self.tracking.is_some()) {
+            return false;
+        }
+        let user = &self.login.user;
+        let kinds = [(Listens::Channel, false), (Listens::Pattern, true), (Listens::Shard, false)];
+        // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
+        let may_hear = kinds.iter().all(|(kind, is_pattern)| {
+            self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
+        });
+        // Until the connection has ended, every further call must give the same answer.
+        if may_hear {
+            self.login.generation = generation;
+        }
+        may_hear
+    }
+
+    /// Tests if the client may execute a command.
+    pub(crate) fn permits(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Denied> {
+        // Most servers have only an unrestricted user, and should not pay for the check.
+        if self.login.is_unrestricted {
+            return Ok(());
+        }
+        let database = |number| self.shared.table_name(number);
+        self.login.user.check(&Request {
+            spec,
+            args,
+            table: self.table.name(),
+            database: &database,
+        })
+    }
+
+    /// Refuses a command that the client may not execute, and logs the refusal.
+    pub(crate) fn authorize(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Failure> {
+        if !self.login.is_done {
+            return Err(Failure::NotAuthenticated);
+        }
+        // The cluster may have revoked the credentials that this node still knows from its files.
+        if self.login.early.is_some() && !spec.has(WHILE_JOINING) {
+            return Err(Failure::Loading);
+        }
+        self.permits(spec, args).map_err(|denied| {
+            let object = denied.object(spec, args);
+            self.log_refusal(denied.reason(), self.context(), object, None);
+            Failure::NoPermission(denied.text(spec))
+        })
+    }
+
+    /// Checks that the client has any right in a numbered database.
+    pub(crate) fn authorize_database(&self, number: u8) -> Result<(), Failure> {
+        let database = |number| self.shared.table_name(number);
+        let may_use = self.login.user.may_use(&database(number), &database);
+        if may_use { Ok(()) } else { Err(Failure::other(Denied::Database.text_in_script())) }
+    }
+
+    fn context(&self) -> log::Context {
+        if self.queue.is_some() { log::Context::Multi } else { log::Context::TopLevel }
+    }
+
+    /// Notes that a script of this client called a command that the client has no right to.
+    pub(crate) fn script_was_refused(&self, reason: &str, object: &[u8]) {
+        let reasons = ["key", "channel", "database"];
+        let known = reasons.into_iter().find(|known| *known == reason);
+        self.log_refusal(known.unwrap_or("command"), log::Context::Script, object, None);
+    }
+
+    /// Adds a refusal to ACL LOG. `user` is the name given in a failed login; `None` means the
+    /// current user.
+    fn log_refusal(
+        &self,
+        reason: &'static str,
+        context: log::Context,
+        object: &[u8],
+        user: Option<String>,
+    ) {
+        self.shared.settings.refusals.add(log::Entry {
+            count: 1,
+            reason,
+            context,
+            object: object.to_vec(),
+            user: user.unwrap_or_else(|| self.login.name.clone()),
+            client: self.describe(),
+            latest: Instant::now(),
+        });
+    }
+
+    /// The rights of the client in the selected table, for the node that executes its transactions
+    /// and scripts.
+    pub(crate) fn rights(&self) -> Vec<u8> {
+        let database = |number| self.shared.table_name(number);
+        self.login.user.rights_in(self.table.name(), &database)
+    }
+}

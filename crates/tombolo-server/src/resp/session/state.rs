@@ -1,0 +1,159 @@
+//! The session: who the client is, which table it has selected, and what it has begun.
+
+use std::sync::Arc;
+
+use tombolo::PublishError;
+use tombolo::raw::RawTable;
+use tombolo_redis::protocol::Failure;
+use tombolo_redis::spec::{Done, Spec};
+
+use super::listening::{Listening, Listens};
+use super::login::Login;
+use super::meter::Meter;
+use super::queue::Queue;
+use super::tracking::Tracking;
+use super::wanted::Wanted;
+use super::watches::Watches;
+use super::writes::Writes;
+use crate::databases::{Selected, has_keys};
+use crate::resp::clients::monitors::Monitoring;
+use crate::resp::clients::pause_budget::TimedPause;
+use crate::resp::clients::registry::ClientInfo;
+use crate::resp::failure::dropped;
+use crate::resp::shared::Shared;
+
+pub(crate) struct Session {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) client: Arc<ClientInfo>,
+    pub(crate) table: RawTable,
+    /// Database number by which the table was selected. `None` if it was selected by name.
+    pub(crate) number: Option<u8>,
+    /// Cached result of [`has_keys`] for the table, which cannot change.
+    has_keys: bool,
+    /// The user that the client has authenticated as.
+    pub(crate) login: Login,
+    /// The current command, or the latest one. `None` if it is unknown.
+    pub(crate) command: Option<&'static Spec>,
+    /// True if the connection closes once the reply to the current command is sent.
+    pub(crate) closes: bool,
+    /// Pauses of tables that this connection began.
+    pub(crate) pauses: Vec<TimedPause>,
+    /// Channels that this connection listens to.
+    pub(crate) listening: Listening,
+    /// Tracking state, if the client has turned on CLIENT TRACKING.
+    pub(crate) tracking: Option<Box<Tracking>>,
+    pub(crate) meter: Meter,
+    /// The commands queued since MULTI; `None` outside a transaction.
+    pub(crate) queue: Option<Box<Queue>>,
+    /// Keys that must not change before EXEC.
+    pub(crate) watches: Watches,
+    /// Commands of other clients that this client will be shown, if it has sent MONITOR.
+    pub(crate) monitoring: Option<Box<Monitoring>>,
+    /// Reply mode that the client chose with CLIENT REPLY.
+    pub(crate) wanted: Wanted,
+    pub(crate) writes: Writes,
+}
+
+impl Session {
+    pub(crate) fn new(shared: Arc<Shared>, client: Arc<ClientInfo>) -> Session {
+        let table = shared.default_table.clone();
+        let login = Login::new(&shared, client.address);
+        client.details().table = table.name().to_owned();
+        Session {
+            shared,
+            client,
+            has_keys: has_keys(&table),
+            table,
+            number: Some(0),
+            login,
+            command: None,
+            closes: false,
+            pauses: Vec::new(),
+            listening: Listening::default(),
+            tracking: None,
+            meter: Meter::default(),
+            queue: None,
+            watches: Watches::default(),
+            monitoring: None,
+            wanted: Wanted::default(),
+            writes: Writes::default(),
+        }
+    }
+
+    /// The row of the command that is running.
+    pub(crate) fn spec(&self) -> &'static Spec {
+        self.command.expect("only a known command runs")
+    }
+
+    /// Records the time and the latest command for CLIENT LIST.
+    pub(crate) fn touch(&self) {
+        self.client.touch(self.command.map_or(u16::MAX, |spec| spec.number));
+    }
+
+    /// The line of CLIENT LIST for this connection.
+    pub(crate) fn describe(&self) -> String {
+        self.client.line(&self.shared.databases(), self.shared.commands)
+    }
+
+    /// Records the numbers of subscriptions for CLIENT LIST.
+    pub(crate) fn note_subscriptions(&self) {
+        let kinds = [Listens::Channel, Listens::Pattern, Listens::Shard];
+        self.client.details().subscriptions = kinds.map(|kind| self.listening.count(kind));
+    }
+
+    /// Publishes a message. Returns the number of its receivers.
+    pub(crate) fn publish(
+        &self,
+        is_shard: bool,
+        channel: &[u8],
+        message: &[u8],
+    ) -> Result<usize, PublishError> {
+        let kind = if is_shard { Listens::Shard } else { Listens::Channel };
+        self.shared.node.publish(kind.topic(channel), message)
+    }
+
+    pub(crate) fn selected(&self) -> Selected {
+        Selected { table: self.table.clone(), number: self.number }
+    }
+
+    pub(crate) fn select(&mut self, Selected { table, number }: Selected) {
+        self.number = number;
+        table.name().clone_into(&mut self.client.details().table);
+        self.has_keys = has_keys(&table);
+        self.writes.selects_another();
+        if let Some(tracking) = &mut self.tracking {
+            tracking.follow(&table);
+        }
+        self.table = table;
+    }
+
+    /// Refuses a selected table that is not open. If it was dropped and created again, selects the
+    /// new table of that name.
+    #[inline]
+    pub(crate) fn check_open(&mut self) -> Done {
+        if self.table.is_writable() {
+            return Ok(());
+        }
+        if self.table.is_withdrawn() {
+            let table = self.shared.node.raw_table(self.table.name());
+            let table = table.ok_or_else(|| dropped(&self.table))?;
+            self.select(Selected { table, number: self.number });
+        }
+        // A table that waits for its first sync would show too few records. Redis reports the same
+        // error while it loads its data file, so clients know how to handle it.
+        if self.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
+    }
+
+    /// Refuses a selected table that the commands on data cannot work on.
+    #[inline]
+    pub(crate) fn check_has_keys(&self) -> Done {
+        let text = "WRONGTYPE the table is kind=bag or has fragments, which only Rust programs and \
+                    HTTP can use; SELECT another table";
+        if self.has_keys { Ok(()) } else { Err(Failure::other(text)) }
+    }
+
+    /// True if this connection has paused `table`, so that its writes would wait for itself.
+    pub(crate) fn holds_pause(&self, table: &RawTable) -> bool {
+        self.pauses.iter().any(|pause| pause.holds(table.name()))
+    }
+}

@@ -1,0 +1,233 @@
+//! The state of a connection whose client has a cache: CLIENT TRACKING.
+
+use std::sync::Arc;
+
+use tombolo::Receipt;
+use tombolo::raw::RawTable;
+use tombolo_redis::protocol::{Args, Failure, parse_i64};
+use tombolo_redis::spec;
+use tombolo_redis::spec::{READ, Spec, WRITE};
+
+use crate::resp::notify::{Followed, Notifier};
+
+/// Server-side state of a connection that has CLIENT TRACKING on.
+pub(crate) struct Tracking {
+    notifier: Arc<Notifier>,
+    client: u64,
+    pub(crate) options: Options,
+    /// Choice of CLIENT CACHING for the next command or transaction.
+    pub(crate) caching: Option<bool>,
+    /// Choice of CLIENT CACHING for the current command or transaction.
+    current: Option<bool>,
+    /// The selected table.
+    followed: Arc<Followed>,
+    writing: Option<Writing>,
+}
+
+/// The keys that the current command of a NOLOOP client may write. Their invalidations are held back
+/// until it is known whose write they tell of.
+struct Writing {
+    keys: Vec<Vec<u8>>,
+    is_script: bool,
+}
+
+impl Drop for Tracking {
+    fn drop(&mut self) {
+        self.ends(None);
+        self.notifier.caches.leave(self.client);
+    }
+}
+
+impl Tracking {
+    /// Replaces the tracking of a client by one with other options.
+    pub(crate) fn replace(
+        old: &mut Option<Box<Tracking>>,
+        notifier: &Arc<Notifier>,
+        client: u64,
+        table: &RawTable,
+        options: Options,
+    ) {
+        // Count the client first. Otherwise the table's task could see no interested client and stop.
+        notifier.caches.enter();
+        // Drop the old state first, because dropping it removes the client's prefixes.
+        *old = None;
+        if options.broadcast {
+            notifier.caches.broadcast(client, options.prefixes.clone());
+        }
+        *old = Some(Box::new(Tracking {
+            followed: notifier.follow(table),
+            notifier: Arc::clone(notifier),
+            client,
+            options,
+            caching: None,
+            current: None,
+            writing: None,
+        }));
+    }
+
+    /// Follows the table that the connection has selected.
+    pub(super) fn follow(&mut self, table: &RawTable) {
+        self.ends(None);
+        self.followed = self.notifier.follow(table);
+    }
+
+    /// Begins the command or transaction that the latest CLIENT CACHING applies to.
+    pub(crate) fn take_choice(&mut self) {
+        self.current = self.caching.take();
+    }
+
+    /// True if the client caches what the current command reads.
+    pub(crate) fn caches(&self) -> bool {
+        // With OPTIN, only reads after CLIENT CACHING YES are tracked. Otherwise reads are tracked
+        // by default.
+        !self.options.broadcast && self.current.unwrap_or(!self.options.opt_in)
+    }
+
+    /// Notes keys that are about to be read, unless the client does not cache them.
+    pub(crate) fn reads<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        if self.caches() {
+            let Followed { table, readers, .. } = &*self.followed;
+            keys.for_each(|key| readers.note(&self.notifier.caches, self.client, table, key));
+        }
+    }
+
+    /// Notes a key that was read before this call. The client gets an invalidation if `has_changed`,
+    /// which is asked once the key is tracked, so that no change is missed.
+    pub(crate) fn has_read(&self, key: &[u8], has_changed: impl FnOnce() -> bool) {
+        self.reads([key].into_iter());
+        if self.caches() && has_changed() {
+            self.followed.readers.tell_missed(&self.notifier.caches, self.client, key);
+        }
+    }
+
+    /// Notes the keys of a command on data that is about to run. [`Tracking::ends`] must follow.
+    pub(crate) fn begins(&mut self, spec: &Spec, args: Args<'_>) {
+        let is_script = matches!(spec.run, spec::Run::Script(_));
+        if spec.has(READ) && !is_script {
+            self.reads(spec.keys_of(args));
+        }
+        if !self.options.skips_own || !spec.has(WRITE) || self.writing.is_some() {
+            return;
+        }
+        let [first, others] = spec.access(args);
+        let is_written =
+            |(place, _): &(usize, _)| if *place == 0 { first.writes } else { others.writes };
+        let keys = spec.keys_of(args).enumerate().filter(is_written).map(|(_, key)| key.to_vec());
+        let keys: Vec<Vec<u8>> = keys.collect();
+        keys.iter().for_each(|key| self.followed.readers.hold(self.client, key));
+        self.writing = Some(Writing { keys, is_script });
+    }
+
+    /// Ends an attempt of a command. `written` is its last write, if it has made any.
+    pub(crate) fn ends(&mut self, written: Option<Receipt>) {
+        let Some(Writing { keys, is_script }) = self.writing.take() else { return };
+        let Followed { table, readers, .. } = &*self.followed;
+        // The changes of this write must be read while they are still held back.
+        self.notifier.catch_up(table);
+        for key in keys {
+            let is_own = written.is_some_and(|own| match table.last_write(&key) {
+                // A script need not write the keys that it names.
+                last if is_script => last == Some(own),
+                Some(last) => last.origin() == own.origin() && last.sequence() <= own.sequence(),
+                None => true,
+            });
+            readers.release(&self.notifier.caches, self.client, &key, is_own);
+        }
+    }
+}
+
+/// Maximum number of prefixes per client. Every changed key is compared with all of them.
+const PREFIXES: usize = 1024;
+
+/// Options of CLIENT TRACKING ON.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub(crate) redirect: Option<u64>,
+    pub(crate) broadcast: bool,
+    pub(crate) prefixes: Vec<Vec<u8>>,
+    pub(crate) opt_in: bool,
+    pub(crate) opt_out: bool,
+    pub(crate) skips_own: bool,
+}
+
+impl Options {
+    /// Parses the words after ON.
+    pub(crate) fn parse(args: Args<'_>) -> Result<Options, Failure> {
+        let mut options = Options::default();
+        let mut words = args.from(3);
+        while let Some(word) = words.next() {
+            match word.to_ascii_lowercase().as_slice() {
+                b"redirect" => {
+                    let id = words.next().ok_or(Failure::Syntax)?;
+                    let id = parse_i64(id).ok_or(Failure::NotInteger)?;
+                    options.redirect = Some(id as u64);
+                }
+                b"prefix" => options.prefixes.push(words.next().ok_or(Failure::Syntax)?.to_vec()),
+                b"bcast" => options.broadcast = true,
+                b"optin" => options.opt_in = true,
+                b"optout" => options.opt_out = true,
+                b"noloop" => options.skips_own = true,
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        options.check()?;
+        Ok(options)
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        self.check_count()?;
+        let refusal = if !self.prefixes.is_empty() && !self.broadcast {
+            "ERR PREFIX option requires BCAST mode to be enabled"
+        } else if self.opt_in && self.opt_out {
+            "ERR You can't specify both OPTIN mode and OPTOUT mode"
+        } else if self.broadcast && (self.opt_in || self.opt_out) {
+            "ERR OPTIN and OPTOUT are not compatible with BCAST"
+        } else {
+            // Compare each prefix only with the later ones, so that each pair is checked once.
+            let mut given = self.prefixes.iter().enumerate();
+            return given.try_for_each(|(index, prefix)| {
+                check_overlap(prefix, "another provided", &self.prefixes[index + 1..])
+            });
+        };
+        Err(Failure::other(refusal))
+    }
+
+    fn check_count(&self) -> Result<(), Failure> {
+        let fits = self.prefixes.len() <= PREFIXES;
+        let refusal = || Failure::Other(format!("ERR a client can track {PREFIXES} prefixes"));
+        if fits { Ok(()) } else { Err(refusal()) }
+    }
+
+    /// Adds the prefixes of earlier calls. Prefixes of one client must not overlap.
+    pub(crate) fn join(&mut self, old: &Options) -> Result<(), Failure> {
+        // A client can add prefixes, but must switch tracking off to change its mode.
+        if self.broadcast != old.broadcast {
+            return Err(switched("BCAST mode on/off"));
+        }
+        if self.opt_in && old.opt_out || self.opt_out && old.opt_in {
+            return Err(switched("OPTIN/OPTOUT mode"));
+        }
+        let mut given = self.prefixes.iter();
+        given.try_for_each(|prefix| check_overlap(prefix, "an existing", &old.prefixes))?;
+        self.prefixes.extend(old.prefixes.iter().cloned());
+        self.check_count()
+    }
+}
+
+fn switched(what: &str) -> Failure {
+    Failure::Other(format!(
+        "ERR You can't switch {what} before disabling tracking for this client, and then \
+         re-enabling it with a different mode."
+    ))
+}
+
+/// Refuses a prefix that begins with one of `others`, or with which one of `others` begins.
+fn check_overlap(prefix: &[u8], which: &str, others: &[Vec<u8>]) -> Result<(), Failure> {
+    let overlaps = |other: &&Vec<u8>| prefix.starts_with(other) || other.starts_with(prefix);
+    let Some(other) = others.iter().find(overlaps) else { return Ok(()) };
+    let [prefix, other] = [prefix, other].map(String::from_utf8_lossy);
+    Err(Failure::Other(format!(
+        "ERR Prefix '{prefix}' overlaps with {which} prefix '{other}'. Prefixes for a single \
+         client must not overlap."
+    )))
+}

@@ -1,0 +1,82 @@
+//! The options of the Redis server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tombolo::status::Latencies;
+use tombolo::{Ack, Consistency};
+use tombolo_tls::Tls;
+
+use super::acl::{AclFile, Log};
+use crate::password::Password;
+
+/// Options of the Redis server.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Password of the user `default`. Without one, every client on this machine has full access,
+    /// unless a user was changed.
+    pub password: Option<Password>,
+    /// ACL file. Its users apply until the first change of a user in the cluster.
+    pub acl_file: Option<AclFile>,
+    /// True if clients on other machines are also served without a password.
+    pub open: bool,
+    /// Certificate for clients. With one, clients on other machines must use TLS.
+    pub tls: Option<Tls>,
+    /// Maximum number of open connections. At the limit, an unauthenticated connection is closed to
+    /// make room. If there is none, the new connection is refused.
+    pub max_connections: usize,
+    /// Longest bulk string that a request may announce. A longer one closes the connection.
+    pub max_bulk: usize,
+    /// Longest value. A longer one is skipped while it arrives, and its command refused.
+    pub max_value: usize,
+    /// Maximum size of a reply, unless it is a single value. A command that exceeds this size gets
+    /// an error.
+    pub max_reply: usize,
+    /// Maximum bytes of messages queued for a subscriber. A subscriber that exceeds them is
+    /// disconnected.
+    pub max_unread: usize,
+    /// Consistency of the numbered databases that this node creates. An existing database keeps
+    /// its own.
+    pub consistency: Consistency,
+    /// Nodes that must have acknowledged a write before its reply is sent.
+    pub ack: Ack,
+    /// Time limit for these acknowledgements. After it the reply is a NOACK error.
+    pub ack_timeout: Duration,
+    /// Time after which a connection without requests is closed. By default, connections stay open.
+    pub idle_timeout: Option<Duration>,
+    /// Time after which a connection is closed whose client does not read its replies, or does not
+    /// finish a request.
+    pub stall_timeout: Duration,
+    /// Time after which an unauthenticated connection is closed, if a password is required.
+    pub login_timeout: Duration,
+    /// Histogram of the times that write replies waited for acknowledgements. Share it with
+    /// [`http::Settings`](crate::http::Settings), which exports it.
+    pub ack_latencies: Arc<Latencies>,
+    /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
+    /// adds the refused HTTP requests.
+    pub refusals: Arc<Log>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            password: None,
+            acl_file: None,
+            open: false,
+            tls: None,
+            max_connections: 16_384,
+            max_bulk: 512 << 20,
+            max_value: 64 << 20,
+            max_reply: 256 << 20,
+            max_unread: 32 << 20,
+            consistency: Consistency::Ordered,
+            ack: Ack::All,
+            ack_timeout: Duration::from_secs(5),
+            idle_timeout: None,
+            stall_timeout: Duration::from_secs(60),
+            login_timeout: Duration::from_secs(10),
+            ack_latencies: Arc::default(),
+            refusals: Arc::default(),
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! While the cluster is whole, a numbered database behaves as one Redis, whichever nodes are asked.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use tombolo::Consistency;
+use tombolo_server::resp::Settings;
+
+use crate::support::{Client, Server, encode, pair, server, trio, trio_with, until};
+
+/// Number of times that a race is run.
+const ROUNDS: usize = 12;
+
+/// Sends each client its line before any reply is read. Returns the replies.
+fn at_once<const N: usize>(clients: &mut [Client; N], lines: [&str; N]) -> [Value; N] {
+    clients.iter_mut().zip(lines).for_each(|(client, line)| client.send(format!("{line}\r\n")));
+    clients.each_mut().map(Client::reply)
+}
+
+/// Returns what the keys of the races hold, and whether they expire.
+fn state(client: &mut Client) -> Value {
+    let of_key = |key| {
+        let content = match client.call(&format!("type {key}")).as_str().unwrap() {
+            "hash" => client.call(&format!("hgetall {key}")),
+            "list" => client.call(&format!("lrange {key} 0 -1")),
+            _ => client.call(&format!("get {key}")),
+        };
+        json!([content, client.call(&format!("ttl {key}")).as_i64() > Some(0)])
+    };
+    ["k", "a", "b"].into_iter().map(of_key).collect()
+}
+
+#[test]
+fn two_writes_that_are_sent_at_once_take_effect_one_after_the_other() {
+    let script =
+        r#"eval "if redis.call('exists', 'k') == 1 then redis.call('hset', 'k', 'g', 2) end" 0"#;
+    let races = [
+        ("set k old", "del k", "set k new xx"),
+        ("hset k f 1", "del k", script),
+        ("del k", "set k plain", "set k guarded nx"),
+        ("set k old", "expire k 100", "append k er"),
+        ("set k old", "expire k 100", "set k new keepttl"),
+        ("rpush k one", "lset k 0 x", "lpop k"),
+        ("set k old", "rename k a", "renamenx k b"),
+        ("set k 5", "set k 100", "incr k"),
+        ("hset k f 1", "hset k f 7", "hincrby k f 1"),
+    ];
+    let servers = trio();
+    let (_alone, mut serial) = server();
+    for (prepare, first, second) in races {
+        let outcomes = [[0, 1], [1, 0]].map(|order| {
+            serial.call("del k a b");
+            serial.call(prepare);
+            let mut replies = [Value::Null, Value::Null];
+            order.into_iter().for_each(|at| replies[at] = serial.call([first, second][at]));
+            (replies, state(&mut serial))
+        });
+        for round in 0..ROUNDS {
+            let mut clients = [round, round + 1].map(|node| servers[node % 3].connect());
+            clients[0].call("del k a b");
+            clients[0].call(prepare);
+            let outcome = (at_once(&mut clients, [first, second]), state(&mut clients[1]));
+            assert!(outcomes.contains(&outcome), "{first} beside {second} gave {outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn exactly_one_client_is_told_that_it_was_first() {
+    let servers = trio();
+    let mut clients = servers.each_ref().map(Server::connect);
+    for _ in 0..ROUNDS {
+        for line in ["sadd k m", "srem k m", "hset k f v", "hdel k f", "zadd k 1 m", "del k"] {
+            let replies = at_once(&mut clients, [line; 3]);
+            assert_eq!(
+                replies.iter().filter(|reply| **reply == 1).count(),
+                1,
+                "{line}: {replies:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn of_several_clients_that_move_a_key_one_succeeds_and_one_copy_is_left() {
+    let servers = trio();
+    let mut clients = servers.each_ref().map(Server::connect);
+    let mut databases = [0, 1, 2].map(|number| {
+        let mut client = servers[number].connect();
+        client.ask(&format!("select {number}"), "+OK|");
+        client
+    });
+    for _ in 0..ROUNDS {
+        databases.iter_mut().for_each(|client| drop(client.call("del k")));
+        clients[0].ask("rpush k a b", ":2|");
+        let replies = at_once(&mut clients, ["move k 1", "move k 2", "move k 1"]);
+        let winners: Vec<_> = (0..3).filter(|at| replies[*at] == 1).collect();
+        assert_eq!(winners.len(), 1, "{replies:?}");
+        let held = databases.each_mut().map(|client| client.call("lrange k 0 -1"));
+        let mut expected = [json!([]), json!([]), json!([])];
+        expected[[1, 2, 1][winners[0]]] = json!(["a", "b"]);
+        assert_eq!(held, expected);
+    }
+}
+
+#[test]
+fn a_write_beside_a_move_is_not_lost() {
+    let servers = pair();
+    let mut clients = servers.each_ref().map(Server::connect);
+    let mut there = servers[0].connect();
+    there.ask("select 1", "+OK|");
+    for _ in 0..ROUNDS {
+        there.call("flushall");
+        clients[0].ask("rpush k a", ":1|");
+        assert_eq!(at_once(&mut clients, ["move k 1", "rpush k b"])[0], 1);
+        let held = json!([clients[0].call("lrange k 0 -1"), there.call("lrange k 0 -1")]);
+        assert!(held == json!([[], ["a", "b"]]) || held == json!([["b"], ["a"]]), "{held}");
+    }
+}
+
+#[test]
+fn large_commands_give_the_same_results_on_every_node() {
+    const MEMBERS: usize = 20_000;
+    let names: Vec<String> = (0..MEMBERS).map(|number| format!("m{number}")).collect();
+    let members = names.join(" ");
+    let scored = format!("1 {}", names.join(" 1 "));
+    let element = "x".repeat(5_000_000);
+    let lines = [
+        format!("sadd k {members}"),
+        format!("spop k {MEMBERS}"),
+        format!("rpush k {members}"),
+        format!("lpop k {MEMBERS}"),
+        format!("zadd k nx {scored}"),
+        format!("zpopmin k {MEMBERS}"),
+        format!("rpush k {element}"),
+        "lmove k other left left".to_owned(),
+        "del k other".to_owned(),
+    ];
+    let [on_leader, elsewhere] = pair().each_ref().map(|server| {
+        let mut client = server.connect();
+        lines.each_ref().map(|line| {
+            client.command(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+            match client.reply() {
+                // SPOP has no order.
+                Value::Array(all) => all.iter().map(Value::to_string).collect(),
+                Value::Object(error) => panic!("{}: {error:?}", &line[..9]),
+                other => BTreeSet::from([other.to_string()]),
+            }
+        })
+    });
+    assert!(on_leader == elsewhere);
+    assert_eq!(on_leader[1].len(), MEMBERS);
+}
+
+#[test]
+fn a_transaction_through_a_follower_has_no_limit_but_memory() {
+    let servers = pair();
+    let [mut leader, mut client] = servers.each_ref().map(Server::connect);
+    let value = vec![b'v'; 1 << 20];
+    let mut bytes = encode(&[b"multi"]);
+    for part in 0..20 {
+        let members: Vec<String> = (0..5_000).map(|number| format!("{part}:{number}")).collect();
+        let words = [&b"sadd"[..], b"set"].into_iter().chain(members.iter().map(String::as_bytes));
+        bytes.extend(encode(&words.collect::<Vec<_>>()));
+        bytes.extend(encode(&[b"set", format!("large{part}").as_bytes(), &value]));
+    }
+    client.send(bytes);
+    client.expect(format!("+OK\r\n{}", "+QUEUED\r\n".repeat(40)));
+    client.ask("exec", &format!("*40|{}", ":5000|+OK|".repeat(20)));
+    for client in [&mut client, &mut leader] {
+        client.ask("scard set", ":100000|");
+        client.ask("strlen large19", ":1048576|");
+    }
+    client.ask("flushdb", "+OK|");
+    client.ask("dbsize", ":0|");
+    assert!(servers.iter().all(|server| server.node.status().links.len() == 1));
+}
+
+#[test]
+fn a_connection_reads_its_own_writes_without_acknowledgements() {
+    let servers = trio_with(&Settings { ack: tombolo::Ack::Local, ..Settings::default() });
+    let mut client = servers[2].connect();
+    for number in 100..300 {
+        client.ask(&format!("set k {number}\r\nget k"), &format!("+OK|$3|{number}|"));
+    }
+}
+
+#[test]
+fn waiting_clients_of_a_follower_get_each_element_in_their_order() {
+    let servers = pair();
+    let [mut producer, mut observer] = servers.each_ref().map(Server::connect);
+    for _ in 0..ROUNDS {
+        let mut workers = [1, 2, 3].map(|count| {
+            let mut worker = servers[1].connect();
+            worker.send("blpop jobs 0\r\n");
+            until("it waits", || {
+                observer.info("clients").contains(&format!("blocked_clients:{count}"))
+            });
+            worker
+        });
+        producer.ask("rpush jobs a b c", ":3|");
+        assert_eq!(workers.each_mut().map(|worker| worker.reply()[1].clone()), ["a", "b", "c"]);
+    }
+}
+
+#[test]
+fn an_eventual_database_takes_plain_writes_where_they_are_asked() {
+    let servers =
+        trio_with(&Settings { consistency: Consistency::Eventual, ..Settings::default() });
+    let mut clients = servers.each_ref().map(Server::connect);
+    let mut writers = |line| {
+        let mut writer = |client: &mut Client| {
+            client.call(line);
+            client.call("tombolo receipt")[0].to_string()
+        };
+        clients.iter_mut().map(&mut writer).collect::<BTreeSet<_>>().len()
+    };
+    assert_eq!(writers("set k v"), 3);
+    assert_eq!(writers("incr n"), 1);
+    let replies = at_once(&mut clients, ["set lock me nx"; 3]);
+    assert_eq!(replies.iter().filter(|reply| **reply == "OK").count(), 1);
+    clients[2].ask("multi\r\nincr n\r\nget k\r\nexec", "+OK|+QUEUED|+QUEUED|*2|:4|$1|v|");
+}

@@ -1,0 +1,115 @@
+//! The fragments of a table as one set of records, for transactions, which know no fragments.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Millis, fragment_of};
+use tombolo_data::{Collection, Records};
+use tombolo_store::Reader;
+
+/// Number of bits in a scan's cursor that hold the position in a fragment. The bits above them hold
+/// the number of the fragment.
+pub(crate) const POSITION_BITS: u32 = 53;
+
+/// Some fragments of a table. It notes if a transaction needs one of the others.
+pub(crate) struct Fragments<'a> {
+    readers: &'a [Reader],
+    /// The number of the first of `readers`.
+    first: u16,
+    /// Number of fragments over which the keys are spread.
+    of: u16,
+    has_strayed: Cell<bool>,
+}
+
+impl<'a> Fragments<'a> {
+    /// The fragment `number` of `of`.
+    #[inline]
+    pub(crate) fn one(reader: &'a Reader, number: u16, of: u16) -> Fragments<'a> {
+        let readers = std::slice::from_ref(reader);
+        Fragments { readers, first: number, of, has_strayed: Cell::new(false) }
+    }
+
+    /// All fragments of a table.
+    pub(crate) fn all(readers: &'a [Reader]) -> Fragments<'a> {
+        Fragments { readers, first: 0, of: readers.len() as u16, has_strayed: Cell::new(false) }
+    }
+
+    /// The records of these fragments.
+    #[inline]
+    pub(crate) fn records(&self) -> &dyn Records {
+        if self.of > 1 { self } else { &self.readers[0] }
+    }
+
+    /// Returns true if a key of another fragment was used, or all keys were asked for.
+    #[inline]
+    pub(crate) fn has_strayed(&self) -> bool {
+        self.has_strayed.get()
+    }
+
+    fn of_key(&self, key: &[u8]) -> Option<&Reader> {
+        let number = fragment_of(key, self.of).checked_sub(self.first);
+        let found = number.and_then(|number| self.readers.get(usize::from(number)));
+        self.has_strayed.set(self.has_strayed() || found.is_none());
+        found
+    }
+
+    fn whole(&self) -> &[Reader] {
+        self.has_strayed.set(self.has_strayed() || self.readers.len() < usize::from(self.of));
+        self.readers
+    }
+}
+
+// A table with fragments has no collections. Eviction concerns the fragment that is written to.
+impl Records for Fragments<'_> {
+    fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.of_key(key).into_iter().for_each(|reader| Records::read(reader, key, now, see));
+    }
+
+    fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>> {
+        self.of_key(key)?.collection(key, now)
+    }
+
+    fn new_collection(&self, key: &[u8]) -> Arc<dyn Collection> {
+        self.readers[0].new_collection(key)
+    }
+
+    fn note_use(&self, _: &dyn Collection) {}
+
+    fn scan_strings(&self, at: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64 {
+        let number = at >> POSITION_BITS;
+        let Some(reader) = self.whole().get(number as usize) else { return 0 };
+        match reader.scan_strings(at % (1 << POSITION_BITS), count, now, see) {
+            0 => ((number + 1) % self.readers.len() as u64) << POSITION_BITS,
+            position => number << POSITION_BITS | position,
+        }
+    }
+
+    fn scan_collections(&self, _: u64, _: usize, _: &mut dyn FnMut(&dyn Collection)) -> u64 {
+        0
+    }
+
+    fn due(&self, _: Millis, _: usize) -> Vec<Box<[u8]>> {
+        Vec::new()
+    }
+
+    fn sample(
+        &self,
+        cursor: u64,
+        now: Millis,
+        fade: u32,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>, u32),
+    ) -> u64 {
+        self.readers[0].sample(cursor, now, fade, see)
+    }
+
+    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
+        Records::any_key(&self.whole()[(dice >> 48) as usize % self.readers.len()], dice, now)
+    }
+
+    fn keys(&self) -> usize {
+        self.whole().iter().map(Records::keys).sum()
+    }
+
+    fn bytes(&self) -> usize {
+        self.readers[0].bytes()
+    }
+}
