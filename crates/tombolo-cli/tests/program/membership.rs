@@ -1,6 +1,7 @@
 //! Several nodes: discovery, refusals on both sides, restarts and splits.
 
 use crate::common::{Node, PATIENCE, free_ports, tombolo, trio, wait_until, wait_until_equal};
+use rustix::process::Signal;
 use tombolo::status::Verdict;
 use tombolo_cli::client::{Reply, request};
 
@@ -237,4 +238,16 @@ fn new_nodes_restarts_and_healed_splits_are_no_other_cluster() {
     crate::common::wait_until_whole(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(warnings(&nodes), [0, 0, 0]);
+}
+
+#[test]
+fn a_suspended_process_is_not_taken_for_a_busy_one() {
+    let nodes = trio(&[]);
+    nodes[2].process.signal(Signal::STOP);
+    // The tests' patience is far below the two minutes for which a busy node is waited for.
+    assert_eq!(nodes[0].call(&["SET", "a", "1"]), Reply::Simple("OK".into()));
+    wait_until("it is given up", || nodes[0].status().is_some_and(|view| view.links.len() == 1));
+    nodes[2].process.signal(Signal::CONT);
+    crate::common::wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
 }

@@ -316,8 +316,9 @@ impl NodeBuilder {
     }
 
     /// Sets how long a peer may be silent before its link is closed. Writers wait that long for a
-    /// peer that hangs. A short timeout also breaks links to nodes that were only briefly starved
-    /// of CPU. Must be at least twice the [`NodeBuilder::ping_interval`]. Default: 3 s.
+    /// peer that is suspended or cut off. A short timeout also breaks links to nodes that were only
+    /// briefly starved of CPU. Must be at least twice the [`NodeBuilder::ping_interval`].
+    /// Default: 3 s.
     #[must_use]
     pub fn silence_timeout(mut self, timeout: Duration) -> Self {
         self.detector.silence_timeout = timeout;
@@ -518,7 +519,8 @@ impl NodeBuilder {
     }
 
     /// Runs the node on the runtime in which [`NodeBuilder::start`] is called, instead of on its
-    /// own thread. Best for single-threaded programs: a write then needs no other thread.
+    /// own thread. Best for single-threaded programs: a write then needs no other thread. While
+    /// the program blocks that runtime, writers on other nodes wait, for up to two minutes.
     #[must_use]
     pub fn on_current_runtime(mut self) -> Self {
         self.on_current_runtime = true;
