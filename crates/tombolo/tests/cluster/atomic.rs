@@ -1,11 +1,11 @@
 //! Atomic operations over real sockets: every node sends requests, and the leader executes them.
 
-use crate::common::{PATIENCE, cluster, cut_apart, equal, heal_all, until, value, whole};
+use crate::common::{PATIENCE, cluster, cut_apart, equal, heal_all, transact, until, value, whole};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::{AtomicOp, AtomicResult, Change, Edit, Expect, Expiry, RawTable, cluster_time};
+use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, cluster_time};
 use tombolo::{Ack, AtomicError, Declaration, OwnerDown, Policy, Refused};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
@@ -228,7 +228,7 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
     // A change of the expiry alone keeps the owner.
     let hour = Some(cluster_time() + Duration::from_secs(3_600));
     let expire = |table: &RawTable, key: &[u8]| {
-        table.decide(key, |_| (Change::Expire { expires: hour }, ())).unwrap().0.unwrap()
+        transact(table, |at| at.set_expiry(key, hour)).unwrap().0.unwrap()
     };
     let receipts = [expire(&tables[0], b"ada"), expire(&tables[1], b"bob")];
     for (table, receipt) in tables.iter().zip(receipts) {

@@ -1,10 +1,10 @@
 //! Backups and restores.
 
-use crate::common::{PATIENCE, content, cut_apart, equal, start, until, value, whole};
+use crate::common::{PATIENCE, content, cut_apart, equal, start, transact, until, value, whole};
 use std::time::Duration;
 use tombolo::backup::{RestoreError, RestoredTable};
 use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
-use tombolo::{Ack, Declaration, Kind, Node, Policy, Versioned};
+use tombolo::{Ack, Consistency, Declaration, Kind, Node, Policy, Versioned};
 
 fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
     let mut backup = node.backup(only);
@@ -171,10 +171,11 @@ async fn a_number_comes_back_with_its_increments() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_revives_no_expired_collection() {
     let node = start("n1", &[]).await;
+    node.create_table("shop", Declaration::database(Consistency::Eventual)).await.unwrap();
     let shop = node.database("shop").await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     let expire = |key: &'static str, at| {
-        shop.raw().transact(b"", |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
+        transact(shop.raw(), |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
     };
     for key in ["before", "again", "after", "later", "never"] {
         shop.set(key).insert("old").await.unwrap();
@@ -193,6 +194,6 @@ async fn a_restore_revives_no_expired_collection() {
     let shop = other.database("shop").await.unwrap();
     let counts = ["before", "again", "after", "later", "never"].map(|key| shop.set(key).count());
     assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));
-    let expires = |key: &[u8]| shop.raw().collection(key).unwrap().expires();
+    let expires = |key: &[u8]| shop.raw().look(|at| at.value(key, |value| value.expires()));
     assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
 }

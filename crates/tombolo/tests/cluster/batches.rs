@@ -1,11 +1,12 @@
 //! Batches: a reader that has seen one record of a batch sees all of them from then on.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, while_held, whole,
+    PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, transact, until, while_held,
+    whole,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tombolo::raw::{BatchError, Change, RawTable, Renamed};
+use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Kind, WriteError};
 
 const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
@@ -163,7 +164,7 @@ async fn a_batch_that_is_refused_changes_nothing() {
     let (_nodes, tables) = cluster(1).await;
     let table = &tables[0];
     let wrong = table.batch().put(b"a", b"", None).add(b"b", b"object", None);
-    assert_eq!(wrong.write(), Err(BatchError::Write(WriteError::Kind(Kind::Set))));
+    assert_eq!(wrong.write(), Err(WriteError::Kind(Kind::Set)));
     assert!(table.is_empty());
     assert_eq!(table.batch().write(), Ok(None));
     assert_eq!(table.batch().delete(b"a").delete(b"b").write(), Ok(None));
@@ -215,24 +216,18 @@ async fn a_rename_loses_no_write_of_another_thread() {
     let moved: u64 = std::thread::scope(|scope| {
         let adding = scope.spawn(|| {
             for _ in 0..ADDED {
-                let add =
-                    |held: u64| Change::Put { value: (held + 1).to_string().into(), expires: None };
-                let added =
-                    table.decide(b"a", |held| (add(held.map_or(0, |it| decimal(it.value))), ()));
-                added.unwrap();
+                transact(table, |at| at.add(b"a", 1)).unwrap();
             }
         });
         let mut moved = 0;
         loop {
             let over = adding.is_finished();
-            match table.rename(b"a", b"b", true).unwrap() {
-                Renamed::Moved(_) => moved += decimal(&table.get(b"b").unwrap()),
+            match transact(table, |at| at.rename(b"a", b"b")).unwrap().1 {
+                true => moved += decimal(&table.get(b"b").unwrap()),
                 _ if over => return moved,
                 _ => {}
             }
         }
     });
     assert_eq!(moved, ADDED);
-    assert_eq!(table.rename(b"b", b"b", false), Ok(Renamed::Taken));
-    assert_eq!(table.rename(b"a", b"c", false), Ok(Renamed::Missing));
 }

@@ -2,9 +2,9 @@
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
-use tombolo::raw::{Change, RawTable};
+use tombolo::raw::{Order, RawTable, Transaction, TransactionError};
 use tombolo::status::Verdict;
-use tombolo::{Ack, Declaration, Node, NodeBuilder, Receipt};
+use tombolo::{Ack, Declaration, Node, NodeBuilder, Receipt, WriteError};
 
 pub fn builder(name: &str) -> NodeBuilder {
     Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap())
@@ -87,16 +87,24 @@ pub fn heal_all(nodes: &[Node]) {
 
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
+/// Runs a transaction on the node of `table`.
+pub fn transact<R>(
+    table: &RawTable,
+    mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, TransactionError>,
+) -> Result<(Option<Receipt>, R), WriteError> {
+    table.transact(b"", Order::Table, |at| Ok(run(at)?))
+}
+
 /// Runs `during` while the table's lock is held, so that the table takes in nothing from its peers.
 pub fn while_held(table: &RawTable, during: impl FnOnce()) {
     let table = table.clone();
     let (holds, held) = mpsc::channel();
     let (release, released) = mpsc::channel();
     let holder = std::thread::spawn(move || {
-        table.decide(b"held", |_| {
+        transact(&table, |_| {
             holds.send(()).unwrap();
             released.recv().unwrap();
-            (Change::Keep, ())
+            Ok(())
         })
     });
     held.recv().unwrap();

@@ -1,16 +1,17 @@
-use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, whole};
-use std::time::Duration;
-use tombolo::raw::{
-    AtomicOp, CollectionType, Edit, Expect, Filter, PartKey, Transaction, TransactionError,
-    cluster_time,
+use crate::common::{
+    PATIENCE, cluster, cut_apart, declare, equal, heal_all, start, transact, until, whole,
 };
-use tombolo::{Ack, Database, DatabaseError, Node, WatchEvent};
+use std::time::{Duration, SystemTime};
+use tombolo::raw::{Filter, Transaction, Watch, cluster_time};
+use tombolo::{Ack, Consistency, Database, DatabaseError, Declaration, Node, WatchEvent};
+use tombolo_data::{Aspect, CollectionType, Subject};
 
-async fn pair() -> ([Node; 2], [Database; 2]) {
+pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
     let a = start("n1", &[]).await;
     let b = start("n2", &[&a]).await;
     let nodes = [a, b];
     whole(&nodes).await;
+    declare(&nodes, "shop", &Declaration::database(consistency)).await;
     let databases = [
         nodes[0].database("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
         nodes[1].database("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
@@ -20,7 +21,12 @@ async fn pair() -> ([Node; 2], [Database; 2]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_from_both_sides_of_a_split_survive_the_merge() {
-    let (nodes, [a, b]) = pair().await;
+    write_on_both_sides(Consistency::Eventual).await;
+    write_on_both_sides(Consistency::Ordered).await;
+}
+
+async fn write_on_both_sides(consistency: Consistency) {
+    let (nodes, [a, b]) = pair(consistency).await;
     a.counter("visits").add(5).await.unwrap();
     a.map("cart").insert("apples", "3").await.unwrap();
     a.set("likes").insert("ada").await.unwrap();
@@ -61,10 +67,20 @@ async fn writes_from_both_sides_of_a_split_survive_the_merge() {
     }
 }
 
+/// Returns the expiry in the first record of a lifetime that the watch begins with.
+async fn first_lifetime(mut watch: Watch) -> Option<SystemTime> {
+    while let Some(WatchEvent::Insert { key, value, .. }) = watch.next().await {
+        if Subject::of(&key).aspect == Aspect::Lifetime {
+            return Subject::of(&key).expiry(&value);
+        }
+    }
+    None
+}
+
 /// The string hides the members of another type, which is no reason to lose its expiry.
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_end_with_their_string_also_if_another_island_wrote_another_type() {
-    let (nodes, [a, b]) = pair().await;
+    let (nodes, [a, b]) = pair(Consistency::Eventual).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let end = cluster_time() + Duration::from_secs(3_600);
@@ -73,34 +89,31 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
     heal_all(&nodes);
     whole(&nodes).await;
     until("the string is shown", || b.counter("k").get() == Ok(5)).await;
-    until("both are here", || a.raw().collection(b"k").is_some()).await;
+    equal(&[a.raw().clone(), b.raw().clone()]).await;
     assert_eq!(a.counter("k").add(1).await, Ok(6));
-    let increments = a.raw().collection(b"k").unwrap();
-    assert_eq!(increments.expires(), Some(end));
+    // Readers show the string's expiry. That of the increments is a record of its own.
+    let lifetimes = a.raw().watch(Filter::All);
+    assert_eq!(first_lifetime(lifetimes).await, Some(end));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_key() {
-    let (nodes, [a, b]) = pair().await;
+    let (nodes, [a, b]) = pair(Consistency::Eventual).await;
     a.set("likes").insert("ada").await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let expire = |database: &Database, after: u64| {
-        let expire = |at: &mut Transaction| {
+        let expire = |at: &mut Transaction<'_>| {
             let when = at.now() + Duration::from_millis(after);
             at.set_expiry(b"likes", Some(when))
         };
-        database.raw().transact(b"likes", expire).unwrap();
+        transact(database.raw(), expire).unwrap();
     };
     expire(&a, 1);
+    let expiring = a.raw().fingerprint();
     expire(&b, 3_600_000);
     until("it is over on one side", || a.set("likes").count() == Ok(0)).await;
-    // The daemon does this when a collection is over.
-    let end = |at: &mut Transaction| {
-        let lifetime = at.collection(b"likes")?.and_then(|found| found.lifetime()).unwrap();
-        at.put_part(PartKey::lifetime(b"likes"), &lifetime.ended().to_bytes(), None)
-    };
-    a.raw().transact(b"likes", end).unwrap();
+    until("upkeep has confirmed the end", || a.raw().fingerprint() != expiring).await;
     a.set("likes").insert("bob").await.unwrap();
     heal_all(&nodes);
     whole(&nodes).await;
@@ -150,19 +163,15 @@ async fn a_scan_of_collections_may_read_the_table() {
     let shop = node.database("shop").await.unwrap();
     shop.set("likes").insert("ada").await.unwrap();
     let table = shop.raw();
-    let expire = table.transact(b"likes", |at| {
+    let expire = shop.transaction(|at| {
         let soon = at.now() + Duration::from_millis(1);
         at.set_expiry(b"likes", Some(soon))?;
-        Ok::<_, TransactionError>(())
+        Ok(())
     });
-    expire.unwrap();
+    expire.await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let mut seen = 0;
-    table.collections().scan(0, 10, |found| {
-        assert!(table.read(found.key(), |value| value.is_none()));
-        seen += 1;
-    });
-    assert_eq!((seen, shop.set("likes").count()), (1, Ok(0)));
+    assert_eq!(table.look(|at| at.keys()), 0);
+    assert_eq!(shop.set("likes").count(), Ok(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +183,7 @@ async fn a_watch_of_one_key_begins_with_the_members_under_it() {
 
     let mut likes = shop.raw().watch(Filter::Key(b"likes".to_vec()));
     let Some(WatchEvent::Insert { key, .. }) = likes.next().await else { panic!("ada is there") };
-    assert_eq!(PartKey::parse(&key).map(|member| member.name), Some(&b"ada"[..]));
+    assert_eq!(Subject::of(&key).aspect, Aspect::Member(CollectionType::Set, b"ada"));
     assert_eq!(likes.next().await, Some(WatchEvent::Current));
 
     let mut visits = shop.raw().watch(Filter::Key(b"visits".to_vec()));
@@ -184,13 +193,11 @@ async fn a_watch_of_one_key_begins_with_the_members_under_it() {
 }
 
 /// Gives out the next number to a key of its own, and counts that in a sum and in a set.
-fn draw(at: &mut Transaction) -> Result<u8, DatabaseError> {
-    let number = at.read(b"last", |found| found.map_or(0, |it| it.value[0]))? + 1;
+fn draw(at: &mut Transaction<'_>) -> Result<u8, DatabaseError> {
+    let number = at.get(b"last")?.map_or(0, |last| last[0]) + 1;
     at.put(b"last", &[number], None)?;
-    at.put_part(PartKey::member(CollectionType::Set, b"drawn", &[number]), b"", None)?;
-    let key = b"count".to_vec();
-    let edit = Edit::Add(1);
-    at.execute(&AtomicOp { key, expect: Expect::Anything, edit, tell_previous: false })?;
+    at.set_mut(b"drawn")?.insert(&[number])?;
+    at.add(b"count", 1)?;
     Ok(number)
 }
 
@@ -227,7 +234,7 @@ async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
 async fn a_transaction_that_fails_writes_nothing() {
     let (nodes, _) = cluster(1).await;
     let database = nodes[0].database("shop").await.unwrap();
-    let fails = |at: &mut Transaction| draw(at).and(Err::<(), _>(DatabaseError::OtherType));
+    let fails = |at: &mut Transaction<'_>| draw(at).and(Err::<(), _>(DatabaseError::OtherType));
     assert!(matches!(database.transaction(fails).await, Err(DatabaseError::OtherType)));
     assert_eq!(database.transaction(draw).await.unwrap(), 1);
 }
@@ -236,12 +243,13 @@ async fn a_transaction_that_fails_writes_nothing() {
 async fn a_transaction_that_fails_on_outdated_data_runs_again() {
     let (nodes, _) = cluster(1).await;
     let database = nodes[0].database("shop").await.unwrap();
+    database.counter("leases").add(1).await.unwrap();
     let raw = nodes[0].raw_table("shop").unwrap();
-    let withdraw = |at: &mut Transaction| {
-        let is_covered = at.read(b"funds", |found| found.is_some())?;
+    let withdraw = |at: &mut Transaction<'_>| {
+        let is_covered = at.exists(b"funds");
         if !is_covered {
             // The deposit arrives just after the read.
-            raw.put(b"funds", b"100", None).unwrap();
+            transact(&raw, |other| other.put(b"funds", b"100", None)).unwrap();
             return Err(DatabaseError::OtherType);
         }
         Ok(at.delete(b"funds")?)
@@ -251,7 +259,6 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
-    use tombolo::{Consistency, Declaration};
     let a = start("n1", &[]).await;
     let eventual = Declaration::database(Consistency::Eventual);
     a.create_table("default", eventual.clone()).await.unwrap();

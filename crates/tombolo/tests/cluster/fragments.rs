@@ -86,7 +86,7 @@ async fn writers_of_all_nodes_make_one_table() {
     equal(&tables).await;
     for (node, table) in nodes.iter().zip(&tables) {
         assert_eq!((table.len(), content(table).len()), (1_200, 1_200));
-        let known = value(table, &table.random_key().unwrap());
+        let known = value(table, &table.look(|at| at.random_key()).unwrap());
         assert_eq!(known.as_deref(), Some(&b"v"[..]));
         until("every member has it", || table.converged().converged).await;
         // The writers may finish before the first sync with every peer.
@@ -211,7 +211,7 @@ async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number()
     assert_eq!(status(&nodes[0]).siblings, 50);
     for key in keys(50) {
         assert_eq!(tables[0].siblings(&key).len(), 2);
-        tables[0].resolve(&key, Choice::Value(b"decided")).unwrap();
+        tables[0].resolve(&key, Choice::Value(b"decided"), Ack::Local, PATIENCE).await.unwrap();
     }
     until("nothing waits", || tables.iter().all(|table| table.undecided(99).is_empty())).await;
     equal(&tables).await;
@@ -318,7 +318,7 @@ async fn records_of_a_node_that_is_down_are_hidden_in_all_fragments() {
     equal(&tables).await;
     nodes.pop().unwrap().leave().await;
     until("they are hidden", || status(&nodes[0]).hidden == 40).await;
-    assert!(content(&tables[0]).is_empty() && tables[0].random_key().is_none());
+    assert!(content(&tables[0]).is_empty() && tables[0].look(|at| at.random_key()).is_none());
     assert_eq!(range(&tables[0], Bound::Unbounded, Bound::Unbounded, false).len(), 0);
 }
 

@@ -58,9 +58,9 @@ async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
     assert_eq!(noted.lost[0].value.as_deref(), Some(&b"first"[..]));
     // The conflict has the same id on every node, so it can be undone on another node than the one
     // that recorded it.
-    tables[1].undo(&noted.id).unwrap();
+    tables[1].undo(&noted.id, Ack::Local, PATIENCE).await.unwrap();
     until("it is undone", || read_everywhere(&tables, b"both", Some(b"first"))).await;
-    let again = tables[1].undo(&noted.id).unwrap_err();
+    let again = tables[1].undo(&noted.id, Ack::Local, PATIENCE).await.unwrap_err();
     assert!(again.to_string().contains("was written since"), "{again}");
 }
 
@@ -91,10 +91,11 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
         panic!("the node ended");
     };
     assert_eq!(tokio::time::timeout(PATIENCE, told).await.unwrap(), b"both");
-    let wrong = tables[0].resolve(b"both", Choice::Take("n9:1")).unwrap_err();
+    let wrong =
+        tables[0].resolve(b"both", Choice::Take("n9:1"), Ack::Local, PATIENCE).await.unwrap_err();
     assert!(wrong.to_string().contains("n1:"), "{wrong}");
     let older = open.siblings[0].dot.clone();
-    tables[0].resolve(b"both", Choice::Take(&older)).unwrap();
+    tables[0].resolve(b"both", Choice::Take(&older), Ack::Local, PATIENCE).await.unwrap();
     until("the alarm is over", || tables.iter().all(|table| table.undecided(10).is_empty())).await;
     assert!(read_everywhere(&tables, b"both", Some(b"one")));
     let settled = tables[1].conflicts();
@@ -292,7 +293,7 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
     assert_eq!(lost.lost[0].value.as_deref(), Some(&b"of the smaller"[..]));
     assert_eq!(about(b"before").map(|one| one.outcome), Some(Outcome::Overruled));
     assert!(about(b"both").is_some() && about(b"other").is_none(), "{ledger:?}");
-    tables[0].undo(&lost.id).unwrap();
+    tables[0].undo(&lost.id, Ack::Local, PATIENCE).await.unwrap();
     until("the exclusive write is back", || {
         read_everywhere(&tables, b"exclusive", Some(b"of the smaller"))
     })

@@ -1,12 +1,12 @@
 //! Hooks, resolvers and back-ends that block or panic: the node goes on, and its status names them.
 
-use crate::common::{PATIENCE, builder, start, until, value, whole};
+use crate::common::{PATIENCE, builder, start, transact, until, value, whole};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
-use tombolo::raw::{RawTable, Renamed};
+use tombolo::raw::RawTable;
 use tombolo::status::DiscoveryPhase;
 use tombolo::{Ack, Declaration, Node, NodeEvent, Policy};
 
@@ -158,9 +158,7 @@ async fn a_resolver_that_blocks_is_named_with_its_table() {
     // Clients can still read and write the key. They see the newest value.
     let table = one.raw_table("s").unwrap();
     assert!(value(&table, b"k").is_some());
-    let (_, seen) = table
-        .decide(b"k", |record| (tombolo::raw::Change::Keep, record.map(|it| it.value.to_vec())))
-        .unwrap();
+    let (_, seen) = transact(&table, |at| at.get(b"k")).unwrap();
     assert_eq!(seen, value(&table, b"k"));
     let receipt = other.raw_table("s").unwrap().put(b"other", b"v", None).unwrap();
     let far = other.raw_table("s").unwrap();
@@ -185,13 +183,14 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
     gate.0.store(false, SeqCst);
     asked.store(false, SeqCst);
     let renames = table.clone();
-    let renamed = tokio::task::spawn_blocking(move || renames.rename(b"k", b"new", true));
+    let renamed =
+        tokio::task::spawn_blocking(move || transact(&renames, |at| at.rename(b"k", b"new")));
     until("the resolver is asked", || asked.load(SeqCst)).await;
     let writer = tokio::task::spawn_blocking(move || table.put(b"other", b"v", None));
     let written = tokio::time::timeout(PATIENCE, writer).await;
     gate.0.store(true, SeqCst);
     written.expect("the table is not locked").unwrap().unwrap();
-    assert!(matches!(renamed.await.unwrap(), Ok(Renamed::Moved(_))));
+    assert!(matches!(renamed.await.unwrap(), Ok((Some(_), true))));
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -1,11 +1,11 @@
 //! The memory limit and eviction. All nodes of a test are one process, so they share one count of
 //! allocated bytes; each has its own limit.
 
-use crate::common::{PATIENCE, builder, cluster, equal, start, until, value};
+use crate::common::{PATIENCE, builder, cluster, equal, start, transact, until, value};
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 use tombolo::raw::{
-    AtomicOp, CollectionType, Edit, Expect, Expiry, PartKey, Transaction, TransactionError,
-    cluster_time,
+    AtomicOp, CollectionType, Edit, Expect, Expiry, RawTable, Transaction, cluster_time,
 };
 use tombolo::status::Verdict;
 use tombolo::{Ack, AtomicError, Declaration, Evict, InsertError, Policy, Refused, WriteError};
@@ -123,21 +123,19 @@ async fn a_collection_is_evicted_as_a_whole() {
     nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
     for number in 0..400_u32 {
         let key = number.to_be_bytes();
-        let fill = |at: &mut Transaction| {
+        let fill = |at: &mut Transaction<'_>| {
             for name in (0..10).map(|name| [name]) {
-                let part = PartKey::member(CollectionType::Hash, &key, &name);
-                at.put_part(part, &[7; 10_000], None)?;
+                at.hash_mut(&key)?.insert(&name, &[7; 10_000], None)?;
             }
             // Key 0 is read all the time.
-            at.collection(&0_u32.to_be_bytes()).map(drop)
+            at.members(&0_u32.to_be_bytes(), CollectionType::Hash).map(drop)
         };
-        let (receipt, ()) = tables[0].transact::<_, TransactionError>(&key, fill).unwrap();
+        let (receipt, ()) = transact(&tables[0], fill).unwrap();
         tables[0].acknowledged(receipt.unwrap(), Ack::All, PATIENCE).await.unwrap();
     }
     equal(&tables).await;
     let members = |number: u32| {
-        let found = tables[1].collection(&number.to_be_bytes());
-        found.and_then(|found| Some(found.members()?.len())).unwrap_or(0)
+        tables[1].look(|at| at.members(&number.to_be_bytes(), CollectionType::Hash)).unwrap().len()
     };
     let left: Vec<usize> = (0..400).map(members).collect();
     assert!(left.iter().all(|members| [0, 10].contains(members)), "{left:?}");
@@ -147,47 +145,38 @@ async fn a_collection_is_evicted_as_a_whole() {
     assert!((1..300).contains(&evicted), "{evicted}");
 }
 
+fn add_members(table: &RawTable, numbers: Range<u32>) -> Result<(), WriteError> {
+    let added = transact(table, |at| {
+        let mut set = at.set_mut(b"set")?;
+        numbers.clone().try_for_each(|number| set.insert(&number.to_be_bytes()).map(drop))
+    });
+    added.map(drop)
+}
+
 #[tokio::test]
-async fn the_eviction_of_a_large_collection_goes_on_without_further_writes() {
+async fn a_large_collection_is_evicted_in_one_step() {
     let node = start("n1", &[]).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     let table = node.create_table("large", newest.clone()).await.unwrap();
-    let fill = |at: &mut Transaction| {
-        (0..17_000_u32).try_for_each(|number| {
-            let name = number.to_be_bytes();
-            at.put_part(PartKey::member(CollectionType::Set, b"set", &name), b"", None)
-        })
-    };
-    let (mut plan, ()) = table.plan(b"set", fill).unwrap();
-    while !plan.is_done() {
-        plan.step().unwrap();
-    }
+    add_members(&table, 0..17_000).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).unwrap();
-    until("there is room", || table.put(b"string", b"1", None).is_ok()).await;
-    until("all members are gone", || table.collections().is_empty()).await;
+    table.put(b"string", b"1", None).unwrap();
+    assert_eq!(table.len(), 1);
     assert_eq!(node.memory().evicted, 1);
 }
 
 #[tokio::test]
-async fn a_plan_does_not_evict_the_collection_that_it_extends() {
+async fn a_transaction_does_not_evict_the_collection_that_it_extends() {
     let node = start("n1", &[]).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     let table = node.create_table("large", newest.clone()).await.unwrap();
-    let add = |numbers: std::ops::Range<u32>| {
-        let fill = |at: &mut Transaction| {
-            numbers.map(u32::to_be_bytes).try_for_each(|name| {
-                at.put_part(PartKey::member(CollectionType::Set, b"set", &name), b"", None)
-            })
-        };
-        table.plan(b"set", fill).unwrap().0.step()
-    };
-    add(0..200).unwrap();
+    add_members(&table, 0..200).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).unwrap();
-    assert_eq!(add(200..210), Err(WriteError::MemoryFull));
+    assert_eq!(add_members(&table, 200..210), Err(WriteError::MemoryFull));
     assert_eq!(node.memory().evicted, 0);
 }
 

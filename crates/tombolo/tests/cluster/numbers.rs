@@ -1,10 +1,8 @@
 //! Numbers with increments are read and written like any other value.
 
-use crate::common::{PATIENCE, builder, content, until, value};
+use crate::common::{PATIENCE, builder, content, transact, value};
 use std::time::Duration;
-use tombolo::raw::{
-    AtomicOp, CollectionType, Edit, Expect, Filter, PartKey, RawTable, Transaction, cluster_time,
-};
+use tombolo::raw::{AtomicOp, Edit, Expect, Filter, RawTable};
 use tombolo::{Ack, Declaration, Node, Policy, WatchEvent};
 
 async fn node_with_numbers() -> (Node, RawTable) {
@@ -51,7 +49,7 @@ async fn a_plain_write_takes_the_increments_away() {
     table.batch().put(b"n", b"2", None).put(b"m", b"", None).write().unwrap();
     assert_eq!(value(&table, b"n"), Some(b"2".to_vec()));
     add(&table, b"n", 7).await;
-    table.rename(b"n", b"m", true).unwrap();
+    transact(&table, |at| at.rename(b"n", b"m")).unwrap();
     assert_eq!(content(&table), [(b"m".to_vec(), b"9".to_vec())]);
     add(&table, b"m", 7).await;
     table.delete(b"m").unwrap();
@@ -79,35 +77,4 @@ async fn a_watch_tells_the_number() {
     add(&table, b"n", 5).await;
     let event = next().await;
     assert!(matches!(&event, WatchEvent::Insert { value, .. } if **value == *b"5"), "{event:?}");
-}
-
-#[tokio::test]
-async fn a_plan_deletes_only_what_was_there_when_it_began() {
-    let (_node, table) = node_with_numbers().await;
-    add(&table, b"counted", 7).await;
-    table.put(b"kept", b"old", None).unwrap();
-    table.put(b"gone", b"old", None).unwrap();
-    let keys: [&[u8]; 3] = [b"counted", b"kept", b"gone"];
-    let delete = |at: &mut Transaction| keys.iter().try_for_each(|key| at.delete(key).map(drop));
-    let (mut plan, ()) = table.plan(b"", delete).unwrap();
-    add(&table, b"counted", 2).await;
-    table.put(b"kept", b"new", None).unwrap();
-    plan.step().unwrap();
-    assert!(plan.is_done());
-    let left = [(b"counted".to_vec(), b"2".to_vec()), (b"kept".to_vec(), b"new".to_vec())];
-    assert_eq!(content(&table), left);
-}
-
-#[tokio::test]
-async fn a_plan_writes_no_member_after_the_end_of_its_collection() {
-    let (_node, table) = node_with_numbers().await;
-    let fill = |at: &mut Transaction| {
-        at.put_part(PartKey::member(CollectionType::Set, b"set", b"member"), b"", None)?;
-        let deadline = at.now() + Duration::from_millis(1);
-        at.set_expiry(b"set", Some(deadline)).map(|()| deadline)
-    };
-    let (mut plan, deadline) = table.plan(b"set", fill).unwrap();
-    until("the deadline has passed", || cluster_time() > deadline).await;
-    plan.step().unwrap();
-    assert!(table.collection(b"set").is_none());
 }

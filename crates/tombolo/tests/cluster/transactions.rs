@@ -1,26 +1,28 @@
 //! Transactions: several keys are read and written as if nobody else wrote.
 
-use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, heal_all, until, value};
+use crate::common::{
+    PATIENCE, builder, cluster, cut_apart, equal, heal_all, transact, until, value,
+};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use tombolo::raw::{CollectionType, Members, PartKey, RawTable, Transaction, TransactionError};
+use tombolo::raw::{Call, Order, RawTable, Transaction, TransactionError};
 use tombolo::{Ack, AtomicError, Declaration, Node, Policy, Refused, WriteError};
 
 const ACCOUNTS: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
 const MONEY: i64 = 1_000;
 
-fn balance(at: &mut Transaction, key: &[u8]) -> Result<i64, TransactionError> {
-    let digits = at.read(key, |found| found.map(|it| String::from_utf8(it.value.to_vec())))?;
+fn balance(at: &mut Transaction<'_>, key: &[u8]) -> Result<i64, TransactionError> {
+    let digits = at.get(key)?.map(String::from_utf8);
     Ok(digits.map_or(0, |digits| digits.unwrap().parse().unwrap()))
 }
 
-fn add(at: &mut Transaction, key: &[u8], by: i64) -> Result<(), TransactionError> {
+fn add(at: &mut Transaction<'_>, key: &[u8], by: i64) -> Result<(), TransactionError> {
     let sum = balance(at, key)? + by;
     at.put(key, sum.to_string().as_bytes(), None)
 }
 
 /// Moves one coin from the account of the first byte to that of the second, and counts.
-fn transfer(at: &mut Transaction, argument: &[u8]) -> Vec<u8> {
+fn transfer(at: &mut Transaction<'_>, argument: &[u8]) -> Vec<u8> {
     let moved = add(at, &argument[..1], -1)
         .and_then(|()| add(at, &argument[1..2], 1))
         .and_then(|()| add(at, b"count", 1));
@@ -28,9 +30,14 @@ fn transfer(at: &mut Transaction, argument: &[u8]) -> Vec<u8> {
     balance(at, b"count").unwrap().to_string().into_bytes()
 }
 
+/// A long call of the procedure `p`.
+fn long(argument: &[u8]) -> Call<'_> {
+    Call { procedure: "p", argument, long: true, ..Call::default() }
+}
+
 async fn bank() -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, tables) = cluster(3).await;
-    nodes.iter().for_each(|node| assert!(node.set_procedure(transfer)));
+    nodes.iter().for_each(|node| node.set_procedure("p", transfer));
     let opened = ACCOUNTS
         .iter()
         .fold(tables[0].batch(), |batch, key| batch.put(key, MONEY.to_string().as_bytes(), None));
@@ -40,10 +47,10 @@ async fn bank() -> (Vec<Node>, Vec<RawTable>) {
 }
 
 fn total(table: &RawTable) -> i64 {
-    let sum = |at: &mut Transaction| -> Result<i64, TransactionError> {
+    let sum = |at: &mut Transaction<'_>| -> Result<i64, TransactionError> {
         ACCOUNTS.iter().map(|key| balance(at, key)).sum()
     };
-    table.look(b"a", PATIENCE, sum).unwrap().unwrap()
+    table.look(sum).unwrap()
 }
 
 /// Transfers coins until `over` is set. Returns the numbers of the transfers that succeeded, and
@@ -53,7 +60,8 @@ async fn transfers(table: RawTable, from: usize, over: Arc<AtomicBool>) -> (Vec<
     let mut unsure = 0;
     let argument = [ACCOUNTS[from % 4], ACCOUNTS[(from + 1) % 4]].concat();
     while !over.load(Ordering::Relaxed) {
-        match table.call(b"a", &argument, Ack::All, PATIENCE).await {
+        match table.call(Call { long: from % 2 == 0, ..long(&argument) }, Ack::All, PATIENCE).await
+        {
             Ok((_, answer)) => done.push(String::from_utf8_lossy(&answer).parse().unwrap()),
             Err(AtomicError::Uncertain { .. } | AtomicError::Timeout(_)) => unsure += 1,
             Err(AtomicError::NoLeader) => {}
@@ -104,18 +112,20 @@ async fn transfers_from_all_nodes_happen_once_each_and_nobody_sees_half() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_procedure_that_fails_changes_nothing() {
     let (nodes, tables) = cluster(2).await;
-    let unset = tables[1].call(b"k", b"", Ack::All, PATIENCE).await;
+    let unset = tables[1].call(long(b""), Ack::All, PATIENCE).await;
     assert!(matches!(unset, Err(AtomicError::Refused(Refused::NoProcedure))), "{unset:?}");
     for node in &nodes {
-        node.set_procedure(|at, argument| {
+        node.set_procedure("p", |at, argument| {
             at.put(b"k", argument, None).unwrap();
             assert_ne!(argument, b"panic");
             argument.to_vec()
         });
     }
-    tables[1].call(b"k", b"kept", Ack::All, PATIENCE).await.unwrap();
-    let panicked = tables[1].call(b"k", b"panic", Ack::All, PATIENCE).await;
-    assert!(matches!(panicked, Err(AtomicError::Refused(Refused::Panicked))), "{panicked:?}");
+    tables[1].call(long(b"kept"), Ack::All, PATIENCE).await.unwrap();
+    for call in [long(b"panic"), Call { long: false, ..long(b"panic") }] {
+        let panicked = tables[1].call(call, Ack::All, PATIENCE).await;
+        assert!(matches!(panicked, Err(AtomicError::Refused(Refused::Panicked))), "{panicked:?}");
+    }
     for table in &tables {
         assert_eq!(value(table, b"k"), Some(b"kept".to_vec()));
     }
@@ -129,16 +139,16 @@ async fn a_call_that_was_given_up_before_its_turn_is_not_executed() {
     let gate = Mutex::new(gate);
     let has_begun = Arc::new(AtomicBool::new(false));
     let begins = Arc::clone(&has_begun);
-    node.set_procedure(move |at, argument| {
+    node.set_procedure("p", move |at, argument| {
         begins.store(true, Ordering::Relaxed);
         // The gate opens for every call when the sender is dropped.
         let _ = gate.lock().unwrap().recv();
         at.put(argument, b"", None).unwrap();
         Vec::new()
     });
-    let call = |argument| {
+    let call = |argument: &'static [u8]| {
         let table = table.clone();
-        async move { table.call(b"", argument, Ack::Local, PATIENCE).await }
+        async move { table.call(long(argument), Ack::Local, PATIENCE).await }
     };
     let first = tokio::spawn(call(b"first"));
     until("the first call runs", || has_begun.load(Ordering::Relaxed)).await;
@@ -160,7 +170,7 @@ async fn a_call_in_each_island_merges_like_any_other_write() {
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes[1].status().links.len() == 1).await;
     for (table, accounts) in [(&tables[0], b"ab"), (&tables[2], b"cd")] {
-        table.call(b"a", accounts, Ack::All, PATIENCE).await.unwrap();
+        table.call(long(accounts), Ack::All, PATIENCE).await.unwrap();
     }
     heal_all(&nodes);
     equal(&tables).await;
@@ -169,27 +179,28 @@ async fn a_call_in_each_island_merges_like_any_other_write() {
 }
 
 #[tokio::test]
-async fn a_transaction_sees_its_own_writes_and_goes_back_to_a_savepoint() {
+async fn a_transaction_sees_its_own_writes_and_drops_those_of_a_failed_attempt() {
     let node = builder("n").start().await.unwrap();
     let table = node.create_table("t", Declaration::default()).await.unwrap();
     table.put(b"held", b"0", None).unwrap();
-    let (receipt, ()) = table
-        .transact(b"", |at| {
-            at.put(b"held", b"1", None)?;
-            let early = at.savepoint();
+    let done = transact(&table, |at| {
+        at.put(b"held", b"1", None)?;
+        let early = at.attempt(|at| {
             at.put(b"held", b"2", None)?;
             at.put(b"new", b"2", None)?;
-            let late = at.savepoint();
-            at.delete(b"held")?;
-            assert!(!at.delete(b"held")?, "it is gone for this transaction");
-            at.roll_back_to(late);
-            assert!(at.read(b"held", |found| found.is_some_and(|it| it.value == b"2"))?);
-            at.roll_back_to(early);
-            assert!(at.read(b"new", |found| found.is_none())?);
-            assert_eq!(value(&table, b"held"), Some(b"0".to_vec()), "others do not see it yet");
-            Ok::<_, TransactionError>(())
-        })
-        .unwrap();
+            let late = at.attempt(|at| {
+                at.delete(b"held")?;
+                assert!(!at.delete(b"held")?, "it is gone for this transaction");
+                Err::<(), _>(TransactionError::WrongType)
+            });
+            assert_eq!(at.get(b"held")?, Some(b"2".to_vec()));
+            late
+        });
+        assert!(early.is_err() && !at.exists(b"new"));
+        assert_eq!(value(&table, b"held"), Some(b"0".to_vec()), "others do not see it yet");
+        Ok(())
+    });
+    let (receipt, ()) = done.unwrap();
     assert!(receipt.is_some());
     assert_eq!(value(&table, b"held"), Some(b"1".to_vec()));
     assert_eq!(value(&table, b"new"), None);
@@ -200,32 +211,31 @@ async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile()
     let node = builder("n").start().await.unwrap();
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     let table = node.create_table("t", newest).await.unwrap();
-    let field = PartKey::member(CollectionType::Hash, b"cart", b"milk");
-    let held = |at: &mut Transaction| at.collection(b"cart").unwrap().is_some();
-    let seen = table.look(b"", PATIENCE, |at| {
-        let before = held(at);
+    let seen = table.look(|at| {
+        let before = at.exists(b"cart");
         if !before {
-            let add = |at: &mut Transaction| at.put_member(Members::none(), field, b"2", None);
-            table.transact(b"", add).unwrap();
+            transact(&table, |at| at.hash_mut(b"cart")?.insert(b"milk", b"2", None)).unwrap();
         }
-        before
+        (before, at.exists(b"cart"))
     });
-    assert!(seen.unwrap(), "the answer is that of one moment");
+    assert_eq!(seen, (true, true), "the answer is that of one moment");
 }
 
 #[tokio::test]
-async fn a_transaction_that_is_too_large_is_refused_and_writes_nothing() {
-    let node = builder("n").start().await.unwrap();
+async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
+    let node = builder("n").max_memory(4 << 20).start().await.unwrap();
     let table = node.create_table("t", Declaration::default()).await.unwrap();
-    let many = table.transact(b"", |at| {
-        (0..20_000_u32).try_for_each(|number| at.put(&number.to_be_bytes(), b"", None))
+    // The tests share one count of bytes, so the node may be full already.
+    table.accept_writes_when_full();
+    let mut written = 0_u32;
+    let endless = transact(&table, |at| -> Result<(), _> {
+        loop {
+            at.put(&written.to_be_bytes(), &[0; 1 << 10], None)?;
+            written += 1;
+        }
     });
-    assert_eq!(many.unwrap_err(), TransactionError::TooMany { limit: 16_384 });
-    let large = table.transact(b"", |at| {
-        at.put(b"a", &vec![0; 3 << 20], None)?;
-        at.put(b"b", &vec![0; 3 << 20], None)
-    });
-    assert_eq!(large.unwrap_err(), TransactionError::TooLarge { limit: 4 << 20 });
+    assert_eq!(endless, Err(WriteError::MemoryFull));
+    assert!((3_000..4_100).contains(&written), "{written}");
     assert_eq!(table.len(), 0);
 }
 
@@ -234,14 +244,14 @@ async fn a_transaction_stays_in_one_fragment() {
     let node = builder("n").start().await.unwrap();
     let split = Declaration { fragments: 4, ..Declaration::default() };
     let table = node.create_table("t", split).await.unwrap();
-    let all = table.transact(b"0", |at| {
+    let all = transact(&table, |at| {
         at.put(b"0", b"", None)?;
         (1..50_u8).try_for_each(|key| at.put(&[key], b"", None))
     });
-    assert_eq!(all.unwrap_err(), TransactionError::Parts);
+    assert_eq!(all.unwrap_err(), WriteError::Fragments);
     assert_eq!(table.len(), 0);
     let bag = Declaration { kind: tombolo::Kind::Bag, ..Declaration::default() };
     let bag = node.create_table("bag", bag).await.unwrap();
-    let refused = bag.transact(b"0", |_| Ok::<_, TransactionError>(()));
-    assert!(matches!(refused, Err(TransactionError::Write(WriteError::Kind(_)))), "{refused:?}");
+    let refused = bag.transact(b"0", Order::Table, |_| Ok::<_, WriteError>(()));
+    assert!(matches!(refused, Err(WriteError::Kind(_))), "{refused:?}");
 }

@@ -1,8 +1,8 @@
 use crate::common::{
-    PATIENCE, builder, cluster, equal, start, tables, until, value, while_held, whole,
+    PATIENCE, builder, cluster, equal, start, tables, transact, until, value, while_held, whole,
 };
 use std::time::{Duration, Instant};
-use tombolo::raw::{Change, cluster_time};
+use tombolo::raw::cluster_time;
 use tombolo::{Ack, Declaration, Node, WriteError};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,19 +156,13 @@ async fn deciding_and_writing_are_one_step() {
             let table = tables[0].clone();
             std::thread::spawn(move || {
                 for _ in 0..1_000 {
-                    let add = |record: Option<tombolo::raw::RawRecord<'_>>| {
-                        let old =
-                            record.map_or(0, |r| u64::from_be_bytes(r.value.try_into().unwrap()));
-                        let value = (old + 1).to_be_bytes().to_vec();
-                        (Change::Put { value, expires: None }, ())
-                    };
-                    table.decide(b"counter", add).unwrap();
+                    transact(&table, |at| at.add(b"counter", 1)).unwrap();
                 }
             })
         })
     };
     count(4).collect::<Vec<_>>().into_iter().for_each(|thread| thread.join().unwrap());
-    assert_eq!(value(&tables[0], b"counter"), Some(4_000u64.to_be_bytes().to_vec()));
+    assert_eq!(value(&tables[0], b"counter"), Some(b"4000".to_vec()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,8 +170,8 @@ async fn a_record_that_is_too_large_changes_nothing() {
     let (_nodes, tables) = cluster(1).await;
     let huge = vec![0; 65 << 20];
     assert!(matches!(tables[0].put(b"k", &huge, None), Err(WriteError::TooLarge { .. })));
-    let put = Change::Put { value: huge, expires: None };
-    assert!(matches!(tables[0].decide(b"k", |_| (put, ())), Err(WriteError::TooLarge { .. })));
+    let put = transact(&tables[0], |at| at.put(b"k", &huge, None));
+    assert!(matches!(put, Err(WriteError::TooLarge { .. })));
     assert!(tables[0].is_empty());
 }
 
