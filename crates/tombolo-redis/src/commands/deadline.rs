@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::protocol::{Failure, parse_i64};
+use crate::protocol::{Args, Failure, parse_i64};
 
 /// Converts a time to milliseconds since the Unix epoch.
 pub(super) fn millis(at: SystemTime) -> u64 {
@@ -44,13 +44,26 @@ impl Expiry {
         self,
         time: &[u8],
         now: SystemTime,
-        command: &'static str,
+        args: Args<'_>,
     ) -> Result<SystemTime, Failure> {
         let time = parse_i64(time).ok_or(Failure::NotInteger)?;
         let when = if time > 0 { self.resolve(time, now) } else { None };
         when.and_then(|when| u64::try_from(when).ok())
             .map(moment)
-            .ok_or(Failure::ExpireTime(command))
+            .ok_or_else(|| Failure::ExpireTime(args.name()))
+    }
+
+    /// Converts an expiry to this unit and base. `rounding` milliseconds are added before seconds
+    /// are rounded down.
+    pub(super) fn express(self, when: SystemTime, now: SystemTime, rounding: u64) -> i64 {
+        let left = millis(when).saturating_sub(millis(now));
+        let time = match self {
+            Expiry::Seconds => left.saturating_add(rounding) / 1000,
+            Expiry::Millis => left,
+            Expiry::UnixSeconds => millis(when).saturating_add(rounding) / 1000,
+            Expiry::UnixMillis => millis(when),
+        };
+        i64::try_from(time).unwrap_or(i64::MAX)
     }
 
     /// Converts `time` to Unix milliseconds, which may be negative. `None` if they overflow.

@@ -4,43 +4,74 @@ use tombolo_core::glob::Matcher;
 use tombolo_data::{CollectionType, Member, Transaction};
 
 use crate::{
-    protocol::{Args, Failure, Reply, parse_i64, precise},
+    commands::arguments::parse_integer,
+    protocol::{Args, Failure, Reply, precise},
     spec::Done,
 };
 
 /// Default of COUNT, as in Redis.
-pub(super) const DEFAULT_COUNT: usize = 10;
-/// Limit of SCAN's COUNT. Longer steps would delay other connections, and COUNT is only a hint.
-pub(super) const MAX_COUNT: usize = 4096;
+const DEFAULT_COUNT: usize = 10;
+/// Limit of COUNT. Longer steps would delay other connections, and COUNT is only a hint.
+const MAX_COUNT: usize = 4096;
 /// Hash size up to which Redis keeps fields in insertion order. Programs rely on that order.
 pub(super) const ORDERED: usize = 128;
 
-pub(super) fn hscan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    scan(at, args, reply, CollectionType::Hash)
+/// The cursor and the options of a scan.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Options<'a> {
+    pub(super) cursor: u64,
+    pub(super) pattern: Option<&'a [u8]>,
+    pub(super) count: usize,
+    /// Type of the keys to return.
+    pub(super) wanted: Option<&'a [u8]>,
+    with_values: bool,
 }
 
-pub(super) fn sscan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    scan(at, args, reply, CollectionType::Set)
-}
-
-pub(super) fn zscan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    scan(at, args, reply, CollectionType::SortedSet)
-}
-
-fn scan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, of: CollectionType) -> Done {
-    let cursor = parse_cursor(args.at(2))?;
-    let mut matcher = None;
-    let mut count = DEFAULT_COUNT;
-    let mut with_values = of != CollectionType::Set;
-    let mut words = args.from(3);
-    while let Some(word) = words.next() {
-        match word.to_ascii_lowercase().as_slice() {
-            b"match" => matcher = Some(Matcher::new(words.next().ok_or(Failure::Syntax)?)),
-            b"count" => count = parse_page_size(words.next().ok_or(Failure::Syntax)?)?,
-            b"novalues" if of == CollectionType::Hash => with_values = false,
-            _ => return Err(Failure::Syntax),
+impl<'a> Options<'a> {
+    /// Parses a scan of the members of a collection with this type, or of the keys.
+    pub(super) fn parse(
+        args: Args<'a>,
+        of: Option<CollectionType>,
+    ) -> Result<Options<'a>, Failure> {
+        let first = 1 + usize::from(of.is_some());
+        // Rust's parser would accept a leading `+`, which no cursor of this server has.
+        let digits = str::from_utf8(args.at(first)).ok().filter(|text| !text.starts_with('+'));
+        let cursor = digits.and_then(|text| text.parse().ok());
+        let mut options = Options {
+            cursor: cursor.ok_or_else(|| Failure::other("ERR invalid cursor"))?,
+            pattern: None,
+            count: DEFAULT_COUNT,
+            wanted: None,
+            with_values: of != Some(CollectionType::Set),
+        };
+        let mut words = args.from(first + 1);
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or(Failure::Syntax);
+            match word.to_ascii_lowercase().as_slice() {
+                // Everything matches `*`, so that pattern needs no matcher.
+                b"match" => options.pattern = Some(value()?).filter(|pattern| *pattern != b"*"),
+                b"count" => match parse_integer(value()?)? {
+                    ..=0 => return Err(Failure::Syntax),
+                    count => options.count = (count as usize).min(MAX_COUNT),
+                },
+                b"type" if of.is_none() => options.wanted = Some(value()?),
+                b"novalues" if of == Some(CollectionType::Hash) => options.with_values = false,
+                _ => return Err(Failure::Syntax),
+            }
         }
+        Ok(options)
     }
+}
+
+/// HSCAN, SSCAN and ZSCAN.
+pub(super) fn scan(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    of: CollectionType,
+) -> Done {
+    let Options { cursor, pattern, count, with_values, .. } = Options::parse(args, Some(of))?;
+    let mut matcher = pattern.map(Matcher::new);
     let members = at.members(args.at(1), of)?;
 
     let start = reply.len();
@@ -75,23 +106,52 @@ fn scan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, of: Collect
     Ok(())
 }
 
-/// Parses the option COUNT.
-pub(super) fn parse_page_size(text: &[u8]) -> Result<usize, Failure> {
-    let count = parse_i64(text).ok_or(Failure::NotInteger)?;
-    let count = usize::try_from(count).ok().filter(|count| *count > 0);
-    Ok(count.ok_or(Failure::Syntax)?.min(MAX_COUNT))
-}
-
-pub(super) fn parse_cursor(text: &[u8]) -> Result<u64, Failure> {
-    // Rust's parser would accept a leading `+`, which no cursor of this server has.
-    let digits = std::str::from_utf8(text).ok().filter(|text| !text.starts_with('+'));
-    let cursor = digits.and_then(|text| text.parse().ok());
-    cursor.ok_or_else(|| Failure::other("ERR invalid cursor"))
-}
-
 /// Begins a reply of SCAN: the next cursor, and `count` keys that have to follow.
 pub(super) fn begin_page(next: u64, count: usize, reply: &mut Reply) {
     reply.array(2);
     reply.text(&next.to_string());
     reply.array(count);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MAX_COUNT, Options};
+    use crate::protocol::with_args;
+
+    #[test]
+    fn options_are_parsed() {
+        with_args("scan 17 MATCH a* count 100 TYPE string", |args| {
+            let expected = Options {
+                cursor: 17,
+                pattern: Some(b"a*"),
+                count: 100,
+                wanted: Some(b"string"),
+                with_values: true,
+            };
+            assert_eq!(Options::parse(args, None).unwrap(), expected);
+        });
+        with_args("scan 0 count 1000000 match * type hash", |args| {
+            let wanted = Some(b"hash".as_slice());
+            let expected =
+                Options { cursor: 0, pattern: None, count: MAX_COUNT, wanted, with_values: true };
+            assert_eq!(Options::parse(args, None).unwrap(), expected);
+        });
+    }
+
+    #[test]
+    fn refusals_match_redis() {
+        let cases = [
+            ("scan x", "ERR invalid cursor"),
+            ("scan -1", "ERR invalid cursor"),
+            ("scan 0 match", "ERR syntax error"),
+            ("scan 0 count 0", "ERR syntax error"),
+            ("scan 0 count x", "ERR value is not an integer or out of range"),
+            ("scan 0 foo bar", "ERR syntax error"),
+        ];
+        for (line, text) in cases {
+            let refusal =
+                with_args(line, |args| Options::parse(args, None).unwrap_err().to_string());
+            assert_eq!(refusal, text, "{line}");
+        }
+    }
 }

@@ -29,23 +29,29 @@ pub(super) const ROWS: &[Spec] = &[
     row("spop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
         "Removes random members, and returns them.", Data(spop)).shows_content(),
     row("srandmember", -2, READ, ONE, "key [count]", "Random members.", Data(srandmember)),
-    row("sunion", -2, READ, ALL, "key [key ...]", "The members of any of the sets.", Data(sunion)),
-    row("sinter", -2, READ, ALL, "key [key ...]", "The members that all sets have.", Data(sinter)),
+    row("sunion", -2, READ, ALL, "key [key ...]", "The members of any of the sets.",
+        Data(|at, args, reply| combine(at, args, reply, Operation::Union))),
+    row("sinter", -2, READ, ALL, "key [key ...]", "The members that all sets have.",
+        Data(|at, args, reply| combine(at, args, reply, Operation::Intersection))),
     row("sdiff", -2, READ, ALL, "key [key ...]", "The members that only the first set has.",
-        Data(sdiff)),
+        Data(|at, args, reply| combine(at, args, reply, Operation::Difference))),
     row("sunionstore", -3, WRITE, ALL, "destination key [key ...]",
-        "Stores the members of any of the sets.", Data(sunionstore))
+        "Stores the members of any of the sets.",
+        Data(|at, args, reply| combine_and_store(at, args, reply, Operation::Union)))
         .needs(Access::WRITE, Access::READ),
     row("sinterstore", -3, WRITE, ALL, "destination key [key ...]",
-        "Stores the members that all sets have.", Data(sinterstore))
+        "Stores the members that all sets have.",
+        Data(|at, args, reply| combine_and_store(at, args, reply, Operation::Intersection)))
         .needs(Access::WRITE, Access::READ),
     row("sdiffstore", -3, WRITE, ALL, "destination key [key ...]",
-        "Stores the members that only the first set has.", Data(sdiffstore))
+        "Stores the members that only the first set has.",
+        Data(|at, args, reply| combine_and_store(at, args, reply, Operation::Difference)))
         .needs(Access::WRITE, Access::READ),
     row("sintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
         "The number of members that all sets have.", Data(sintercard)).counted_at(1),
     row("sscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count]",
-        "Some of the members, and a cursor for the next call.", Data(paging::sscan)),
+        "Some of the members, and a cursor for the next call.",
+        Data(|at, args, reply| paging::scan(at, args, reply, Set))),
 ];
 
 fn sadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -144,9 +150,9 @@ fn srandmember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> D
     Ok(())
 }
 
-/// Operation on several sets.
+/// Operation on several sets or sorted sets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Operation {
+pub(super) enum Operation {
     Union,
     Intersection,
     /// The members of the first set that are in no other set.
@@ -155,7 +161,7 @@ enum Operation {
 
 impl Operation {
     /// Returns up to `most` members of the operation's result.
-    fn apply(self, sets: &[Members], most: usize) -> Vec<&[u8]> {
+    pub(super) fn apply(self, sets: &[Members], most: usize) -> Vec<&[u8]> {
         let Some((first, others)) = sets.split_first() else { return Vec::new() };
         match self {
             Operation::Union => {
@@ -221,30 +227,6 @@ fn combine_and_store(
     }
     reply.count(members.len());
     Ok(())
-}
-
-fn sunion(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    combine(at, args, reply, Operation::Union)
-}
-
-fn sinter(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    combine(at, args, reply, Operation::Intersection)
-}
-
-fn sdiff(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    combine(at, args, reply, Operation::Difference)
-}
-
-fn sunionstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    combine_and_store(at, args, reply, Operation::Union)
-}
-
-fn sinterstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    combine_and_store(at, args, reply, Operation::Intersection)
-}
-
-fn sdiffstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    combine_and_store(at, args, reply, Operation::Difference)
 }
 
 fn sintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -30,8 +30,7 @@ impl Call {
 
     /// Adds a command.
     pub fn push(&mut self, args: Args<'_>) {
-        self.0.array(args.len());
-        args.from(0).for_each(|word| self.0.bulk(word));
+        self.0.strings(args.from(0));
     }
 
     /// Adds whole commands that are encoded already.

@@ -1,23 +1,42 @@
 //! The library `bit`: operations on the 32 bits of a number.
 
+use std::ops::RangeInclusive;
+
 use mlua::{Lua, Table, Value, Variadic};
 
 use super::errors::misuse;
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
-    one(lua, &library, "tobit", |bits| bits)?;
-    one(lua, &library, "bnot", |bits| !bits)?;
-    one(lua, &library, "bswap", u32::swap_bytes)?;
-    all(lua, &library, "band", |a, b| a & b)?;
-    all(lua, &library, "bor", |a, b| a | b)?;
-    all(lua, &library, "bxor", |a, b| a ^ b)?;
+    // `takes` is the number of arguments, which `operate` folds.
+    let add = |name: &'static str, takes: RangeInclusive<usize>, operate: fn(u32, u32) -> u32| {
+        let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
+            let mut result = bits_of(lua, name, &numbers, 0)?;
+            for place in 1..numbers.len().clamp(*takes.start(), *takes.end()) {
+                result = operate(result, bits_of(lua, name, &numbers, place)?);
+            }
+            // As in Redis's `bit` library, all results are signed.
+            Ok(result as i32)
+        })?;
+        library.raw_set(name, function)
+    };
+    add("band", 1..=usize::MAX, |a, b| a & b)?;
+    add("bor", 1..=usize::MAX, |a, b| a | b)?;
+    add("bxor", 1..=usize::MAX, |a, b| a ^ b)?;
     // Only the lowest five bits of the shift count are used.
-    two(lua, &library, "lshift", |bits, by| bits << (by & 31))?;
-    two(lua, &library, "rshift", |bits, by| bits >> (by & 31))?;
-    two(lua, &library, "arshift", |bits, by| (bits as i32 >> (by & 31)) as u32)?;
-    two(lua, &library, "rol", |bits, by| bits.rotate_left(by & 31))?;
-    two(lua, &library, "ror", |bits, by| bits.rotate_right(by & 31))?;
+    add("lshift", 2..=2, u32::wrapping_shl)?;
+    add("rshift", 2..=2, u32::wrapping_shr)?;
+    add("arshift", 2..=2, |bits, by| (bits as i32).wrapping_shr(by) as u32)?;
+    add("rol", 2..=2, u32::rotate_left)?;
+    add("ror", 2..=2, u32::rotate_right)?;
+    let unary: [(_, fn(u32) -> u32); 3] =
+        [("tobit", |bits| bits), ("bnot", |bits| !bits), ("bswap", u32::swap_bytes)];
+    for (name, operate) in unary {
+        let function = move |lua: &Lua, numbers: Variadic<Value>| {
+            Ok(operate(bits_of(lua, name, &numbers, 0)?) as i32)
+        };
+        library.raw_set(name, lua.create_function(function)?)?;
+    }
     let tohex = lua.create_function(|lua, numbers: Variadic<Value>| {
         let bits = bits_of(lua, "tohex", &numbers, 0)?;
         let digits = match numbers.get(1) {
@@ -28,48 +47,6 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     })?;
     library.raw_set("tohex", tohex)?;
     Ok(library)
-}
-
-fn one(
-    lua: &Lua,
-    library: &Table,
-    name: &'static str,
-    operate: fn(u32) -> u32,
-) -> mlua::Result<()> {
-    let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
-        // As in Redis's `bit` library, all results are signed.
-        Ok(operate(bits_of(lua, name, &numbers, 0)?) as i32)
-    })?;
-    library.raw_set(name, function)
-}
-
-fn two(
-    lua: &Lua,
-    library: &Table,
-    name: &'static str,
-    operate: fn(u32, u32) -> u32,
-) -> mlua::Result<()> {
-    let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
-        let bits = bits_of(lua, name, &numbers, 0)?;
-        Ok(operate(bits, bits_of(lua, name, &numbers, 1)?) as i32)
-    })?;
-    library.raw_set(name, function)
-}
-
-fn all(
-    lua: &Lua,
-    library: &Table,
-    name: &'static str,
-    operate: fn(u32, u32) -> u32,
-) -> mlua::Result<()> {
-    let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
-        let mut result = bits_of(lua, name, &numbers, 0)?;
-        for place in 1..numbers.len() {
-            result = operate(result, bits_of(lua, name, &numbers, place)?);
-        }
-        Ok(result as i32)
-    })?;
-    library.raw_set(name, function)
 }
 
 /// Returns the lowest 32 bits of an argument, after rounding to the nearest integer with ties to

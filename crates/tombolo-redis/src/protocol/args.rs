@@ -49,13 +49,18 @@ impl<'a> Args<'a> {
         self.spans.get(index).map(|span| span.of(self.bytes))
     }
 
+    /// The name of the command in lower case, for an error.
+    pub(crate) fn name(self) -> String {
+        String::from_utf8_lossy(self.at(0)).to_ascii_lowercase()
+    }
+
     /// True if a word from `index` on is `option`, in any case.
     pub fn has_option(self, index: usize, option: &str) -> bool {
         self.from(index).any(|word| word.eq_ignore_ascii_case(option.as_bytes()))
     }
 
     /// The words from `index` on. Empty if there are fewer.
-    pub fn from(self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> {
+    pub fn from(self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone {
         self.spans.get(index..).unwrap_or_default().iter().map(move |span| span.of(self.bytes))
     }
 }

@@ -15,14 +15,10 @@ pub struct Commands {
 
 impl Commands {
     /// Adds a command.
-    pub fn push<'a>(&mut self, words: impl IntoIterator<Item = &'a [u8]>) {
-        let start = self.encoded.len();
-        let mut length = 0;
-        for word in words {
-            self.encoded.bulk(word);
-            length += 1;
-        }
-        self.encoded.put_before(start, |out| out.array(length));
+    pub fn push<'a>(&mut self, words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) {
+        let words = words.into_iter();
+        self.encoded.array(words.clone().count());
+        words.for_each(|word| self.encoded.bulk(word));
         self.count += 1;
     }
 
@@ -44,11 +40,6 @@ impl Commands {
     /// Returns the encoded commands.
     pub fn into_bytes(self) -> Vec<u8> {
         self.encoded.into_bytes()
-    }
-
-    /// Calls `see` with each command, until it returns an error.
-    pub fn for_each<E>(&self, see: impl FnMut(Args<'_>) -> Result<(), E>) -> Result<(), E> {
-        each_command(self.bytes(), see)
     }
 }
 

@@ -17,7 +17,7 @@ pub enum Failure {
     #[error("ERR value is not a valid float")]
     NotFloat,
     #[error("ERR invalid expire time in '{0}' command")]
-    ExpireTime(&'static str),
+    ExpireTime(String),
     #[error("ERR unknown subcommand '{got}'. Try {command} HELP.")]
     UnknownSubcommand { command: String, got: String },
     #[error("NOAUTH Authentication required.")]

@@ -41,8 +41,7 @@ fn word<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
         match *rest {
             [] => return Some(rest),
             [byte, ..] if is_space(byte) || byte == 0 => return Some(&rest[1..]),
-            [b'"', ref tail @ ..] => return after_quote(double_quoted(tail, words)?),
-            [b'\'', ref tail @ ..] => return after_quote(single_quoted(tail, words)?),
+            [quote @ (b'"' | b'\''), ref tail @ ..] => return quoted(quote, tail, words),
             [byte, ref tail @ ..] => {
                 words.push(byte);
                 rest = tail;
@@ -51,35 +50,24 @@ fn word<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
     }
 }
 
-fn after_quote(rest: &[u8]) -> Option<&[u8]> {
-    rest.first().is_none_or(|byte| is_space(*byte)).then_some(rest)
-}
-
-fn double_quoted<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Parses the rest of a word after its opening quote. Single quotes know only the escape `\'`.
+fn quoted<'a>(quote: u8, mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let hex = |digit: u8| char::from(digit).to_digit(16).unwrap_or(0) as u8;
     loop {
         let (byte, tail): (u8, &[u8]) = match *rest {
             [] => return None,
-            [b'"', ref tail @ ..] => return Some(tail),
+            [byte, ref tail @ ..] if byte == quote => {
+                return tail.first().is_none_or(|next| is_space(*next)).then_some(tail);
+            }
             [b'\\', b'x', high, low, ref tail @ ..]
-                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+                if quote == b'"' && high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
             {
                 (hex(high) << 4 | hex(low), tail)
             }
             // An unknown escape stands for the character itself.
-            [b'\\', escaped, ref tail @ ..] => (unescape(escaped), tail),
-            [byte, ref tail @ ..] => (byte, tail),
-        };
-        words.push(byte);
-        rest = tail;
-    }
-}
-
-fn single_quoted<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
-    loop {
-        let (byte, tail): (u8, &[u8]) = match *rest {
-            [] => return None,
-            [b'\\', b'\'', ref tail @ ..] => (b'\'', tail),
-            [b'\'', ref tail @ ..] => return Some(tail),
+            [b'\\', escaped, ref tail @ ..] if quote == b'"' || escaped == quote => {
+                (unescape(escaped), tail)
+            }
             [byte, ref tail @ ..] => (byte, tail),
         };
         words.push(byte);
@@ -95,15 +83,6 @@ fn unescape(byte: u8) -> u8 {
         b'b' => 0x08,
         b'a' => 0x07,
         other => other,
-    }
-}
-
-fn hex(digit: u8) -> u8 {
-    match digit {
-        b'0'..=b'9' => digit - b'0',
-        b'a'..=b'f' => digit - b'a' + 10,
-        // The caller has checked that this is a hexadecimal digit, so only A to F are left.
-        _ => digit.wrapping_sub(b'A').wrapping_add(10),
     }
 }
 

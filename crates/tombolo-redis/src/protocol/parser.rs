@@ -5,7 +5,7 @@
 //! byte is parsed once, however the network splits the stream. A length that a client announces
 //! reserves no memory.
 
-use std::{fmt, mem};
+use std::mem;
 
 use super::{
     args::{Args, Span},
@@ -61,37 +61,27 @@ pub struct Advance {
 }
 
 /// A malformed request. The connection is closed after the error has been sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "each variant is named after its error text")]
 pub enum ProtocolError {
+    #[error("Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
+    #[error("Protocol error: unauthenticated multibulk length")]
     UnauthenticatedMultibulkLength,
+    #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
+    #[error("Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    ExpectedBulk(u8),
+    #[error("Protocol error: too big mbulk count string")]
     TooBigMultibulkCount,
+    #[error("Protocol error: too big bulk count string")]
     TooBigBulkCount,
+    #[error("Protocol error: too big inline request")]
     TooBigInline,
+    #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
-}
-
-impl fmt::Display for ProtocolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Protocol error: ")?;
-        f.write_str(match self {
-            ProtocolError::InvalidMultibulkLength => "invalid multibulk length",
-            ProtocolError::UnauthenticatedMultibulkLength => "unauthenticated multibulk length",
-            ProtocolError::InvalidBulkLength => "invalid bulk length",
-            ProtocolError::UnauthenticatedBulkLength => "unauthenticated bulk length",
-            ProtocolError::ExpectedBulk(got) => {
-                return write!(f, "expected '$', got '{}'", char::from(*got));
-            }
-            ProtocolError::TooBigMultibulkCount => "too big mbulk count string",
-            ProtocolError::TooBigBulkCount => "too big bulk count string",
-            ProtocolError::TooBigInline => "too big inline request",
-            ProtocolError::UnbalancedQuotes => "unbalanced quotes in request",
-        })
-    }
+    #[error("Protocol error: expected '$', got '{}'", char::from(*.0))]
+    ExpectedBulk(u8),
 }
 
 /// Parses a line at `at` that announces a length below 10,000 after the byte `kind`. Returns the

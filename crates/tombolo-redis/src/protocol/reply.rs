@@ -183,6 +183,12 @@ impl Reply {
         self.header(b'*', length);
     }
 
+    /// An array of strings.
+    pub fn strings(&mut self, items: impl ExactSizeIterator<Item = impl AsRef<[u8]>>) {
+        self.array(items.len());
+        items.for_each(|item| self.bulk(item.as_ref()));
+    }
+
     /// Begins a push message, whose elements must follow. In RESP2 it is encoded as an array.
     pub fn push(&mut self, length: usize) {
         self.pushed = true;

@@ -133,11 +133,6 @@ impl Spec {
         Spec { group, ..row(name, 2, 0, NONE, "", "This text.", Run::Help) }
     }
 
-    /// Adds flags.
-    pub const fn flagged(self, flags: u16) -> Spec {
-        Spec { flags: self.flags | flags, ..self }
-    }
-
     /// Sets the positions of the keys.
     pub const fn keys(self, keys: Keys) -> Spec {
         Spec { keys, ..self }

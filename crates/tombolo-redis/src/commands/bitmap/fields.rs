@@ -138,20 +138,15 @@ fn parse(args: Args<'_>) -> Result<Vec<Operation>, Failure> {
     Ok(operations)
 }
 
-pub(super) fn bitfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    run(at, args, reply, true)
-}
-
 pub(super) fn bitfield_ro(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    run(at, args, reply, false)
-}
-
-fn run(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, may_write: bool) -> Done {
-    let operations = parse(args)?;
-    let writes = operations.iter().any(|operation| !matches!(operation.step, Step::Get));
-    if writes && !may_write {
+    if parse(args)?.iter().any(|operation| !matches!(operation.step, Step::Get)) {
         return Err(Failure::other("ERR BITFIELD_RO only supports the GET subcommand"));
     }
+    bitfield(at, args, reply)
+}
+
+pub(super) fn bitfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let operations = parse(args)?;
     let mut value = at.get(args.at(1))?.unwrap_or_default();
     // As in Redis, the string also grows for an operation that then fails by an overflow.
     let written = operations.iter().filter(|operation| !matches!(operation.step, Step::Get));
@@ -187,7 +182,7 @@ fn run(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, may_write: b
         kind.write(&mut value, offset, after);
         reply.integer(shown);
     }
-    if writes {
+    if end.is_some() {
         at.update(args.at(1), |old| *old = value)?;
     }
     Ok(())

@@ -7,6 +7,7 @@ mod keys;
 mod scan;
 mod sort;
 
+use super::deadline::Expiry;
 use crate::spec::{
     ALL, Access, BOTH, Category, FAST, Group, Keys, LEADER, LONG, NONE, ONE, READ, Run::Data,
     Scope, Spec, Store, WRITE, row,
@@ -53,20 +54,26 @@ pub(super) const ROWS: &[Spec] = &[
         .routed_by(dump::restore_route)
         .listed_in(&[Category::Keyspace, Category::Dangerous]),
     row("expire", -3, WRITE | FAST, ONE, "key seconds [NX|XX|GT|LT]",
-        "Lets a key expire after some seconds.", Data(expiry::expire)),
+        "Lets a key expire after some seconds.",
+        Data(|at, args, reply| expiry::change(at, args, reply, Expiry::Seconds))),
     row("pexpire", -3, WRITE | FAST, ONE, "key milliseconds [NX|XX|GT|LT]",
-        "Lets a key expire after some milliseconds.", Data(expiry::pexpire)),
+        "Lets a key expire after some milliseconds.",
+        Data(|at, args, reply| expiry::change(at, args, reply, Expiry::Millis))),
     row("expireat", -3, WRITE | FAST, ONE, "key unix-seconds [NX|XX|GT|LT]",
-        "Lets a key expire at a time in seconds.", Data(expiry::expireat)),
+        "Lets a key expire at a time in seconds.",
+        Data(|at, args, reply| expiry::change(at, args, reply, Expiry::UnixSeconds))),
     row("pexpireat", -3, WRITE | FAST, ONE, "key unix-milliseconds [NX|XX|GT|LT]",
-        "Lets a key expire at a time in milliseconds.", Data(expiry::pexpireat)),
-    row("ttl", 2, READ | FAST, ONE, "key", "The seconds that a key has left.", Data(expiry::ttl)),
+        "Lets a key expire at a time in milliseconds.",
+        Data(|at, args, reply| expiry::change(at, args, reply, Expiry::UnixMillis))),
+    row("ttl", 2, READ | FAST, ONE, "key", "The seconds that a key has left.",
+        Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::Seconds))),
     row("pttl", 2, READ | FAST, ONE, "key", "The milliseconds that a key has left.",
-        Data(expiry::pttl)),
+        Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::Millis))),
     row("expiretime", 2, READ | FAST, ONE, "key", "The expiry time of a key in Unix seconds.",
-        Data(expiry::expiretime)),
+        Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::UnixSeconds))),
     row("pexpiretime", 2, READ | FAST, ONE, "key",
-        "The expiry time of a key in Unix milliseconds.", Data(expiry::pexpiretime)),
+        "The expiry time of a key in Unix milliseconds.",
+        Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::UnixMillis))),
     row("persist", 2, WRITE | FAST, ONE, "key", "Removes the expiry of a key.",
         Data(expiry::persist)),
     row("scan", -2, READ, NONE, "cursor [MATCH pattern] [COUNT count] [TYPE type]",

@@ -44,24 +44,24 @@ pub(super) fn parse_time(
     time: &[u8],
     kind: Expiry,
     now: SystemTime,
-    command: &'static str,
+    args: Args<'_>,
 ) -> Result<SystemTime, Failure> {
     let time = parse_integer(time)?;
     if time < 0 {
         return Err(Failure::other("ERR invalid expire time, must be >= 0"));
     }
     let when = kind.resolve(time, now).and_then(|when| u64::try_from(when).ok());
-    when.map(moment).ok_or(Failure::ExpireTime(command))
+    when.map(moment).ok_or_else(|| Failure::ExpireTime(args.name()))
 }
 
-fn expire(
+/// HEXPIRE and its variants.
+pub(super) fn change(
     at: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     kind: Expiry,
-    name: &'static str,
 ) -> Done {
-    let when = parse_time(args.at(2), kind, at.now(), name)?;
+    let when = parse_time(args.at(2), kind, at.now(), args)?;
     let has_passed = when <= at.now();
     let has_condition = !args.at(3).eq_ignore_ascii_case(b"fields");
     let conditions = match has_condition {
@@ -87,22 +87,6 @@ fn expire(
     Ok(())
 }
 
-pub(super) fn hexpire(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    expire(at, args, reply, Expiry::Seconds, "hexpire")
-}
-
-pub(super) fn hpexpire(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    expire(at, args, reply, Expiry::Millis, "hpexpire")
-}
-
-pub(super) fn hexpireat(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    expire(at, args, reply, Expiry::UnixSeconds, "hexpireat")
-}
-
-pub(super) fn hpexpireat(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    expire(at, args, reply, Expiry::UnixMillis, "hpexpireat")
-}
-
 pub(super) fn hpersist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let wanted = parse_fields(args, 2, 1)?;
     let mut hash = at.hash_mut(args.at(1))?;
@@ -120,12 +104,12 @@ pub(super) fn hpersist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
     Ok(())
 }
 
-/// Replies with `show(expiry, now)` for each requested field.
-fn tell(
+/// HTTL and its variants.
+pub(super) fn tell(
     at: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-    show: fn(u64, u64) -> u64,
+    kind: Expiry,
 ) -> Done {
     let wanted = parse_fields(args, 2, 1)?;
     let members = at.members(args.at(1), Hash)?;
@@ -134,27 +118,9 @@ fn tell(
         reply.integer(match members.get(field).map(Member::expires) {
             None => NO_FIELD,
             Some(None) => NO_EXPIRY,
-            Some(Some(when)) => {
-                i64::try_from(show(millis(when), millis(at.now()))).unwrap_or(i64::MAX)
-            }
+            // Redis rounds the expiry of a field up.
+            Some(Some(when)) => kind.express(when, at.now(), 999),
         });
     }
     Ok(())
-}
-
-pub(super) fn httl(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    // A field that is found has not expired, so the difference is not negative.
-    tell(at, args, reply, |when, now| (when - now).div_ceil(1000))
-}
-
-pub(super) fn hpttl(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    tell(at, args, reply, |when, now| when - now)
-}
-
-pub(super) fn hexpiretime(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    tell(at, args, reply, |when, _| when.div_ceil(1000))
-}
-
-pub(super) fn hpexpiretime(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    tell(at, args, reply, |when, _| when)
 }

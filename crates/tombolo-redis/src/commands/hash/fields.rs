@@ -1,6 +1,6 @@
 //! Hashes: fields with a value each.
 
-use tombolo_data::{CollectionType::Hash, Member, Transaction, TransactionError};
+use tombolo_data::{CollectionType::Hash, Member, Members, Transaction, TransactionError};
 
 use crate::{
     commands::{
@@ -67,47 +67,31 @@ pub(super) fn reply_value(member: Option<Member<'_>>, reply: &mut Reply) {
 }
 
 pub(super) fn hgetall(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let see = |member: Member<'_>, reply: &mut Reply| {
-        reply.bulk(member.name());
-        reply.bulk(member.value());
-    };
-    let (start, count) = reply_fields(at, args.at(1), reply, see)?;
-    // The number of unexpired fields is known only after the walk, so the header is inserted last.
-    reply.put_before(start, |reply| reply.map(count));
+    let hash = at.members(args.at(1), Hash)?;
+    let fields = listed(&hash);
+    reply.map(fields.len());
+    for field in fields {
+        reply.bulk(field.name());
+        reply.bulk(field.value());
+    }
     Ok(())
 }
 
 pub(super) fn hkeys(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let see = |member: Member<'_>, reply: &mut Reply| reply.bulk(member.name());
-    let (start, count) = reply_fields(at, args.at(1), reply, see)?;
-    reply.put_before(start, |reply| reply.array(count));
+    let hash = at.members(args.at(1), Hash)?;
+    reply.strings(listed(&hash).into_iter().map(Member::name));
     Ok(())
 }
 
 pub(super) fn hvals(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let see = |member: Member<'_>, reply: &mut Reply| reply.bulk(member.value());
-    let (start, count) = reply_fields(at, args.at(1), reply, see)?;
-    reply.put_before(start, |reply| reply.array(count));
+    let hash = at.members(args.at(1), Hash)?;
+    reply.strings(listed(&hash).into_iter().map(Member::value));
     Ok(())
 }
 
-/// Calls `see` to write each visible field. Returns the reply offset of the first field, and the
-/// number of fields.
-fn reply_fields(
-    at: &mut Transaction<'_>,
-    key: &[u8],
-    reply: &mut Reply,
-    see: fn(Member<'_>, &mut Reply),
-) -> Result<(usize, usize), Failure> {
-    let fields = at.members(key, Hash)?;
-
-    let start = reply.len();
-    let show = |member: Member<'_>| see(member, reply);
-    let count = match fields.len() <= ORDERED {
-        true => fields.by_age().into_iter().map(show).count(),
-        false => fields.iter().map(show).count(),
-    };
-    Ok((start, count))
+/// Returns the fields that have not expired, in the order in which Redis lists them.
+fn listed(hash: &Members) -> Vec<Member<'_>> {
+    if hash.len() <= ORDERED { hash.by_age() } else { hash.iter().collect() }
 }
 
 pub(super) fn hdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

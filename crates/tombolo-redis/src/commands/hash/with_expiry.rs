@@ -51,7 +51,7 @@ pub(super) fn hgetdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
 pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let option = args.at(2);
     let (expiry, next) = match Expiry::from_word(option) {
-        Some(kind) => (NewExpiry::At(parse_time(args.at(3), kind, at.now(), "hgetex")?), 4),
+        Some(kind) => (NewExpiry::At(parse_time(args.at(3), kind, at.now(), args)?), 4),
         None if option.eq_ignore_ascii_case(b"persist") => (NewExpiry::Never, 3),
         None => (NewExpiry::Unchanged, 2),
     };
@@ -98,7 +98,7 @@ impl Options {
                 b"keepttl" => expiry.replace(NewExpiry::Unchanged).is_none(),
                 other => match (Expiry::from_word(other), words.next()) {
                     (Some(kind), Some(time)) => {
-                        let when = parse_time(time, kind, now, "hsetex")?;
+                        let when = parse_time(time, kind, now, args)?;
                         expiry.replace(NewExpiry::At(when)).is_none()
                     }
                     _ => false,

@@ -8,36 +8,28 @@ use crate::{
     spec::Done,
 };
 
-fn push_all(
+/// LPUSH and RPUSH.
+pub(super) fn push(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
+    reply.count(at.list_mut(args.at(1))?.push(end, args.from(2))?);
+    Ok(())
+}
+
+/// LPUSHX and RPUSHX.
+pub(super) fn push_if_present(
     at: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     end: End,
-    only_present: bool,
 ) -> Done {
-    let mut list = at.list_mut(args.at(1))?;
-    let is_refused = only_present && list.elements()?.is_empty();
-    reply.count(if is_refused { 0 } else { list.push(end, args.from(2))? });
+    if at.exists(args.at(1)) {
+        return push(at, args, reply, end);
+    }
+    reply.integer(0);
     Ok(())
 }
 
-pub(super) fn lpush(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    push_all(at, args, reply, End::Left, false)
-}
-
-pub(super) fn rpush(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    push_all(at, args, reply, End::Right, false)
-}
-
-pub(super) fn lpushx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    push_all(at, args, reply, End::Left, true)
-}
-
-pub(super) fn rpushx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    push_all(at, args, reply, End::Right, true)
-}
-
-fn pop_some(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
+/// LPOP and RPOP.
+pub(super) fn pop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
     if args.len() > 3 {
         return Err(Failure::Arity(if end == End::Left { "lpop" } else { "rpop" }));
     }
@@ -52,14 +44,6 @@ fn pop_some(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: En
     }
     list.pop(end, count.unwrap_or(1), |element| reply.bulk(element))?;
     Ok(())
-}
-
-pub(super) fn lpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    pop_some(at, args, reply, End::Left)
-}
-
-pub(super) fn rpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    pop_some(at, args, reply, End::Right)
 }
 
 pub(super) fn llen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -3,6 +3,8 @@
 mod elements;
 mod moves;
 
+use tombolo_data::End;
+
 use crate::{
     commands::waits::{self, pop},
     protocol::Reply,
@@ -12,17 +14,24 @@ use crate::{
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
     row("lpush", -3, WRITE | FAST, ONE, "key element [element ...]",
-        "Adds elements at the beginning.", Data(elements::lpush)),
+        "Adds elements at the beginning.",
+        Data(|at, args, reply| elements::push(at, args, reply, End::Left))),
     row("rpush", -3, WRITE | FAST, ONE, "key element [element ...]", "Adds elements at the end.",
-        Data(elements::rpush)),
+        Data(|at, args, reply| elements::push(at, args, reply, End::Right))),
     row("lpushx", -3, WRITE | FAST, ONE, "key element [element ...]",
-        "Adds elements at the beginning if the list exists.", Data(elements::lpushx)),
+        "Adds elements at the beginning if the list exists.",
+        Data(|at, args, reply| elements::push_if_present(at, args, reply, End::Left))),
     row("rpushx", -3, WRITE | FAST, ONE, "key element [element ...]",
-        "Adds elements at the end if the list exists.", Data(elements::rpushx)),
+        "Adds elements at the end if the list exists.",
+        Data(|at, args, reply| elements::push_if_present(at, args, reply, End::Right))),
     row("lpop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
-        "Removes the first elements, and returns them.", Data(elements::lpop)).shows_content(),
+        "Removes the first elements, and returns them.",
+        Data(|at, args, reply| elements::pop(at, args, reply, End::Left)))
+        .shows_content(),
     row("rpop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
-        "Removes the last elements, and returns them.", Data(elements::rpop)).shows_content(),
+        "Removes the last elements, and returns them.",
+        Data(|at, args, reply| elements::pop(at, args, reply, End::Right)))
+        .shows_content(),
     row("llen", 2, READ | FAST, ONE, "key", "The number of elements.", Data(elements::llen))
         .shows_no_content(),
     row("lrange", 4, READ, ONE, "key start stop", "A range of elements.", Data(elements::lrange)),
@@ -48,10 +57,14 @@ pub(super) const ROWS: &[Spec] = &[
         .shows_content(),
     row("blpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the first element of a list. Waits for one.",
-        pop(moves::blpop, waits::all_keys, Reply::null_array)).shows_content(),
+        pop(|at, args, reply| moves::pop_one(at, args, reply, End::Left),
+            waits::all_keys, Reply::null_array))
+        .shows_content(),
     row("brpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the last element of a list. Waits for one.",
-        pop(moves::brpop, waits::all_keys, Reply::null_array)).shows_content(),
+        pop(|at, args, reply| moves::pop_one(at, args, reply, End::Right),
+            waits::all_keys, Reply::null_array))
+        .shows_content(),
     row("blmove", 6, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT timeout",
         "Moves an element to another list. Waits for one.",
         pop(moves::blmove, waits::source, Reply::null)).needs(Access::BOTH, Access::WRITE),

@@ -107,16 +107,13 @@ fn pop_several(
     Ok(Executed::Nothing)
 }
 
-pub(super) fn blpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
-    pop_one(at, args, reply, End::Left)
-}
-
-pub(super) fn brpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
-    pop_one(at, args, reply, End::Right)
-}
-
 /// Pops one element of the first list that has any.
-fn pop_one(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Popped {
+pub(super) fn pop_one(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    end: End,
+) -> Popped {
     // The last word is the timeout.
     for key in args.from(1).take(args.len() - 2) {
         let see = |element: &[u8]| {

@@ -4,6 +4,9 @@ mod algebra;
 mod ranges;
 mod scores;
 
+use tombolo_data::{CollectionType::SortedSet, End};
+
+use super::set::Operation;
 use crate::{
     commands::{
         paging,
@@ -12,6 +15,7 @@ use crate::{
     protocol::Reply,
     spec::{Access, BOTH, BUT_LAST, FAST, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
 };
+use ranges::By;
 
 pub(super) use scores::{store, zadd};
 
@@ -31,40 +35,54 @@ pub(super) const ROWS: &[Spec] = &[
     row("zmscore", -3, READ | FAST, ONE, "key member [member ...]",
         "The scores of several members.", Data(scores::zmscore)),
     row("zrank", -3, READ | FAST, ONE, "key member [WITHSCORE]",
-        "The number of members with a lower score.", Data(scores::zrank)),
+        "The number of members with a lower score.",
+        Data(|at, args, reply| scores::rank(at, args, reply, End::Left))),
     row("zrevrank", -3, READ | FAST, ONE, "key member [WITHSCORE]",
-        "The number of members with a higher score.", Data(scores::zrevrank)),
+        "The number of members with a higher score.",
+        Data(|at, args, reply| scores::rank(at, args, reply, End::Right))),
     row("zcount", 4, READ | FAST, ONE, "key min max",
-        "The number of members within a range of scores.", Data(ranges::zcount)),
+        "The number of members within a range of scores.",
+        Data(|at, args, reply| ranges::count(at, args, reply, By::Score))),
     row("zlexcount", 4, READ | FAST, ONE, "key min max",
-        "The number of members within a range of names.", Data(ranges::zlexcount)),
+        "The number of members within a range of names.",
+        Data(|at, args, reply| ranges::count(at, args, reply, By::Name))),
     row("zrange", -4, READ, ONE,
         "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
         "Members within a range of ranks, scores or names.", Data(ranges::zrange)),
     row("zrevrange", -4, READ, ONE, "key start stop [WITHSCORES]",
-        "Members within a range of ranks, the highest score first.", Data(ranges::zrevrange)),
+        "Members within a range of ranks, the highest score first.",
+        Data(|at, args, reply| ranges::range(at, args, reply, By::Rank, End::Right))),
     row("zrangebyscore", -4, READ, ONE, "key min max [WITHSCORES] [LIMIT offset count]",
-        "Members within a range of scores.", Data(ranges::zrangebyscore)),
+        "Members within a range of scores.",
+        Data(|at, args, reply| ranges::range(at, args, reply, By::Score, End::Left))),
     row("zrevrangebyscore", -4, READ, ONE, "key max min [WITHSCORES] [LIMIT offset count]",
-        "Members within a range of scores, the highest first.", Data(ranges::zrevrangebyscore)),
+        "Members within a range of scores, the highest first.",
+        Data(|at, args, reply| ranges::range(at, args, reply, By::Score, End::Right))),
     row("zrangebylex", -4, READ, ONE, "key min max [LIMIT offset count]",
-        "Members within a range of names.", Data(ranges::zrangebylex)),
+        "Members within a range of names.",
+        Data(|at, args, reply| ranges::range(at, args, reply, By::Name, End::Left))),
     row("zrevrangebylex", -4, READ, ONE, "key max min [LIMIT offset count]",
-        "Members within a range of names, the greatest first.", Data(ranges::zrevrangebylex)),
+        "Members within a range of names, the greatest first.",
+        Data(|at, args, reply| ranges::range(at, args, reply, By::Name, End::Right))),
     row("zrangestore", -5, WRITE, BOTH,
         "dst src min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", "Stores a range of members.",
         Data(ranges::zrangestore)).needs(Access::WRITE, Access::READ),
     row("zremrangebyrank", 4, WRITE, ONE, "key start stop",
-        "Deletes the members within a range of ranks.", Data(ranges::zremrangebyrank)),
+        "Deletes the members within a range of ranks.",
+        Data(|at, args, reply| ranges::remove(at, args, reply, By::Rank))),
     row("zremrangebyscore", 4, WRITE, ONE, "key min max",
-        "Deletes the members within a range of scores.", Data(ranges::zremrangebyscore)),
+        "Deletes the members within a range of scores.",
+        Data(|at, args, reply| ranges::remove(at, args, reply, By::Score))),
     row("zremrangebylex", 4, WRITE, ONE, "key min max",
-        "Deletes the members within a range of names.", Data(ranges::zremrangebylex)),
+        "Deletes the members within a range of names.",
+        Data(|at, args, reply| ranges::remove(at, args, reply, By::Name))),
     row("zpopmin", -2, WRITE | FAST | LEADER, ONE, "key [count]",
-        "Removes the members with the lowest scores, and returns them.", Data(scores::zpopmin))
+        "Removes the members with the lowest scores, and returns them.",
+        Data(|at, args, reply| scores::pop_some(at, args, reply, End::Left)))
         .shows_content(),
     row("zpopmax", -2, WRITE | FAST | LEADER, ONE, "key [count]",
-        "Removes the members with the highest scores, and returns them.", Data(scores::zpopmax))
+        "Removes the members with the highest scores, and returns them.",
+        Data(|at, args, reply| scores::pop_some(at, args, reply, End::Right)))
         .shows_content(),
     row("zmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] MIN|MAX [COUNT count]",
         "Removes members of the first sorted set that has any.", Data(scores::zmpop))
@@ -72,10 +90,14 @@ pub(super) const ROWS: &[Spec] = &[
         .shows_content(),
     row("bzpopmin", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the member with the lowest score. Waits for one.",
-        pop(scores::bzpopmin, waits::all_keys, Reply::null_array)).shows_content(),
+        pop(|at, args, reply| scores::pop_first(at, args, reply, End::Left),
+            waits::all_keys, Reply::null_array))
+        .shows_content(),
     row("bzpopmax", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the member with the highest score. Waits for one.",
-        pop(scores::bzpopmax, waits::all_keys, Reply::null_array)).shows_content(),
+        pop(|at, args, reply| scores::pop_first(at, args, reply, End::Right),
+            waits::all_keys, Reply::null_array))
+        .shows_content(),
     row("bzmpop", -5, WRITE | LEADER, NONE, "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
         "Removes members of the first sorted set that has any. Waits for them.",
         pop(scores::bzmpop, waits::counted_keys, Reply::null_array))
@@ -85,29 +107,39 @@ pub(super) const ROWS: &[Spec] = &[
         Data(scores::zrandmember)),
     row("zunion", -3, READ, NONE,
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]",
-        "The members of any of the sorted sets.", Data(algebra::zunion)).counted_at(1),
+        "The members of any of the sorted sets.",
+        Data(|at, args, reply| algebra::reply_with(at, args, reply, Operation::Union)))
+        .counted_at(1),
     row("zinter", -3, READ, NONE,
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]",
-        "The members that all sorted sets have.", Data(algebra::zinter)).counted_at(1),
+        "The members that all sorted sets have.",
+        Data(|at, args, reply| algebra::reply_with(at, args, reply, Operation::Intersection)))
+        .counted_at(1),
     row("zdiff", -3, READ, NONE, "numkeys key [key ...] [WITHSCORES]",
-        "The members that only the first sorted set has.", Data(algebra::zdiff)).counted_at(1),
+        "The members that only the first sorted set has.",
+        Data(|at, args, reply| algebra::reply_with(at, args, reply, Operation::Difference)))
+        .counted_at(1),
     row("zunionstore", -4, WRITE, ONE,
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX]",
-        "Stores the members of any of the sorted sets.", Data(algebra::zunionstore))
+        "Stores the members of any of the sorted sets.",
+        Data(|at, args, reply| algebra::store_with(at, args, reply, Operation::Union)))
         .counted_at(2)
         .needs(Access::WRITE, Access::READ),
     row("zinterstore", -4, WRITE, ONE,
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX]",
-        "Stores the members that all sorted sets have.", Data(algebra::zinterstore))
+        "Stores the members that all sorted sets have.",
+        Data(|at, args, reply| algebra::store_with(at, args, reply, Operation::Intersection)))
         .counted_at(2)
         .needs(Access::WRITE, Access::READ),
     row("zdiffstore", -4, WRITE, ONE, "destination numkeys key [key ...]",
-        "Stores the members that only the first sorted set has.", Data(algebra::zdiffstore))
+        "Stores the members that only the first sorted set has.",
+        Data(|at, args, reply| algebra::store_with(at, args, reply, Operation::Difference)))
         .counted_at(2)
         .needs(Access::WRITE, Access::READ),
     row("zintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
         "The number of members that all sorted sets have.", Data(algebra::zintercard))
         .counted_at(1),
     row("zscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count]",
-        "Some of the members with their scores, and a cursor.", Data(paging::zscan)),
+        "Some of the members with their scores, and a cursor.",
+        Data(|at, args, reply| paging::scan(at, args, reply, SortedSet))),
 ];

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tombolo_data::{CollectionType::SortedSet, Member, Members, Transaction};
+use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction};
 
 use super::scores::{begin_pairs, reply_pair, store};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 
 /// Meaning of the two ends of a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum By {
+pub(super) enum By {
     Rank,
     Score,
     Name,
@@ -219,7 +219,23 @@ fn collect(members: &Members, ranks: Range<usize>, reverse: bool) -> Vec<Member<
     if reverse { members.range_back(ranks).collect() } else { members.range(ranks).collect() }
 }
 
-fn range(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, request: &Request) -> Done {
+/// The commands that imply the form of their range by their name. They list members from `end` on.
+pub(super) fn range(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    by: By,
+    end: End,
+) -> Done {
+    reply_range(at, args, reply, &Request::new(by, end == End::Right).options(args, 4, false)?)
+}
+
+fn reply_range(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    request: &Request,
+) -> Done {
     let (members, ranks) = request.find(at, args, 1)?;
     let found = collect(&members, ranks, request.reverse);
     begin_pairs(found.len(), request.with_scores, reply);
@@ -230,31 +246,13 @@ fn range(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, request: &
 }
 
 pub(super) fn zrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    range(at, args, reply, &Request::new(By::Rank, false).options(args, 4, true)?)
+    reply_range(at, args, reply, &Request::new(By::Rank, false).options(args, 4, true)?)
 }
 
-pub(super) fn zrevrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    range(at, args, reply, &Request::new(By::Rank, true).options(args, 4, false)?)
-}
-
-pub(super) fn zrangebyscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    range(at, args, reply, &Request::new(By::Score, false).options(args, 4, false)?)
-}
-
-pub(super) fn zrevrangebyscore(
-    at: &mut Transaction<'_>,
-    args: Args<'_>,
-    reply: &mut Reply,
-) -> Done {
-    range(at, args, reply, &Request::new(By::Score, true).options(args, 4, false)?)
-}
-
-pub(super) fn zrangebylex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    range(at, args, reply, &Request::new(By::Name, false).options(args, 4, false)?)
-}
-
-pub(super) fn zrevrangebylex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    range(at, args, reply, &Request::new(By::Name, true).options(args, 4, false)?)
+/// ZCOUNT and ZLEXCOUNT.
+pub(super) fn count(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
+    reply.count(Request::new(by, false).find(at, args, 1)?.1.len());
+    Ok(())
 }
 
 pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -270,17 +268,7 @@ pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut 
     Ok(())
 }
 
-pub(super) fn zcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(Request::new(By::Score, false).find(at, args, 1)?.1.len());
-    Ok(())
-}
-
-pub(super) fn zlexcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(Request::new(By::Name, false).find(at, args, 1)?.1.len());
-    Ok(())
-}
-
-fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
+pub(super) fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
     let (members, ranks) = Request::new(by, false).find(at, args, 1)?;
     let mut set = at.sorted_set_mut(args.at(1))?;
     reply.count(ranks.len());
@@ -288,20 +276,4 @@ fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -
         set.remove(member.name())?;
     }
     Ok(())
-}
-
-pub(super) fn zremrangebyrank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    remove(at, args, reply, By::Rank)
-}
-
-pub(super) fn zremrangebyscore(
-    at: &mut Transaction<'_>,
-    args: Args<'_>,
-    reply: &mut Reply,
-) -> Done {
-    remove(at, args, reply, By::Score)
-}
-
-pub(super) fn zremrangebylex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    remove(at, args, reply, By::Name)
 }

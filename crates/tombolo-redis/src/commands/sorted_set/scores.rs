@@ -1,6 +1,6 @@
 //! Sorted sets: members with a score each.
 
-use tombolo_data::{CollectionType::SortedSet, Member, Members, Transaction};
+use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction};
 
 use crate::{
     commands::{
@@ -180,7 +180,7 @@ pub(super) fn zmscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     Ok(())
 }
 
-fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, from_end: bool) -> Done {
+pub(super) fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
     let with_score = match (args.get(3), args.len()) {
         (None, _) => false,
         (Some(word), 4) if word.eq_ignore_ascii_case(b"withscore") => true,
@@ -200,19 +200,11 @@ fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, from_end: b
     if with_score {
         reply.array(2);
     }
-    reply.count(if from_end { members.len() - 1 - rank } else { rank });
+    reply.count(if end == End::Right { members.len() - 1 - rank } else { rank });
     if with_score {
         reply.precise_double(member.score());
     }
     Ok(())
-}
-
-pub(super) fn zrank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    rank(at, args, reply, false)
-}
-
-pub(super) fn zrevrank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    rank(at, args, reply, true)
 }
 
 pub(super) fn zrandmember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -246,15 +238,15 @@ pub(super) fn begin_pairs(count: usize, with_scores: bool, reply: &mut Reply) {
 fn pop(
     at: &mut Transaction<'_>,
     key: &[u8],
-    greatest: bool,
+    end: End,
     count: usize,
 ) -> Result<Vec<(Vec<u8>, f64)>, Failure> {
     let members = at.members(key, SortedSet)?;
     let count = count.min(members.len());
     // Read from the end, so that the greatest comes first.
-    let taken: Vec<Member<'_>> = match greatest {
-        false => members.range(0..count).collect(),
-        true => members.range_back(members.len() - count..members.len()).collect(),
+    let taken: Vec<Member<'_>> = match end {
+        End::Left => members.range(0..count).collect(),
+        End::Right => members.range_back(members.len() - count..members.len()).collect(),
     };
     let mut set = at.sorted_set_mut(key)?;
     let mut popped = Vec::with_capacity(count);
@@ -265,12 +257,17 @@ fn pop(
     Ok(popped)
 }
 
-fn pop_some(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, greatest: bool) -> Done {
+pub(super) fn pop_some(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    end: End,
+) -> Done {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
     let count = args.get(2).map(parse_count).transpose()?;
-    let popped = pop(at, args.at(1), greatest, count.unwrap_or(1))?;
+    let popped = pop(at, args.at(1), end, count.unwrap_or(1))?;
     match (count, &popped[..]) {
         // Without a count, even RESP3 replies with a flat pair instead of nested arrays.
         (None, [(name, score)]) => {
@@ -286,24 +283,16 @@ fn pop_some(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, greates
     Ok(())
 }
 
-pub(super) fn zpopmin(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    pop_some(at, args, reply, false)
-}
-
-pub(super) fn zpopmax(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    pop_some(at, args, reply, true)
-}
-
 /// Pops for BZPOPMIN and BZPOPMAX.
-fn pop_first(
+pub(super) fn pop_first(
     at: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-    greatest: bool,
+    end: End,
 ) -> Popped {
     // The last word is the timeout.
     for key in args.from(1).take(args.len() - 2) {
-        if let [(name, score)] = &pop(at, key, greatest, 1)?[..] {
+        if let [(name, score)] = &pop(at, key, end, 1)?[..] {
             reply.array(3);
             reply.bulk(key);
             reply.bulk(name);
@@ -314,14 +303,6 @@ fn pop_first(
     Ok(Executed::Nothing)
 }
 
-pub(super) fn bzpopmin(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
-    pop_first(at, args, reply, false)
-}
-
-pub(super) fn bzpopmax(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
-    pop_first(at, args, reply, true)
-}
-
 /// Pops for ZMPOP and BZMPOP, whose keys begin at the word `first`.
 fn pop_several(
     at: &mut Transaction<'_>,
@@ -330,14 +311,14 @@ fn pop_several(
     reply: &mut Reply,
 ) -> Popped {
     let (keys, rest) = parse_keys(args, first)?;
-    let greatest = match args.at(rest).to_ascii_lowercase().as_slice() {
-        b"min" => false,
-        b"max" => true,
+    let end = match args.at(rest).to_ascii_lowercase().as_slice() {
+        b"min" => End::Left,
+        b"max" => End::Right,
         _ => return Err(Failure::Syntax),
     };
     let count = parse_pop_count(args, rest + 1)?;
     for key in keys {
-        let popped = pop(at, key, greatest, count)?;
+        let popped = pop(at, key, end, count)?;
         // The first key that has members is the only one that is changed.
         if popped.is_empty() {
             continue;

@@ -70,7 +70,7 @@ pub(super) fn getex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     let after = match new {
         NewExpiry::Unchanged => before,
         NewExpiry::Never => None,
-        NewExpiry::At(kind, time) => Some(kind.positive(time, at.now(), "getex")?),
+        NewExpiry::At(kind, time) => Some(kind.positive(time, at.now(), args)?),
     };
     // A write that changes nothing would only keep the client waiting for other nodes.
     if after != before {

@@ -6,6 +6,7 @@ mod numbers;
 mod ranges;
 mod set;
 
+use super::deadline::Expiry;
 use crate::spec::{ALL, BOTH, FAST, LEADER, ONE, PAIRS, READ, Run::Data, Spec, WRITE, row};
 
 #[rustfmt::skip]
@@ -17,9 +18,10 @@ pub(super) const ROWS: &[Spec] = &[
         .needs_by(set::needs)
         .routed_by(set::route),
     row("setex", 4, WRITE, ONE, "key seconds value", "Sets a key that expires after some seconds.",
-        Data(set::setex)),
+        Data(|at, args, reply| set::expiring(at, args, reply, Expiry::Seconds))),
     row("psetex", 4, WRITE, ONE, "key milliseconds value",
-        "Sets a key that expires after some milliseconds.", Data(set::psetex)),
+        "Sets a key that expires after some milliseconds.",
+        Data(|at, args, reply| set::expiring(at, args, reply, Expiry::Millis))),
     row("setnx", 3, WRITE | FAST | LEADER, ONE, "key value", "Sets a key if it does not exist.",
         Data(set::setnx)),
     row("mset", -3, WRITE, PAIRS, "key value [key value ...]", "Sets several keys together.",

@@ -59,7 +59,7 @@ impl<'a> Options<'a> {
         }
         // Evaluate the expiry last, because Redis reports any syntax error in the options first.
         if let Some((kind, time)) = expiry {
-            options.expires = Some(kind.positive(time, now, "set")?);
+            options.expires = Some(kind.positive(time, now, args)?);
         }
         Ok(options)
     }
@@ -146,22 +146,14 @@ pub(super) fn getset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     set_if(at, args, Options { get: true, ..Options::default() }, reply).map(drop)
 }
 
-pub(super) fn setex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    set_expiring(at, args, Expiry::Seconds, "setex", reply)
-}
-
-pub(super) fn psetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    set_expiring(at, args, Expiry::Millis, "psetex", reply)
-}
-
-fn set_expiring(
+/// SETEX and PSETEX.
+pub(super) fn expiring(
     at: &mut Transaction<'_>,
     args: Args<'_>,
-    kind: Expiry,
-    command: &'static str,
     reply: &mut Reply,
+    kind: Expiry,
 ) -> Done {
-    let expires = kind.positive(args.at(2), at.now(), command)?;
+    let expires = kind.positive(args.at(2), at.now(), args)?;
     at.put(args.at(1), args.at(3), Some(expires))?;
     reply.ok();
     Ok(())
