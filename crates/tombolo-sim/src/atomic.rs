@@ -110,7 +110,10 @@ impl World {
     /// Records and checks that the writes `dots` have executed a request.
     pub(crate) fn note_executed(&mut self, process: usize, id: RequestId, dots: &[Dot]) {
         let table = self.requests[&id].table;
-        if let Err(violation) = self.check_served(process, table, id, dots[0]) {
+        if let Err(violation) = self
+            .check_served(process, table, id, dots[0])
+            .and_then(|()| self.check_once_anywhere(process, id))
+        {
             self.found.get_or_insert(violation);
         }
         let asked = self.requests.get_mut(&id).expect("a client has asked");
@@ -178,8 +181,11 @@ impl World {
 
     /// Passes the reply to the process that made the request.
     pub(crate) fn answered(&mut self, process: usize, id: RequestId, reply: Reply) {
+        let Some(table) = self.requests.get(&id).map(|asked| asked.table) else { return };
+        if let Err(violation) = self.check_own_write(process, table, &reply) {
+            self.found.get_or_insert(violation);
+        }
         let Some(asked) = self.requests.get_mut(&id) else { return };
-        let table = asked.table;
         if let Reply::Done(tombolo_core::Done { dot: Some(dot), told, lost, .. }) = &reply {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
             let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);

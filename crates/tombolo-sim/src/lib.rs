@@ -22,6 +22,7 @@ mod duties;
 mod fault;
 pub mod invariant;
 mod judge;
+mod leading;
 mod links;
 mod listed;
 mod mishaps;

@@ -25,6 +25,9 @@ impl World {
     /// invariants.
     pub fn settle(&mut self) -> Checked {
         self.ending = true;
+        if !self.network.cut.is_empty() {
+            self.await_leaders()?;
+        }
         self.network.cut.clear();
         for slot in 0..self.config.nodes {
             if self.current[slot].is_none() && self.config.whole_at_end {

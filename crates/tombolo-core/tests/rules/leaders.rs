@@ -1,10 +1,10 @@
 //! Leases and requests of one node, message by message (rule 12).
 
 use crate::memory::{Memory, NOW, me, peer};
-use crate::peers::{begun, declares, links, receives, session, tick, told};
+use crate::peers::{begun, declaration, links, receives, session, tick, told};
 use tombolo_core::{
     Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, Handover,
-    JoinState, Member, Message, Met, Node, NodeId, Refused, Reply, Request, Route, Standing,
+    JoinState, Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route, Standing,
     SyncBody, TableId, Tables,
 };
 
@@ -46,7 +46,7 @@ fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let member = Member { id: leader.clone(), address, ..node.members().me().member.clone() };
     let members = vec![Member { linked_to: Vec::new(), ..member }];
     node.handle(NOW, Event::Linked { peer: leader.clone(), members });
-    declares(node, leader);
+    receives(node, leader, declaration());
     receives(node, leader, atomic(AtomicMessage::Ready));
     let effects = receives(node, leader, follows(&[leader], true));
     echoes(node, leader, effects)
@@ -254,4 +254,29 @@ fn a_relayed_request_is_dropped_once_its_asker_has_a_newer_route() {
         receives(&mut node, &peer(), relayed).iter().any(|it| matches!(it, Effect::Serve { .. }))
     };
     assert_eq!([2, 1, 2].map(&mut is_served), [true, false, true]);
+}
+
+/// A path that drops large packets lets a link come up again and again, and no sync complete.
+#[test]
+fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking() {
+    let mut node = begun();
+    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
+    node.collect_leases(NOW, table);
+    let mut now = NOW.0;
+    let mut leads_after_a_second = || {
+        now += 1_000;
+        let mut handle = |later, event| node.handle(Millis(now + later), event);
+        let from = peer().incarnation();
+        handle(0, Event::Linked { peer: peer(), members: Vec::new() });
+        let following = follows(&[&me(), &peer()], true);
+        for message in [declaration(), Message::Join(JoinState::Joined), following] {
+            handle(0, Event::Received { from, message });
+        }
+        handle(1_000, Event::Tick { wall: Millis(now) });
+        now += 1_000;
+        let leads = node.tables().with(table, |table| table.leads());
+        node.handle(Millis(now), Event::Unlinked { peer: peer(), closed: false });
+        leads
+    };
+    assert_eq!([(); 3].map(|()| leads_after_a_second()), [false, false, true]);
 }

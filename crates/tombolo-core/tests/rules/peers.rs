@@ -26,17 +26,17 @@ pub(crate) fn receives(node: &mut Node<Memory>, from: &NodeId, message: Message)
 /// Links a peer that has the table `t` as well.
 pub(crate) fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
     let mut effects = node.handle(NOW, Event::Linked { peer: peer.clone(), members: Vec::new() });
-    effects.extend(declares(node, peer));
+    effects.extend(receives(node, peer, declaration()));
     effects
 }
 
-pub(crate) fn declares(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
-    let declare = Message::Declare {
+/// The message that declares the table `t`.
+pub(crate) fn declaration() -> Message {
+    Message::Declare {
         name: "t".into(),
         declaration: Declaration::default(),
         epochs: Epochs::default(),
-    };
-    receives(node, peer, declare)
+    }
 }
 
 /// Returns the messages to `to`.

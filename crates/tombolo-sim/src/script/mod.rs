@@ -48,6 +48,8 @@
 //! | `declared N TEXT` | tests how the table is declared on N |
 //! | `gone N` | tests that N does not have the table |
 //! | `leads N` | tests that N may execute atomic operations |
+//! | `led` | tests that every group of connected nodes has one leader |
+//! | `done N`, `uncertain N` | tests the reply to the last request of N |
 //! | `told N` | tests that the watchers on N have read all changes, and have the visible table |
 //! | `stopped N`, `runs N` | tests that the latest process of N has ended, or runs |
 //! | `links N COUNT`, `members N COUNT` | tests the number of linked nodes, or other members |
@@ -130,6 +132,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             return require(world, process, agrees, || format!("it is {declared:?}"));
         }
         "wait" => return wait(world, number(1)),
+        "led" => return world.check_leaders(),
         "whole" => return world.settle(),
         "link" if words[1] == "all" => {
             let alive = world.alive();
@@ -161,6 +164,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
         "alter" | "drop" | "approve" | "choose" | "forget" => {
             return operate(world, process, words);
         }
+        "done" | "uncertain" => return world.check_last_reply(process, words[0] == "done"),
         "create" => world.create(process, 0),
         "down" | "up" => hear(world, process, count(words[2]) as usize, words[0] == "up"),
         "pause" => world.pause(process, TableId::of("t0")),
@@ -292,6 +296,7 @@ fn declaration(words: &[&str]) -> Declaration {
             "kind" => value.parse().map(|kind| declaration.kind = kind),
             "policy" => value.parse().map(|policy| declaration.policy = policy),
             "owner_down" => value.parse().map(|choice| declaration.owner_down = choice),
+            "consistency" => value.parse().map(|choice| declaration.consistency = choice),
             "merge" => value.parse().map(|choice| declaration.merge = choice),
             other => panic!("{other} is no part of a declaration"),
         };

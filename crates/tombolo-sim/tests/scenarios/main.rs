@@ -3,6 +3,7 @@
 mod basics;
 mod checkpoints;
 mod clocks;
+mod cuts;
 mod dropping;
 mod faults;
 mod islands;

@@ -9,6 +9,7 @@ mod busy;
 #[cfg(feature = "tls")]
 mod certificates;
 mod common;
+mod cuts;
 mod damage;
 mod database;
 mod declarations;

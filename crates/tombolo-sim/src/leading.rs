@@ -1,0 +1,120 @@
+//! Rule 12 under cuts: connected nodes get one leader, an asker reads its writes, and no island
+//! repeats what another has executed.
+
+use crate::violation::{Checked, Violation};
+use crate::world::World;
+use tombolo_core::{Consistency, Reply, RequestId, TableId};
+
+/// Number of rounds, each of ten milliseconds, in which connected nodes must find their leader.
+const ROUNDS: usize = 100;
+
+impl World {
+    /// Lets time pass with the cuts as they are, until every group of connected nodes has one
+    /// leader for each ordered table.
+    pub(crate) fn await_leaders(&mut self) -> Checked {
+        if self.config.tables.iter().all(|table| table.consistency == Consistency::Eventual) {
+            return Ok(());
+        }
+        for _ in 0..ROUNDS {
+            self.round()?;
+            if self.check_leaders().is_ok() {
+                break;
+            }
+        }
+        self.check_leaders()
+    }
+
+    /// Checks that every group of connected nodes has one leader for each ordered table.
+    pub(crate) fn check_leaders(&self) -> Checked {
+        for process in self.alive() {
+            let group = self.connected(process);
+            for table in self.procs[process].writable.iter().copied() {
+                if !group.iter().all(|member| self.takes_part(*member, table)) {
+                    continue;
+                }
+                let leads = |at: &&usize| self.procs[**at].look(table, |t| t.leads()) == Some(true);
+                let leaders = group.iter().filter(leads).count();
+                if leaders != 1 {
+                    let slots = group.iter().map(|at| self.procs[*at].slot).collect();
+                    let text = format!("{table:?} has {leaders} leaders among {slots:?}");
+                    let invariant = "connected nodes have one leader";
+                    return Err(Violation { invariant, slots, text });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the processes that `process` reaches by links, itself included.
+    fn connected(&self, process: usize) -> Vec<usize> {
+        let mut group = vec![process];
+        let mut next = 0;
+        while let Some(member) = group.get(next).copied() {
+            next += 1;
+            for peer in self.network.peers(member) {
+                if !group.contains(&peer) {
+                    group.push(peer);
+                }
+            }
+        }
+        group
+    }
+
+    /// Tests if a process has an ordered table open, and replicates it with all its peers.
+    fn takes_part(&self, process: usize, table: TableId) -> bool {
+        let me = &self.procs[process];
+        let is_apart = |peer: &usize| me.node.is_apart_from(table, self.procs[*peer].incarnation);
+        let declared = me.node.tables().declared(table);
+        declared.is_some_and(|declared| declared.consistency == Consistency::Ordered)
+            && me.writable.contains(&table)
+            && !me.paused.contains_key(&table)
+            && !self.network.peers(process).iter().any(is_apart)
+    }
+
+    /// Checks that a process has the write that it reports to its client.
+    pub(crate) fn check_own_write(&self, process: usize, table: TableId, reply: &Reply) -> Checked {
+        let Reply::Done(done) = reply else { return Ok(()) };
+        let Some(dot) = done.dot.filter(|dot| !self.procs[process].has(table, *dot)) else {
+            return Ok(());
+        };
+        let text = format!("{dot:?} is reported, and has not arrived");
+        let slots = vec![self.procs[process].slot];
+        Err(Violation { invariant: "a client reads its own writes", slots, text })
+    }
+
+    /// Checks that no running member has an earlier execution of a request that `process` executes,
+    /// on whatever island. Both would count after the heal.
+    pub(crate) fn check_once_anywhere(&self, process: usize, id: RequestId) -> Checked {
+        let asked = &self.requests[&id];
+        let members = self.procs[process].node.members();
+        for other in self.alive().into_iter().map(|other| &self.procs[other]) {
+            // A firewall can make a member seem to have ended.
+            let is_missed = !members.has_ended(other.incarnation);
+            let held = asked.carried.iter().find(|(dot, _)| other.has(asked.table, *dot));
+            if let Some((dot, _)) = held.filter(|_| is_missed)
+                && !other.dropped.contains(&asked.table)
+            {
+                let text = format!("{id:?} is done again, and n{} has {dot:?}", other.slot);
+                let slots = vec![self.procs[process].slot, other.slot];
+                return Err(Violation { invariant: "no island repeats a request", slots, text });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the latest request of a process is answered as done, or else as uncertain if `is_done` is
+    /// false.
+    pub(crate) fn check_last_reply(&self, process: usize, is_done: bool) -> Checked {
+        let mut asked = self.requests.values().filter(|asked| asked.process == process);
+        let reply = asked.next_back().and_then(|asked| asked.reply.as_ref());
+        match reply {
+            Some(Reply::Done(_)) if is_done => Ok(()),
+            Some(Reply::Uncertain) if !is_done => Ok(()),
+            _ => Err(Violation {
+                invariant: "writers are never stopped",
+                slots: vec![self.procs[process].slot],
+                text: format!("the reply is {reply:?}"),
+            }),
+        }
+    }
+}

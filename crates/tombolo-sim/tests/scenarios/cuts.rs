@@ -1,0 +1,140 @@
+//! Requests while some links are cut (rule 12).
+
+use crate::scenario;
+use std::fmt::Write;
+
+const ORDERED: &str = "declare policy=newest consistency=ordered
+    start all
+    link all
+    wait 100
+    leads 0
+";
+
+/// Returns the lines that leave only `links` between `nodes` nodes. Then each node must write, and
+/// read its write at once.
+fn shape(nodes: usize, links: &[(usize, usize)], round: usize) -> String {
+    let mut script = String::new();
+    for (a, b) in (0..nodes).flat_map(|a| (a + 1..nodes).map(move |b| (a, b))) {
+        let word = if links.contains(&(a, b)) { "heal" } else { "cut" };
+        writeln!(script, "{word} {a} {b}").unwrap();
+    }
+    script += "wait 100\nled\n";
+    for node in 0..nodes {
+        let key = format!("k{round}-{node}");
+        writeln!(script, "claim {node} {key} v\nwait 50\ndone {node}\nexpect {node} {key} v")
+            .unwrap();
+    }
+    script
+}
+
+#[test]
+fn every_node_writes_whatever_the_shape_of_the_network() {
+    let line = [(0, 1), (1, 2), (2, 3), (3, 4)];
+    let ring = [(0, 1), (1, 2), (2, 3), (3, 4), (0, 4)];
+    let star = [(0, 4), (1, 4), (2, 4), (3, 4)];
+    let leader_at_the_edge = [(0, 1), (1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)];
+    let two_islands = [(0, 3), (1, 4), (2, 4)];
+    // One after the other, so that links come back too, and are doubted.
+    let shapes: [&[_]; 6] = [&line, &ring, &star, &leader_at_the_edge, &two_islands, &line];
+    let shapes = shapes.iter().enumerate().map(|(round, links)| shape(5, links, round));
+    scenario(5, &format!("{ORDERED}{}whole", shapes.collect::<String>()));
+}
+
+#[test]
+fn one_cut_link_gives_no_second_holder_of_a_lock() {
+    let script = "cut-way 0 1
+        wait 100
+        fails leads 1
+        claim 0 lock a
+        claim 1 lock b
+        wait 100
+        done 1
+        expect 1 lock a
+        whole
+        siblings 1 lock a";
+    scenario(3, &format!("{ORDERED}{script}"));
+}
+
+/// No time passes, so no report can call for a sync.
+#[test]
+fn a_relayed_node_gets_the_leaders_ops_without_a_sync() {
+    let script = "claim 0 a 1
+        rest
+        expect 3 a 1
+        claim 3 b 2
+        rest
+        done 3";
+    scenario(4, &format!("{ORDERED}{}{script}", shape(4, &[(0, 1), (1, 2), (2, 3)], 0)));
+}
+
+#[test]
+fn a_request_that_a_relay_drops_is_repeated() {
+    let script = "overflow 1 0
+        claim 2 a 1
+        deliver 2 1 ops 1
+        wait 1100
+        done 2";
+    scenario(3, &format!("{ORDERED}{}{script}", shape(3, &[(0, 1), (1, 2)], 0)));
+}
+
+#[test]
+fn a_request_survives_the_loss_of_its_link_if_a_peer_reaches_the_leader() {
+    let script = "claim 2 warm 1
+        rest
+        claim 2 a 1
+        deliver 2 0 ops 1
+        cut 0 2
+        wait 300
+        done 2
+        expect 2 a 1";
+    scenario(3, &format!("{ORDERED}{script}"));
+}
+
+#[test]
+fn a_request_to_a_leader_that_is_cut_off_is_not_executed_by_the_next() {
+    let script = "claim 2 warm 1
+        rest
+        claim 2 a 1
+        deliver 2 0 ops 1
+        cut 0 1
+        cut 0 2
+        wait 1200
+        uncertain 2
+        expect 1 a -
+        whole
+        siblings 1 a 1";
+    scenario(3, &format!("{ORDERED}{script}"));
+}
+
+/// The leader ends, and only a node that is cut off has its write.
+#[test]
+fn a_request_is_not_repeated_while_an_absent_member_may_have_its_write() {
+    let script = "claim 2 warm 1
+        rest
+        cut 1 3
+        cut 2 3
+        wait 100
+        claim 2 a 1
+        deliver 2 0 ops 1
+        deliver 0 3 ops 1
+        overflow 0 1
+        overflow 0 2
+        crash 0
+        wait 300
+        uncertain 2
+        whole
+        siblings 2 a 1";
+    scenario(4, &format!("{ORDERED}{script}"));
+}
+
+#[test]
+fn a_request_whose_leader_ends_is_executed_by_the_next() {
+    let script = "claim 2 warm 1
+        rest
+        claim 2 a 1
+        crash 0
+        wait 300
+        done 2
+        expect 1 a 1";
+    scenario(3, &format!("{ORDERED}{script}"));
+}
