@@ -124,10 +124,12 @@ pub enum Reply {
 }
 
 /// The reply to a request that was executed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Done {
     /// The write that executed the request. `None` if there was nothing to change.
     pub dot: Option<Dot>,
+    /// The leader's last write before a request that changed nothing. The answer may depend on it.
+    pub read: Option<Dot>,
     /// The answer for the asker.
     pub told: Option<Arc<[u8]>>,
     /// True if the result is lost. The result had more than [`TOLD_BYTES`], and the leader that
@@ -175,7 +177,7 @@ impl Reply {
     /// reports missing acknowledgements promises no write, because the asker may be what is missing.
     pub fn dot(&self) -> Option<Dot> {
         match self {
-            Reply::Done(done) if done.missing.is_empty() => done.dot,
+            Reply::Done(done) if done.missing.is_empty() => done.dot.or(done.read),
             _ => None,
         }
     }
@@ -184,12 +186,5 @@ impl Reply {
     /// request.
     pub fn is_done(&self) -> bool {
         matches!(self, Reply::Done(Done { dot: Some(_), .. }))
-    }
-}
-
-impl Done {
-    /// The result of a request that had nothing to change.
-    pub fn nothing() -> Done {
-        Done { dot: None, told: None, lost: false, by: Arc::default(), missing: Vec::new() }
     }
 }

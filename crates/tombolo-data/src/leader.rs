@@ -72,7 +72,9 @@ impl<S: Store> Writer<'_, '_, S> {
                 Some(Served::Done { dot, told: Some(told), lost: false })
             }
             Ok(None) => {
-                Some(Served::Reply(Reply::Done(Done { told: Some(told), ..Done::nothing() })))
+                let last = Dot { origin: self.table.me(), seq: self.table.last_written() };
+                let read = (last.seq > 0).then_some(last);
+                Some(Served::Reply(Reply::Done(Done { read, told: Some(told), ..Done::default() })))
             }
             Err(Refusal::Changed) => None,
             Err(Refusal::MemoryFull) => Some(Served::Reply(Reply::Refused(Refused::Memory))),

@@ -172,9 +172,7 @@ impl World {
                 }
             }
             let UnansweredRequest { table, asker, id, dot, told, lost, attempt } = one;
-            let by = std::sync::Arc::default();
-            let missing = Vec::new();
-            let done = tombolo_core::Done { dot: Some(dot), told, lost, by, missing };
+            let done = tombolo_core::Done { dot: Some(dot), told, lost, ..Default::default() };
             self.reply(process, table, asker, (id, attempt), Reply::Done(done));
         }
     }

@@ -74,7 +74,8 @@ impl World {
     /// Checks that a process has the write that it reports to its client.
     pub(crate) fn check_own_write(&self, process: usize, table: TableId, reply: &Reply) -> Checked {
         let Reply::Done(done) = reply else { return Ok(()) };
-        let Some(dot) = done.dot.filter(|dot| !self.procs[process].has(table, *dot)) else {
+        let Some(dot) = done.dot.or(done.read).filter(|dot| !self.procs[process].has(table, *dot))
+        else {
             return Ok(());
         };
         let text = format!("{dot:?} is reported, and has not arrived");

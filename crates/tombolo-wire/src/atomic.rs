@@ -174,9 +174,10 @@ fn read_told(reader: &mut Reader<'_>) -> Read<Option<Arc<[u8]>>> {
 
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     match reply {
-        Reply::Done(Done { dot, told, lost, by, missing }) => {
+        Reply::Done(Done { dot, read, told, lost, by, missing }) => {
             out.push(DONE);
             write_option(out, *dot, write_dot);
+            write_option(out, *read, write_dot);
             write_told(out, told.as_ref());
             write::flag(out, *lost);
             for names in [&by[..], &missing[..]] {
@@ -209,6 +210,7 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
     match reader.u8("answer")? {
         DONE => Ok(Reply::Done(Done {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
+            read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
             told: read_told(reader)?,
             lost: reader.flag("lost")?,
             by: read_names(reader)?.into(),

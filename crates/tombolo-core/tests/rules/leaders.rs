@@ -4,8 +4,8 @@ use crate::memory::{Memory, NOW, me, peer};
 use crate::peers::{begun, declaration, links, receives, session, tick, told};
 use tombolo_core::{
     Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, Handover,
-    JoinState, Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route, Standing,
-    SyncBody, TableId, Tables,
+    JoinState, Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route,
+    Standing, SyncBody, TableId, Tables,
 };
 
 fn named(name: &str) -> NodeId {
@@ -173,7 +173,7 @@ fn a_reply_waits_for_the_write_that_it_names() {
     let leader = named("a");
     let (mut node, Request { id, attempt, .. }) = waiting_for(&leader, false);
     let dot = Some(Dot { origin: leader.incarnation(), seq: 1 });
-    let reply = Reply::Done(Done { dot, ..Done::nothing() });
+    let reply = Reply::Done(Done { dot, ..Done::default() });
     let message = atomic(AtomicMessage::Reply { id, attempt, reply: reply.clone() });
     assert_eq!(answer(receives(&mut node, &leader, message)), None);
     assert_eq!(answer(tick(&mut node, NOW.0 + 10_000)), None);
@@ -190,7 +190,7 @@ fn thousands_of_requests_wait_behind_a_window() {
     let (mut node, Request { id, attempt, .. }) = waiting_for(&leader, false);
     let sent = (0..5_000).filter_map(|_| asked(asks(&mut node, false), &leader)).count();
     assert_eq!(sent, 1_023);
-    let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::nothing()) };
+    let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::default()) };
     let next = asked(receives(&mut node, &leader, atomic(reply)), &leader).unwrap();
     assert_eq!((next.floor, next.id.number), (id.number + 1, id.number + 1_024));
 }

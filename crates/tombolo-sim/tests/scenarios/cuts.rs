@@ -78,6 +78,24 @@ fn a_request_that_a_relay_drops_is_repeated() {
 }
 
 #[test]
+fn a_node_that_is_denied_a_lock_sees_its_holder() {
+    let script = "claim 1 warm 1
+        rest
+        overflow 0 1
+        claim 0 lock a
+        resume 0 1
+        claim 1 lock b
+        deliver 0 1 messages 9
+        deliver 1 0 ops 1
+        deliver 0 1 ops 1
+        fails done 1
+        wait 100
+        done 1
+        expect 1 lock a";
+    scenario(2, &format!("{ORDERED}{script}"));
+}
+
+#[test]
 fn a_request_survives_the_loss_of_its_link_if_a_peer_reaches_the_leader() {
     let script = "claim 2 warm 1
         rest

@@ -84,9 +84,15 @@ fn request() -> impl Strategy<Value = Request> {
 
 fn reply() -> impl Strategy<Value = Reply> {
     let names = || vec(r"\PC{0,20}", 0..3);
-    let done = (option::of(dot()), told(), any::<bool>(), names(), names()).prop_map(
-        |(dot, told, lost, by, missing)| Done { dot, told, lost, by: by.into(), missing },
-    );
+    let done = (option::of(dot()), option::of(dot()), told(), any::<bool>(), names(), names())
+        .prop_map(|(dot, read, told, lost, by, missing)| Done {
+            dot,
+            read,
+            told,
+            lost,
+            by: by.into(),
+            missing,
+        });
     let refused = prop_oneof![
         Just(Refused::Changed),
         Just(Refused::Fragments),

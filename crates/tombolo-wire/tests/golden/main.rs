@@ -519,6 +519,7 @@ fn atomic_request_and_reply() {
     );
     let done = Done {
         dot: Some(Dot { origin: SENDER, seq: 9 }),
+        read: None,
         told: Some(b"old".as_slice().into()),
         lost: false,
         by: ["n1".to_owned()].into(),
@@ -526,7 +527,7 @@ fn atomic_request_and_reply() {
     };
     check(
         serial(AtomicMessage::Reply { id, attempt: 2, reply: Reply::Done(done) }),
-        "2a000000 0d a100000000000000 07 5200000000000000 04 02 01 01 5100000000000000 09 \
+        "2b000000 0d a100000000000000 07 5200000000000000 04 02 01 01 5100000000000000 09 00 \
          01 03 6f6c64 00 01 02 6e31 00",
     );
 }

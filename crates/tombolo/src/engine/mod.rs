@@ -59,7 +59,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Declaration, DeclareError, Effect, Event, Message, Millis, Node, NodeId, RequestId, TableId,
+    Declaration, DeclareError, Effect, Event, Message, Millis, Node, NodeId, TableId,
 };
 
 /// Maximum number of refused tables that the status lists for each peer.
@@ -81,8 +81,6 @@ pub(crate) struct Engine {
     pub(crate) events: Events,
     /// Callers that wait for the replies of leaders.
     pub(crate) callers: Arc<Callers>,
-    /// Requests that this node has executed as the leader, and will answer.
-    serving: Mutex<foldhash::HashSet<RequestId>>,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedures: Procedures,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
@@ -158,7 +156,6 @@ impl Engine {
             node: Mutex::new(parts.node),
             swim: Mutex::new(parts.swim),
             callers: parts.common.callers,
-            serving: Mutex::default(),
             procedures: Procedures::default(),
             applied: Latencies::default(),
             events: parts.tasks.events.clone(),

@@ -30,124 +30,111 @@ impl Engine {
                 (Receipt { origin: dot.origin, fragment, seq: dot.seq }, told, lost)
             }
         };
-        // An earlier attempt of the same request is being answered already. Its reply serves the
-        // caller too.
-        if !self.serving.lock().insert(id) {
-            return;
-        }
         self.mesh.schedule_flush();
         let until = Instant::now() + Duration::from_millis(patience.into());
         let carried = Carried { asker, id, attempt, receipt, told, lost, until };
-        if copies.is_some_and(|copies| copies <= 1) {
-            return self.answer(table, &carried, self.besides(id.origin, &[]), &[]);
-        }
-        let engine = Arc::clone(self);
-        let table = Arc::clone(table);
-        // Requests that wait for every peer share one task, because one acknowledgement covers
-        // many. All others get a task of their own.
-        let wants_all = copies.is_none() && receipt.origin == table.me;
-        let apart = if wants_all {
-            match table.unanswered.push(carried) {
+        let (ack, carried) = match copies {
+            Some(0 | 1) => return self.answer(table, &[carried], &[], &[]),
+            Some(copies) => (Ack::Count(copies as usize), carried),
+            None if receipt.origin != table.me => (Ack::All, carried),
+            // Requests that wait for every peer share one task, because one acknowledgement covers
+            // many. All others get a task of their own.
+            None => match table.unanswered.push(carried) {
                 Ok(crowd) => {
                     self.mesh.batching.note(crowd);
                     if crowd == 1 {
-                        self.runtime.spawn(async move { engine.answer_all(&table).await });
+                        self.runtime.spawn(Arc::clone(self).answer_all(Arc::clone(table)));
                     }
                     return;
                 }
-                Err(carried) => carried,
-            }
-        } else {
-            carried
+                Err(carried) => (Ack::All, carried),
+            },
         };
-        let ack = copies.map_or(Ack::All, |copies| Ack::Count(copies as usize));
-        self.runtime.spawn(async move { engine.answer_one(&table, apart, ack).await });
+        let engine = Arc::clone(self);
+        let table = Arc::clone(table);
+        self.runtime.spawn(async move {
+            let (by, missing) = wait(&table, receipt, ack, until).await;
+            engine.answer(&table, &[carried], &by, &missing);
+        });
     }
 
     /// Answers the requests to a table as their writes are acknowledged. Ends when none is left.
-    async fn answer_all(self: &Arc<Self>, table: &SharedTable) {
+    async fn answer_all(self: Arc<Self>, table: Arc<SharedTable>) {
         while let Some((receipt, until)) = table.unanswered.first() {
-            let left = until.saturating_duration_since(Instant::now());
-            let acked = acknowledged(table, receipt, Ack::All, left).await;
+            let (by, missing) = wait(&table, receipt, Ack::All, until).await;
             // After a timeout only the first request is due, and sequence number 0 matches no
             // other.
-            let reach = if acked.is_ok() { table.acked() } else { 0 };
+            let reach = if missing.is_empty() { table.acked() } else { 0 };
             let (served, were_all) = table.unanswered.take(reach);
-            let (by, missing) = match (acked, served.last()) {
-                // Acknowledgements are cumulative: a peer that has the last write has the earlier
-                // ones too.
-                (Ok(_), Some(last)) => (table.acked_by(last.receipt), Vec::new()),
-                (Ok(acked), None) => (acked.by, Vec::new()),
-                (Err(AckTimeout { by, missing, .. }), _) => (by.into(), missing),
-            };
-            // Consecutive requests mostly come from one node, so they share one list of names.
-            for some in served.chunk_by(|one, next| one.id.origin == next.id.origin) {
-                let by = self.besides(some[0].id.origin, &by);
-                for carried in some {
-                    self.answer(table, carried, Arc::clone(&by), &missing);
-                }
-            }
+            // A peer for which no writer waits may have the first write, and not the last.
+            let last = served.last().filter(|_| served.len() > 1);
+            let by = last.map_or(by, |last| table.acked_by(last.receipt));
+            self.answer(&table, &served, &by, &missing);
             if were_all {
                 return;
             }
         }
     }
 
-    async fn answer_one(self: &Arc<Self>, table: &SharedTable, carried: Carried, ack: Ack) {
-        let left = carried.until.saturating_duration_since(Instant::now());
-        match acknowledged(table, carried.receipt, ack, left).await {
-            Ok(acked) => {
-                self.answer(table, &carried, self.besides(carried.id.origin, &acked.by), &[]);
-            }
-            Err(AckTimeout { by, missing, .. }) => {
-                self.answer(table, &carried, self.besides(carried.id.origin, &by), &missing);
+    /// Replies to executed requests. `by` are the peers that have their writes.
+    fn answer(
+        self: &Arc<Self>,
+        table: &SharedTable,
+        served: &[Carried],
+        by: &[String],
+        missing: &[String],
+    ) {
+        // Consecutive requests mostly come from one node, so they share one list of names.
+        for some in served.chunk_by(|one, next| one.id.origin == next.id.origin) {
+            // The list names the nodes other than the asker.
+            let origin = some[0].id.origin;
+            let link = self.mesh.link(origin);
+            let peers =
+                by.iter().filter(|name| link.as_ref().is_none_or(|l| l.peer.name != **name));
+            let leader = (origin != table.me).then_some(&self.me.name);
+            let by: Arc<[String]> = peers.chain(leader).cloned().collect();
+            for &Carried { asker, id, attempt, receipt, ref told, lost, .. } in some {
+                let dot = Some(receipt.dot());
+                let told = told.clone();
+                let by = Arc::clone(&by);
+                let done = Done { dot, read: None, told, lost, by, missing: missing.to_vec() };
+                self.reply(table.id, asker, (id, attempt), Reply::Done(done));
             }
         }
     }
 
-    /// Returns the names of the nodes that have a write, without the node `asker`. `by` are the
-    /// peers that acknowledged it; this node has it too.
-    fn besides(&self, asker: Incarnation, by: &[String]) -> Arc<[String]> {
-        let link = self.mesh.link(asker);
-        // Leave out the asker, because its result lists only the other nodes that have the write.
-        let others = by.iter().filter(|name| link.as_ref().is_none_or(|l| l.peer.name != **name));
-        let is_ours = asker == self.me.incarnation();
-        others.chain((!is_ours).then_some(&self.me.name)).cloned().collect()
-    }
-
-    fn answer(
-        self: &Arc<Self>,
-        table: &SharedTable,
-        carried: &Carried,
-        by: Arc<[String]>,
-        missing: &[String],
-    ) {
-        let Carried { asker, id, attempt, receipt, ref told, lost, .. } = *carried;
-        self.serving.lock().remove(&id);
-        let dot = Some(receipt.dot());
-        let told = told.clone();
-        let done = Done { dot, told, lost, by, missing: missing.to_vec() };
-        self.reply(table.id, asker, (id, attempt), Reply::Done(done));
-    }
-
-    pub(super) fn reply(
+    fn reply(
         self: &Arc<Self>,
         table: TableId,
         asker: Incarnation,
         (id, attempt): (RequestId, u32),
         reply: Reply,
     ) {
-        if asker == self.me.incarnation() {
-            // Use another task, because the caller may hold the node's lock, which `handle` takes.
+        let Some(link) = self.mesh.link(asker) else {
+            // The node machine has the caller, or the way to an asker without a link. Use another
+            // task, because this thread may hold the node's lock.
             let engine = Arc::clone(self);
             let event = Event::Answered { table, id, attempt, reply };
             self.runtime.spawn(async move { engine.handle(event) });
-        } else if let Some(link) = self.mesh.link(asker) {
-            let body = AtomicMessage::Reply { id, attempt, reply };
-            link.send(&Message::Atomic { table, body });
-            // Replies come in groups, because one acknowledgement covers many writes: they share a
-            // flush.
-            self.mesh.schedule_flush();
-        }
+            return;
+        };
+        link.send(&Message::Atomic { table, body: AtomicMessage::Reply { id, attempt, reply } });
+        // Replies come in groups, because one acknowledgement covers many writes: they share a
+        // flush.
+        self.mesh.schedule_flush();
+    }
+}
+
+/// Waits for the acknowledgements of a write. Returns the peers that have it, and those that were
+/// waited for in vain.
+async fn wait(
+    table: &SharedTable,
+    receipt: Receipt,
+    ack: Ack,
+    until: Instant,
+) -> (Arc<[String]>, Vec<String>) {
+    match acknowledged(table, receipt, ack, until.saturating_duration_since(Instant::now())).await {
+        Ok(acked) => (acked.by, Vec::new()),
+        Err(AckTimeout { by, missing, .. }) => (by.into(), missing),
     }
 }

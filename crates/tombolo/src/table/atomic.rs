@@ -8,12 +8,8 @@ use crate::shared::acknowledged::acknowledged;
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tombolo_core::{Done, Reply};
 use tombolo_data::Call;
-
-/// Longest wait for the result of a request. Nodes remember executed operations for twice as long.
-pub(super) const LONGEST: Duration = Duration::from_secs(300);
 
 impl RawTable {
     /// Sends a call to the leader of the fragment `part`, and waits for the answer.
@@ -28,8 +24,6 @@ impl RawTable {
         if call.argument.len() > part.memory.room() {
             return Err(WriteError::MemoryFull.into());
         }
-        let timeout = timeout.min(LONGEST);
-        let deadline = Instant::now() + timeout;
         let may_kill = call.is_long;
         let call = Call { pressure: part.pressure(), ..call }.encode();
         let (reply, asked) = self.engine().request(part, call, may_kill, ack, timeout).await;
@@ -37,51 +31,35 @@ impl RawTable {
         if part.is_withdrawn() {
             return Err(WriteError::Withdrawn.into());
         }
-        if let Reply::Uncertain = reply {
-            let asked = asked.unwrap_or_else(|| "a leader that is gone".to_owned());
-            return Err(AtomicError::Uncertain { asked });
-        }
-        self.outcome(reply, part.fragment, ack, deadline).await
-    }
-
-    async fn outcome(
-        &self,
-        reply: Reply,
-        fragment: u16,
-        ack: Ack,
-        deadline: Instant,
-    ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
-        let done = match reply {
-            Reply::Refused(refused) => return Err(refused.into()),
-            Reply::Again | Reply::Uncertain => return Err(AtomicError::NoLeader),
+        let Done { dot, told, lost, by, missing, .. } = match reply {
             Reply::Done(done) => done,
+            Reply::Refused(refused) => return Err(refused.into()),
+            Reply::Again => return Err(AtomicError::NoLeader),
+            Reply::Uncertain => {
+                let asked = asked.unwrap_or_else(|| "a leader that is gone".to_owned());
+                return Err(AtomicError::Uncertain { asked });
+            }
         };
-        let Done { dot, told, lost, by, missing } = done;
-        let told = told.unwrap_or_default();
         if lost {
             return Err(AtomicError::Lost);
         }
-        let receipt = dot.map(|dot| Receipt { origin: dot.origin, fragment, seq: dot.seq });
-        let needed = if let Ack::Count(count) = ack { count } else { 0 };
+        let told = told.unwrap_or_default();
+        let Some(dot) = dot else { return Ok((Acked::default(), told)) };
+        let receipt = Receipt { origin: dot.origin, fragment: part.fragment, seq: dot.seq };
         if !missing.is_empty() {
             let by = by.to_vec();
+            let receipt = Some(receipt);
             return Err(AckTimeout { wanted: ack, by, missing, ended: false, receipt }.into());
         }
-        let Some(receipt) = receipt else {
-            return Ok((Acked::default(), told));
+        let acked = match ack {
+            // The leader has waited for all acknowledgements, but not for the write to be stable.
+            Ack::Stable => acknowledged(part, receipt, ack, timeout).await?,
+            // The leader has waited in vain, for four fifths of the time: it has too few peers.
+            Ack::Count(needed) if 1 + by.len() < needed => {
+                acknowledged(part, receipt, ack, timeout / 5).await?
+            }
+            _ => Acked { by, receipt: Some(receipt) },
         };
-        let part = self.part_of(receipt);
-        let left = deadline.saturating_duration_since(Instant::now());
-        // The leader has waited for all acknowledgements, but not for the write to become stable.
-        if ack == Ack::Stable {
-            return Ok((acknowledged(part, receipt, ack, left).await?, told));
-        }
-        // A leader that timed out lists only linked nodes as missing. With too few linked nodes
-        // that list is empty, so count the acknowledgements.
-        if 1 + by.len() < needed {
-            let acked = acknowledged(part, receipt, ack, left).await?;
-            return Ok((acked, told));
-        }
-        Ok((Acked { by, receipt: Some(receipt) }, told))
+        Ok((acked, told))
     }
 }

@@ -7,7 +7,6 @@ use crate::model::receipt::{Ack, Acked, Receipt};
 use crate::shared::SharedTable;
 use crate::shared::fragment::Fragments;
 use crate::table::RawTable;
-use crate::table::atomic::LONGEST;
 use crate::table::key_watch::KeyWatch;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +30,9 @@ pub struct Call<'a> {
     /// Keys that must not have changed. Otherwise the call is refused with [`Refused::Changed`].
     pub unless_changed: &'a [&'a KeyWatch],
 }
+
+/// Longest time for which a transaction is tried again.
+const LONGEST: Duration = Duration::from_secs(300);
 
 impl RawTable {
     /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at one
