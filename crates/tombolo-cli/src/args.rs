@@ -1,10 +1,13 @@
 //! Definition of the command line. Values of `serve` stay text here; [`crate::config`] parses them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use serde::Serialize;
 
-use crate::config::Flags;
+use crate::client::{Api, DEFAULT_HTTP};
+use crate::config::{Flags, parse_duration, parse_size};
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -48,19 +51,19 @@ pub enum Command {
     Serve(Box<ServeArgs>),
     /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else, 2 no
     /// answer.
-    Status(StatusArgs),
+    Status(AtNode<StatusArgs>),
     /// Shows the cluster, its links and its busiest tables, live.
-    Top(TopArgs),
+    Top(NodeArgs),
     /// Prints the value of a key.
-    Get(GetArgs),
+    Get(AtNode<GetArgs>),
     /// Writes a record.
-    Set(SetArgs),
+    Set(AtNode<SetArgs>),
     /// Deletes keys. Exit status 1 if one was not there.
-    Del(DelArgs),
+    Del(AtNode<DelArgs>),
     /// Lists the keys of a table that match a pattern.
-    Scan(ScanArgs),
+    Scan(AtNode<ScanArgs>),
     /// Prints the records of a table, and then every change on any node.
-    Watch(WatchArgs),
+    Watch(AtNode<WatchArgs>),
     /// Measures how fast a node answers reads and writes.
     Bench(BenchArgs),
     /// Writes the manual pages and the completions of the shells.
@@ -68,29 +71,29 @@ pub enum Command {
     /// Starts a cluster on this machine to try Tombolo out.
     Demo(DemoArgs),
     /// Lists conflicts: writes that merges discarded, and keys that wait for a decision.
-    Conflicts(ConflictsArgs),
+    Conflicts(AtNode<ConflictsArgs>),
     /// Decides the content of a key in conflict.
-    Resolve(ResolveArgs),
+    Resolve(AtNode<ResolveArgs>),
     /// Reverts the outcome of a merge.
-    Undo(UndoArgs),
+    Undo(AtNode<UndoArgs>),
     /// Compares all tables of all nodes. Exit status: 0 equal, 1 different or unknown, 2 no answer.
     Verify(VerifyArgs),
     /// Shows the progress of a node's first syncs, until all tables are complete.
-    JoinProgress(ProgressArgs),
+    JoinProgress(AtNode<ProgressArgs>),
     /// Previews the merge of tables that wait for an operator.
-    Join(JoinArgs),
+    Join(AtNode<JoinArgs>),
     /// Merges a table with the islands that it is kept apart from.
-    Approve(HeldArgs),
+    Approve(AtNode<TableArgs>),
     /// Replaces the other islands' changes to a table by those of the asked node's island.
-    Choose(HeldArgs),
+    Choose(AtNode<TableArgs>),
     /// Forgets a member that is down and does not come back, on all nodes.
-    Forget(ForgetArgs),
+    Forget(AtNode<ForgetArgs>),
     /// Creates a table on all nodes.
-    Create(CreateArgs),
+    Create(AtNode<CreateArgs>),
     /// Alters the declaration of a table while the cluster runs. Options left out stay unchanged.
-    Alter(AlterArgs),
+    Alter(AtNode<AlterArgs>),
     /// Drops a table with all its records, on all nodes and for good.
-    Drop(DropArgs),
+    Drop(AtNode<TableArgs>),
     /// Prints a new random secret for the nodes of a cluster.
     Secret,
     /// Makes certificates for nodes, which show them to clients and to each other.
@@ -99,9 +102,9 @@ pub enum Command {
     /// nothing is weak, 1 something is, 2 `serve` would refuse the configuration.
     Check(Box<ServeArgs>),
     /// Backs up the tables of a running node into a file.
-    Backup(BackupArgs),
+    Backup(AtNode<BackupArgs>),
     /// Restores the records of a backup that the tables lack. Deletes nothing.
-    Restore(RestoreArgs),
+    Restore(AtNode<RestoreArgs>),
 }
 
 /// Options of `tombolo serve`.
@@ -160,9 +163,24 @@ pub struct StatusArgs {
     /// Prints the node's response as JSON.
     #[arg(long)]
     pub json: bool,
+}
+
+/// Options of a subcommand that asks one node.
+#[derive(Args, Clone, Debug)]
+pub struct AtNode<T: Args> {
+    /// The subcommand's own options.
+    #[command(flatten)]
+    pub args: T,
     /// The node to ask.
     #[command(flatten)]
     pub node: NodeArgs,
+}
+
+impl<T: Args> AtNode<T> {
+    /// Runs `command` with the interface of the node.
+    pub fn run<R>(&self, command: fn(&Api, &T) -> R) -> R {
+        command(&Api::new(&self.node.http), &self.args)
+    }
 }
 
 /// Option of every subcommand that asks one node.
@@ -173,26 +191,8 @@ pub struct NodeArgs {
     pub http: String,
 }
 
-/// Default HTTP address of `tombolo serve`.
-const DEFAULT_HTTP: &str = "127.0.0.1:7380";
-
 /// Table that every node has, which Redis clients use as database 0.
 const DEFAULT_TABLE: &str = "default";
-
-impl NodeArgs {
-    /// The option that makes a suggested command ask the same node. Empty for the default address.
-    pub fn hint(&self) -> String {
-        if self.http == DEFAULT_HTTP { String::new() } else { format!(" --http {}", self.http) }
-    }
-}
-
-/// Options of `tombolo top`.
-#[derive(Args, Clone, Debug)]
-pub struct TopArgs {
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
-}
 
 /// Options of `tombolo get`.
 #[derive(Args, Clone, Debug)]
@@ -202,9 +202,6 @@ pub struct GetArgs {
     /// Table of the key.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
     pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo set`.
@@ -216,14 +213,11 @@ pub struct SetArgs {
     #[arg(allow_hyphen_values = true)]
     pub value: String,
     /// Time after which the record expires.
-    #[arg(long, value_name = "DURATION", value_parser = crate::config::parse_duration)]
-    pub ttl: Option<std::time::Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
     /// Table of the key.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
     pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo del`.
@@ -235,9 +229,6 @@ pub struct DelArgs {
     /// Table of the keys.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
     pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo scan`.
@@ -252,9 +243,6 @@ pub struct ScanArgs {
     /// Table to search.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
     pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo watch`.
@@ -266,9 +254,6 @@ pub struct WatchArgs {
     /// Table to watch.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
     pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo bench`.
@@ -279,8 +264,8 @@ pub struct BenchArgs {
     pub resp: String,
     /// Duration of the load.
     #[arg(long, value_name = "DURATION", default_value = "10s",
-        value_parser = crate::config::parse_duration)]
-    pub time: std::time::Duration,
+        value_parser = parse_duration)]
+    pub time: Duration,
     /// Number of connections.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub clients: u16,
@@ -336,9 +321,6 @@ pub struct ConflictsArgs {
     /// Prints the node's response as JSON.
     #[arg(long)]
     pub json: bool,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo resolve`.
@@ -354,9 +336,6 @@ pub struct ResolveArgs {
     /// Reads KEY and V as base64, for bytes that are not text.
     #[arg(long)]
     pub base64: bool,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// New content of a key in conflict.
@@ -384,9 +363,6 @@ pub struct UndoArgs {
     /// Table of the conflict. By default, all ledgers are searched.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo verify`.
@@ -410,8 +386,8 @@ pub struct VerifyArgs {
     pub json: bool,
     /// Longest wait for writes in progress.
     #[arg(long, value_name = "DURATION", default_value = "10s",
-        value_parser = crate::config::parse_duration)]
-    pub within: std::time::Duration,
+        value_parser = parse_duration)]
+    pub within: Duration,
 }
 
 /// Options of `tombolo join-progress`.
@@ -420,9 +396,6 @@ pub struct ProgressArgs {
     /// Shows the progress once. Exit status: 0 if all tables are complete, 1 if not.
     #[arg(long)]
     pub once: bool,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo join`.
@@ -434,19 +407,13 @@ pub struct JoinArgs {
     /// Shows only this table.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
-/// Options of `tombolo approve` and `tombolo choose`.
+/// Options of `tombolo approve`, `tombolo choose` and `tombolo drop`.
 #[derive(Args, Clone, Debug)]
-pub struct HeldArgs {
+pub struct TableArgs {
     /// Name of the table.
     pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo forget`.
@@ -454,9 +421,6 @@ pub struct HeldArgs {
 pub struct ForgetArgs {
     /// Name of the member, as `tombolo status` shows it.
     pub member: String,
-    /// Node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo create`.
@@ -473,9 +437,6 @@ pub struct CreateArgs {
     /// The rest of the declaration.
     #[command(flatten)]
     pub declared: DeclaredArgs,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo alter`.
@@ -486,9 +447,6 @@ pub struct AlterArgs {
     /// The changes.
     #[command(flatten)]
     pub declared: DeclaredArgs,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo backup`.
@@ -499,19 +457,6 @@ pub struct BackupArgs {
     /// Backs up only this table.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
-}
-
-/// Options of `tombolo drop`.
-#[derive(Args, Clone, Debug)]
-pub struct DropArgs {
-    /// Name of the table.
-    pub table: String,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Options of `tombolo restore`.
@@ -525,13 +470,10 @@ pub struct RestoreArgs {
     /// Restores only this table.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,
-    /// The node to ask.
-    #[command(flatten)]
-    pub node: NodeArgs,
 }
 
 /// Fields of a declaration that can be altered later.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DeclaredArgs {
     /// Policy for concurrent writes: last_writer_wins, newest, merge_only, last_version(/FIELD),
     /// last_modified, resolve(NAME), ignore or yield_island.
@@ -545,6 +487,7 @@ pub struct DeclaredArgs {
     pub merge: Option<String>,
     /// Time to live of records that are written without an expiry. None means for ever.
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]
+    #[serde(rename = "ttl_ms")]
     pub ttl: Option<u64>,
     /// Node that executes a write: eventual for the one that is asked, ordered for the leader.
     #[arg(long, value_name = "eventual|ordered", value_parser = word::<tombolo::Consistency>)]
@@ -568,7 +511,7 @@ fn max_memory(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    let size = crate::config::parse_size(text).filter(|bytes| *bytes > 0);
+    let size = parse_size(text).filter(|bytes| *bytes > 0);
     size.ok_or_else(|| "use a whole number of bytes, such as 500000, 100MB or 2GiB, or none".into())
 }
 
@@ -577,6 +520,6 @@ fn ttl(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    let duration = crate::config::parse_duration(text).map_err(|error| error + ", or none")?;
+    let duration = parse_duration(text).map_err(|error| error + ", or none")?;
     Ok(duration.as_millis() as u64)
 }

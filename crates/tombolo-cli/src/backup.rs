@@ -6,60 +6,35 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::{Context, anyhow};
 use tombolo::backup::RestoredTable;
 use tombolo_server::http::view::RestoreView;
 
 use crate::args::{BackupArgs, RestoreArgs};
-use crate::client::{Api, ApiError, escaped};
-use crate::text::{bytes, grouped, print_error, print_line, printable};
+use crate::client::{Api, escaped};
+use crate::exit::{Exit, status_of};
+use crate::text::{bytes, grouped, print_line, printable};
 
 /// Runs `tombolo backup`. The file gets its final name only once it is complete.
-pub fn backup(args: &BackupArgs) -> ExitCode {
+pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     let mut unfinished = args.file.as_os_str().to_owned();
     // Write next to the final file, because a rename cannot cross file systems.
     unfinished.push(".unfinished");
     let unfinished = Path::new(&unfinished);
-    let saved = save(args, unfinished);
-    match saved {
-        Ok(count) => {
-            print_line(format!("{} in {}", bytes(count), args.file.display()));
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            // An incomplete backup is useless. If removing it fails, too, the first error matters
-            // more.
-            let _ = std::fs::remove_file(unfinished);
-            error.report()
-        }
-    }
+    // An incomplete backup is useless. If removing it fails, too, the first error matters more.
+    let count =
+        save(api, args, unfinished).inspect_err(|_| _ = std::fs::remove_file(unfinished))?;
+    print_line(format!("{} in {}", bytes(count), args.file.display()));
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Reason why a backup or a restore failed.
-enum Failure {
-    Api(ApiError),
-    File(String),
-    Differs,
-}
-
-impl Failure {
-    fn report(&self) -> ExitCode {
-        match self {
-            Failure::Api(error) => return error.report(),
-            Failure::File(error) => print_error(error),
-            // The lines printed for the tables have already given the reason.
-            Failure::Differs => {}
-        }
-        ExitCode::FAILURE
-    }
-}
-
-fn save(args: &BackupArgs, unfinished: &Path) -> Result<u64, Failure> {
+fn save(api: &Api, args: &BackupArgs, unfinished: &Path) -> anyhow::Result<u64> {
     let failed = |error: io::Error| {
         let file = unfinished.display();
-        Failure::File(format!(
+        anyhow!(
             "cannot write {file}: {error}. Name a file in a folder that exists and has room, where \
              you may write"
-        ))
+        )
     };
     // Only the owner may read the file, because it holds the cluster's data.
     let options = File::options().write(true).create_new(true).mode(0o600).clone();
@@ -67,13 +42,12 @@ fn save(args: &BackupArgs, unfinished: &Path) -> Result<u64, Failure> {
     let _ = std::fs::remove_file(unfinished);
     let file = options.open(unfinished).map_err(failed)?;
     let mut out = BufWriter::with_capacity(1 << 20, file);
-    let api = Api::new(&args.node.http);
     let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
     let path = format!("backup{}", table.unwrap_or_default());
     let downloaded = api.download(&path, &mut out);
     // Flush first: the download would report a file error as an error of the node.
     out.flush().map_err(failed)?;
-    let count = downloaded.map_err(Failure::Api)?;
+    let count = downloaded?;
     // Without this sync, a power failure could leave an incomplete file under the final name.
     out.get_ref().sync_all().map_err(failed)?;
     std::fs::rename(unfinished, &args.file).map_err(failed)?;
@@ -81,34 +55,28 @@ fn save(args: &BackupArgs, unfinished: &Path) -> Result<u64, Failure> {
 }
 
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.
-pub fn restore(args: &RestoreArgs) -> ExitCode {
-    let done =
-        send(args, true).and_then(|view| if args.dry_run { Ok(view) } else { send(args, false) });
-    let view = match done {
-        Ok(view) => view,
-        Err(error) => return error.report(),
-    };
+pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
+    let mut view = send(api, args, true)?;
+    if !args.dry_run {
+        view = send(api, args, false)?;
+    }
     print_line(if view.dry_run { "would be done:" } else { "done:" });
     view.tables.iter().for_each(|table| print_line(line(table)));
     if view.tables.is_empty() {
         print_line("  nothing: the backup has no such table");
     }
     // A table that is declared differently here was skipped. The exit status has to say so.
-    if view.tables.iter().any(|table| table.refused.is_some()) {
-        return Failure::Differs.report();
-    }
-    ExitCode::SUCCESS
+    Ok(status_of(view.tables.iter().all(|table| table.refused.is_none())))
 }
 
-fn send(args: &RestoreArgs, dry_run: bool) -> Result<RestoreView, Failure> {
-    let failed =
-        |error: io::Error| Failure::File(format!("cannot read {}: {error}", args.file.display()));
-    let mut file = File::open(&args.file).map_err(failed)?;
+fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
+    let failed = || format!("cannot read {}", args.file.display());
+    let file = File::open(&args.file).with_context(failed)?;
     // The body is streamed, but the HTTP header needs its length in advance.
-    let length = file.metadata().map_err(failed)?.len();
+    let length = file.metadata().with_context(failed)?.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
     let path = format!("restore?dry_run={dry_run}{}", table.unwrap_or_default());
-    Api::new(&args.node.http).upload(&path, &mut file, length).map_err(Failure::Api)
+    Ok(api.parsed(&api.upload(&path, file, length)?)?)
 }
 
 fn line(table: &RestoredTable) -> String {

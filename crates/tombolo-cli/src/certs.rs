@@ -15,7 +15,8 @@ use rcgen::{
 use tombolo_tls::End;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
-use crate::text::{print_error, print_line};
+use crate::exit::Exit;
+use crate::text::print_line;
 
 /// Validity of the authority in days. `ISSUED_DAYS` is that of the certificates it issues.
 const AUTHORITY_DAYS: u64 = 3_650;
@@ -27,21 +28,12 @@ const DAY: u64 = 24 * 3_600;
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Runs `tombolo certs`.
-pub fn run(args: &CertsArgs) -> ExitCode {
-    let done = match &args.command {
-        CertsCommand::Init => init(&args.dir),
-        CertsCommand::Issue(issued) => issue(&args.dir, issued),
-    };
-    match done {
-        Ok(told) => {
-            print_line(told);
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            print_error(format!("{error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+pub fn run(args: &CertsArgs) -> Exit {
+    print_line(match &args.command {
+        CertsCommand::Init => init(&args.dir)?,
+        CertsCommand::Issue(issued) => issue(&args.dir, issued)?,
+    });
+    Ok(ExitCode::SUCCESS)
 }
 
 fn init(dir: &Path) -> anyhow::Result<String> {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::SystemTime;
 
 use tombolo::status::CertificateStatus;
@@ -12,8 +11,9 @@ use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
-use crate::config::{Config, WRONG_CONFIGURATION};
-use crate::text::{print_error, print_line};
+use crate::config::Config;
+use crate::exit::{Exit, Misuse, status_of};
+use crate::text::print_line;
 
 /// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
 /// be guessed over the network.
@@ -21,11 +21,8 @@ const WEAK_SECRET: usize = 16;
 const WEAK_PASSWORD: usize = 12;
 
 /// Runs `tombolo check`.
-pub fn run(args: &ServeArgs) -> ExitCode {
-    let config = match Config::read_or_report(args.config.as_deref(), &args.settings) {
-        Ok(config) => config,
-        Err(status) => return status,
-    };
+pub fn run(args: &ServeArgs) -> Exit {
+    let config = Config::read(args.config.as_deref(), &args.settings)?;
     doors(&config).iter().for_each(print_line);
     let mut weak = weaknesses(&config);
     let has_credentials = !config.secrets.is_empty()
@@ -39,22 +36,17 @@ pub fn run(args: &ServeArgs) -> ExitCode {
         config.acl_file.as_deref(),
     ];
     weak.extend(private.into_iter().flatten().filter_map(readable));
-    match certificates(&config).and_then(|ending| Ok((ending, users(&config)?))) {
-        Ok((ending, users)) => {
-            users.iter().flat_map(AclFile::summary).for_each(print_line);
-            weak.extend(ending);
-            weak.extend(users.as_ref().and_then(short_password));
-        }
-        // A node would not start with these files.
-        Err(error) => {
-            print_error(format!("{error:#}"));
-            return ExitCode::from(WRONG_CONFIGURATION);
-        }
+    // A node would not start with these files.
+    let unusable = |error| Misuse(format!("{error:#}"));
+    weak.extend(certificates(&config).map_err(unusable)?);
+    if let Some(users) = users(&config).map_err(unusable)? {
+        users.summary().for_each(print_line);
+        weak.extend(short_password(&users));
     }
     for weakness in &weak {
         print_line(format!("weak: {weakness}"));
     }
-    if weak.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Ok(status_of(weak.is_empty()))
 }
 
 /// Reads the ACL file.

@@ -3,34 +3,30 @@
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
+use anyhow::ensure;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use tombolo_server::http::view::{ChangeView, RecordView, RecordsView};
 
 use crate::args::{DelArgs, GetArgs, ScanArgs, SetArgs, WatchArgs};
-use crate::client::{Api, ApiError, escaped};
-use crate::text::{print_error, print_line, printable};
+use crate::client::{Api, escaped};
+use crate::exit::{Exit, report};
+use crate::text::{print_line, printable};
 
 /// Runs `tombolo get`. Exit status: 0 if the key is there, 1 if it is not.
-pub fn get(args: &GetArgs) -> ExitCode {
-    let api = Api::new(&args.node.http);
+pub fn get(api: &Api, args: &GetArgs) -> Exit {
     let path = format!("record?table={}&key={}", escaped(&args.table), escaped(&args.key));
-    let record: RecordView = match api.get(&path) {
-        Ok(record) => record,
-        Err(error) => return error.report(),
-    };
+    let record: RecordView = api.get(&path)?;
     let value = STANDARD.decode(&record.value_base64).unwrap_or_default();
     // The HTTP interface truncates long values, and a partial value must not be printed.
-    if value.len() < record.bytes {
-        print_error(format!("the value has {} bytes: get it with redis-cli", record.bytes));
-        return ExitCode::FAILURE;
-    }
+    let bytes = record.bytes;
+    ensure!(value.len() >= bytes, "the value has {bytes} bytes: get it with redis-cli");
     let mut out = io::stdout().lock();
     let value = for_output(value, out.is_terminal());
     // Ignore write errors, such as a closed pipe.
     let _ = out.write_all(&value).and_then(|()| out.write_all(b"\n"));
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Returns a value as it is printed: exactly for a script, and without escape sequences on a
@@ -44,37 +40,33 @@ fn for_output(value: Vec<u8>, is_terminal: bool) -> Vec<u8> {
 }
 
 /// Runs `tombolo set`.
-pub fn set(args: &SetArgs) -> ExitCode {
+pub fn set(api: &Api, args: &SetArgs) -> Exit {
     let ttl = args.ttl.map(|ttl| ttl.as_millis() as u64);
     let body = json!({ "table": args.table, "key": args.key, "value": args.value, "ttl_ms": ttl });
-    ended(Api::new(&args.node.http).post("records/set", &body))
+    api.post("records/set", &body)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `tombolo del`. Exit status: 0 if all keys were there.
-pub fn del(args: &DelArgs) -> ExitCode {
-    let api = Api::new(&args.node.http);
+pub fn del(api: &Api, args: &DelArgs) -> Exit {
     let mut code = ExitCode::SUCCESS;
     for key in &args.keys {
         let body = json!({ "table": args.table, "key": key });
         if let Err(error) = api.post("records/delete", &body) {
             // Continue with the remaining keys after a failure.
-            code = error.report();
+            code = report(&error.into());
         }
     }
-    code
+    Ok(code)
 }
 
 /// Runs `tombolo scan`.
-pub fn scan(args: &ScanArgs) -> ExitCode {
-    let api = Api::new(&args.node.http);
+pub fn scan(api: &Api, args: &ScanArgs) -> Exit {
     let pattern = escaped(&args.pattern);
     let start = format!("records?limit=1000&table={}&match={pattern}", escaped(&args.table));
     let mut path = start.clone();
     loop {
-        let page: RecordsView = match api.get(&path) {
-            Ok(page) => page,
-            Err(error) => return error.report(),
-        };
+        let page: RecordsView = api.get(&path)?;
         for record in &page.records {
             let key = printable(&record.key);
             match args.values {
@@ -82,15 +74,14 @@ pub fn scan(args: &ScanArgs) -> ExitCode {
                 false => print_line(key),
             }
         }
-        let Some(next) = page.next else { return ExitCode::SUCCESS };
+        let Some(next) = page.next else { return Ok(ExitCode::SUCCESS) };
         // The cursor is opaque, and may contain characters that a URL must escape.
         path = format!("{start}&cursor={}", escaped(&next));
     }
 }
 
 /// Runs `tombolo watch` until the node ends or the user interrupts it.
-pub fn watch(args: &WatchArgs) -> ExitCode {
-    let api = Api::new(&args.node.http);
+pub fn watch(api: &Api, args: &WatchArgs) -> Exit {
     let table = escaped(&args.table);
     let pattern = escaped(&args.pattern);
     let mut events = Events { line: Vec::new(), cursor: None };
@@ -98,9 +89,7 @@ pub fn watch(args: &WatchArgs) -> ExitCode {
         let cursor = events.cursor.as_ref().map(|cursor| format!("&cursor={}", escaped(cursor)));
         let path = format!("watch?table={table}&match={pattern}{}", cursor.unwrap_or_default());
         // The node ends a stream after a few minutes. The next request resumes at the cursor.
-        if let Err(error) = api.download(&path, &mut events) {
-            return error.report();
-        }
+        api.download(&path, &mut events)?;
     }
 }
 
@@ -141,10 +130,6 @@ impl Events {
             print_line(format!("{change}\t{key}\t{value}"));
         }
     }
-}
-
-fn ended(answer: Result<String, ApiError>) -> ExitCode {
-    answer.map_or_else(|error| error.report(), |_| ExitCode::SUCCESS)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod config;
 pub mod conflicts;
 pub mod data;
 pub mod demo;
+pub mod exit;
 #[cfg(test)]
 mod fixtures;
 pub mod forget;
@@ -31,7 +32,8 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use args::{Cli, Command};
-use text::print_error;
+use client::Api;
+use exit::{Exit, Misuse};
 use tombolo::CountedSystem;
 
 /// Counts the allocated bytes, which `serve` compares with its limit.
@@ -40,41 +42,43 @@ static ALLOCATOR: CountedSystem = CountedSystem;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    run(Cli::parse()).unwrap_or_else(|error| exit::report(&error))
+}
+
+fn run(cli: Cli) -> Exit {
     // The TLS and user options apply to every subcommand.
-    if let Err(error) = client::use_tls(&cli.tls) {
-        print_error(error.to_string());
-        return ExitCode::from(config::WRONG_CONFIGURATION);
+    if cli.tls.tls || cli.tls.ca.is_some() {
+        client::use_tls(cli.tls.ca.as_deref()).map_err(|error| Misuse(error.to_string()))?;
     }
     client::log_in_as(cli.user);
     match cli.command {
         Command::Serve(args) => serve::run(&args),
-        Command::Status(args) => status::run(&args),
-        Command::Top(args) => top::run(&args),
-        Command::Get(args) => data::get(&args),
-        Command::Set(args) => data::set(&args),
-        Command::Del(args) => data::del(&args),
-        Command::Scan(args) => data::scan(&args),
-        Command::Watch(args) => data::watch(&args),
+        Command::Status(asked) => asked.run(status::run),
+        Command::Top(args) => top::run(&Api::new(&args.http)),
+        Command::Get(asked) => asked.run(data::get),
+        Command::Set(asked) => asked.run(data::set),
+        Command::Del(asked) => asked.run(data::del),
+        Command::Scan(asked) => asked.run(data::scan),
+        Command::Watch(asked) => asked.run(data::watch),
         Command::Bench(args) => bench::run(&args),
         Command::Manual(args) => manual::run(&args),
         Command::Demo(args) => demo::run(&args),
-        Command::Conflicts(args) => conflicts::list(&args),
-        Command::Resolve(args) => conflicts::resolve(&args),
-        Command::Undo(args) => conflicts::undo(&args),
+        Command::Conflicts(asked) => asked.run(conflicts::list),
+        Command::Resolve(asked) => asked.run(conflicts::resolve),
+        Command::Undo(asked) => asked.run(conflicts::undo),
         Command::Verify(args) => verify::run(&args),
-        Command::JoinProgress(args) => join::progress(&args),
-        Command::Join(args) => join::look(&args),
-        Command::Approve(args) => join::approve(&args),
-        Command::Choose(args) => join::choose(&args),
-        Command::Forget(args) => forget::run(&args),
-        Command::Create(args) => tables::create(&args),
-        Command::Alter(args) => tables::alter(&args),
-        Command::Drop(args) => tables::drop(&args),
-        Command::Secret => secret::run(),
+        Command::JoinProgress(asked) => asked.run(join::progress),
+        Command::Join(asked) => asked.run(join::look),
+        Command::Approve(asked) => asked.run(join::approve),
+        Command::Choose(asked) => asked.run(join::choose),
+        Command::Forget(asked) => asked.run(forget::run),
+        Command::Create(asked) => asked.run(tables::create),
+        Command::Alter(asked) => asked.run(tables::alter),
+        Command::Drop(asked) => asked.run(tables::drop),
+        Command::Secret => Ok(secret::run()),
         Command::Certs(args) => certs::run(&args),
         Command::Check(args) => check::run(&args),
-        Command::Backup(args) => backup::backup(&args),
-        Command::Restore(args) => backup::restore(&args),
+        Command::Backup(asked) => asked.run(backup::backup),
+        Command::Restore(asked) => asked.run(backup::restore),
     }
 }

@@ -5,25 +5,23 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::anyhow;
 use clap::CommandFactory;
 use clap_complete::{Shell, generate_to};
 
 use crate::args::{Cli, ManualArgs};
-use crate::text::print_error;
+use crate::exit::Exit;
 
 /// Runs `tombolo manual`.
-pub fn run(args: &ManualArgs) -> ExitCode {
-    match write(&args.directory) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            let directory = args.directory.display();
-            print_error(format!(
-                "cannot write below {directory}: {error}. Name a directory that is yours, such as \
-                 ~/.local/share"
-            ));
-            ExitCode::FAILURE
-        }
-    }
+pub fn run(args: &ManualArgs) -> Exit {
+    let directory = args.directory.display();
+    write(&args.directory).map_err(|error| {
+        anyhow!(
+            "cannot write below {directory}: {error}. Name a directory that is yours, such as \
+             ~/.local/share"
+        )
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn write(directory: &Path) -> io::Result<()> {

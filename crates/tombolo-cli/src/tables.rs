@@ -2,104 +2,49 @@
 
 use std::process::ExitCode;
 
-use serde_json::{Map, Value, json};
+use anyhow::ensure;
+use serde_json::{Value, json};
 use tombolo::status::TableStatus;
 
-use crate::args::{AlterArgs, CreateArgs, DeclaredArgs, DropArgs};
-use crate::client::{Api, ApiError};
-use crate::text::{print_error, print_line, printable};
+use crate::args::{AlterArgs, CreateArgs, DeclaredArgs, TableArgs};
+use crate::client::Api;
+use crate::exit::{Exit, Misuse};
+use crate::text::{print_line, printable};
 
 /// Runs `tombolo create`.
-pub fn create(args: &CreateArgs) -> ExitCode {
-    let mut body = declared(&args.table, &args.declared);
-    if let Some(kind) = &args.kind {
-        body.insert("kind".to_owned(), json!(kind));
-    }
-    if let Some(count) = args.fragments {
-        body.insert("fragments".to_owned(), json!(count));
-    }
+pub fn create(api: &Api, args: &CreateArgs) -> Exit {
+    let mut declared = args.declared.clone();
     // On the command line 0 means "none", but the node refuses 0 for a new table. So omit it.
-    if args.declared.ttl == Some(0) {
-        body.remove("ttl_ms");
-    }
-    if args.declared.max_memory == Some(0) {
-        body.remove("max_memory");
-    }
-    told(post(&args.node.http, "tables/create", body))
+    declared.ttl.take_if(|millis| *millis == 0);
+    declared.max_memory.take_if(|bytes| *bytes == 0);
+    let mut body = json!(declared);
+    body["kind"] = json!(args.kind);
+    body["fragments"] = json!(args.fragments);
+    declare(api, "tables/create", &args.table, body)
 }
 
 /// Runs `tombolo alter`.
-pub fn alter(args: &AlterArgs) -> ExitCode {
-    let body = declared(&args.table, &args.declared);
-    // The body has only the table's name, so no change was requested.
-    if body.len() == 1 {
-        print_error(
-            "nothing to alter. Name what is to change: --policy, --owner-down, --merge, --ttl, \
-             --consistency, --max-memory or --evict",
-        );
-        return ExitCode::from(2);
-    }
-    told(post(&args.node.http, "tables/alter", body))
+pub fn alter(api: &Api, args: &AlterArgs) -> Exit {
+    let nothing = "nothing to alter. Name what is to change: --policy, --owner-down, --merge, \
+                   --ttl, --consistency, --max-memory or --evict";
+    ensure!(args.declared != DeclaredArgs::default(), Misuse(nothing.to_owned()));
+    declare(api, "tables/alter", &args.table, json!(args.declared))
 }
 
 /// Runs `tombolo drop`.
-pub fn drop(args: &DropArgs) -> ExitCode {
-    let body = json!({ "name": args.table });
-    match Api::new(&args.node.http).post("tables/drop", &body) {
-        Ok(_) => {
-            print_line(format!("dropped {} on every node", printable(&args.table)));
-            ExitCode::SUCCESS
-        }
-        Err(error) => error.report(),
-    }
+pub fn drop(api: &Api, args: &TableArgs) -> Exit {
+    api.post("tables/drop", &json!({ "name": args.table }))?;
+    print_line(format!("dropped {} on every node", printable(&args.table)));
+    Ok(ExitCode::SUCCESS)
 }
 
-fn declared(table: &str, args: &DeclaredArgs) -> Map<String, Value> {
-    let mut body = Map::from_iter([("name".to_owned(), json!(table))]);
-    let words = [
-        ("policy", &args.policy),
-        ("owner_down", &args.owner_down),
-        ("merge", &args.merge),
-        ("consistency", &args.consistency),
-        ("evict", &args.evict),
-    ];
-    for (name, word) in words {
-        if let Some(word) = word {
-            body.insert(name.to_owned(), json!(word));
-        }
-    }
-    if let Some(millis) = args.ttl {
-        body.insert("ttl_ms".to_owned(), json!(millis));
-    }
-    if let Some(bytes) = args.max_memory {
-        body.insert("max_memory".to_owned(), json!(bytes));
-    }
-    body
-}
-
-fn post(http: &str, path: &str, body: Map<String, Value>) -> Result<TableStatus, ApiError> {
-    let api = Api::new(http);
-    let text = api.post(path, &Value::Object(body))?;
-    api.parsed(&text)
-}
-
-fn told(answer: Result<TableStatus, ApiError>) -> ExitCode {
-    match answer {
-        Ok(table) => {
-            print_line(format!("table {}: {}", printable(&table.name), declaration(&table)));
-            ExitCode::SUCCESS
-        }
-        Err(error) => error.report(),
-    }
-}
-
-/// The declaration of a table, in the notation of the library.
-pub fn declaration(table: &TableStatus) -> String {
-    let mut text = table.declaration.to_string();
-    if table.epoch > 0 {
-        text += &format!(" epoch={}", table.epoch);
-    }
-    printable(&text)
+/// Sends the fields of a declaration, and prints the declaration that the table has then.
+fn declare(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
+    body["name"] = json!(name);
+    let table: TableStatus = api.parsed(&api.post(path, &body)?)?;
+    let epoch = if table.epoch > 0 { format!(" epoch={}", table.epoch) } else { String::new() };
+    print_line(printable(&format!("table {}: {}{epoch}", table.name, table.declaration)));
+    Ok(ExitCode::SUCCESS)
 }
 
 #[cfg(test)]

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use tombolo::Status;
 
-use crate::args::TopArgs;
-use crate::client::dialled;
-use crate::status::{ask, verdict_line};
-use crate::text::{Grid, Tone, cell, grouped, measured, print_error, print_line, wants_colours};
+use crate::client::{Api, STATUS_WITHIN};
+use crate::exit::Exit;
+use crate::status::verdict_line;
+use crate::text::{Grid, Tone, cell, grouped, measured, print_line, wants_colours};
 
-const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Number of tables that are shown when the height of the terminal is not known.
 const TABLES: usize = 20;
@@ -22,24 +21,17 @@ const TABLES: usize = 20;
 const OTHER_LINES: usize = 7;
 
 /// Runs `tombolo top`. Without a terminal, prints one frame and exits.
-pub fn run(args: &TopArgs) -> ExitCode {
-    let address = dialled(&args.node.http);
+pub fn run(api: &Api) -> Exit {
     let mut before: Option<Status> = None;
     loop {
-        let now = match ask(&address, PATIENCE) {
-            Ok((_, view)) => view,
-            Err(error) => {
-                print_error(error);
-                return ExitCode::from(2);
-            }
-        };
+        let now = api.status(STATUS_WITHIN)?;
         if let Some(before) = &before {
             let rest = now.links.len() + OTHER_LINES;
             let lines = height().map_or(TABLES, |lines| lines.saturating_sub(rest));
             let picture = render(before, &now, lines.max(1), wants_colours());
             if !std::io::stdout().is_terminal() {
                 print_line(picture.trim_end());
-                return ExitCode::SUCCESS;
+                return Ok(ExitCode::SUCCESS);
             }
             // Redraw from the top left, clearing the rest of each line and everything below.
             // Clearing the whole screen first would flicker.

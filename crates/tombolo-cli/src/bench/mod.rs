@@ -4,30 +4,53 @@ mod load;
 
 use std::io;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
 use crate::args::BenchArgs;
-use crate::text::{Grid, cell, grouped, measured, print_error, print_line, wants_colours};
+use crate::exit::{Exit, Misuse};
+use crate::text::{Grid, cell, grouped, measured, print_line, wants_colours};
 use load::Load;
 
 /// Runs `tombolo bench`.
-pub fn run(args: &BenchArgs) -> ExitCode {
-    let load = Arc::new(Load::new(args));
+pub fn run(args: &BenchArgs) -> Exit {
+    let load = &Load::new(args);
     let began = Instant::now();
-    let clients: Vec<_> = (0..args.clients)
-        .map(|number| {
-            let load = Arc::clone(&load);
-            thread::spawn(move || load.run(number))
-        })
-        .collect();
+    let ended: Vec<_> = thread::scope(|scope| {
+        let start = |number| scope.spawn(move || load.run(number));
+        let clients: Vec<_> = (0..args.clients).map(start).collect();
+        follow(load, began, args.time);
+        clients.into_iter().map(|client| client.join()).collect()
+    });
+    let mut reads = histogram();
+    let mut writes = histogram();
+    for client in ended {
+        // The thread's panic message has already been printed.
+        let Ok(times) = client else { return Ok(ExitCode::FAILURE) };
+        let times = times.map_err(|error| advised(&error, &args.resp))?;
+        reads += times.reads;
+        writes += times.writes;
+    }
+    print_line(summary(&reads, &writes, began.elapsed()));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn advised(error: &io::Error, address: &str) -> Misuse {
+    // Errors from the node already say what to do. Only connection errors need advice.
+    Misuse(match error.kind() {
+        io::ErrorKind::Other => error.to_string(),
+        _ => format!("{error}. Is `tombolo serve` running, and is {address} its --resp address?"),
+    })
+}
+
+/// Prints the rate every second, until `time` is over or a client fails. Then stops the load.
+fn follow(load: &Load<'_>, began: Instant, time: Duration) {
     let mut counted = 0;
     loop {
-        let rest = args.time.saturating_sub(began.elapsed()).min(Duration::from_secs(1));
-        if rest.is_zero() || load.has_failed() {
+        let rest = time.saturating_sub(began.elapsed()).min(Duration::from_secs(1));
+        if rest.is_zero() || load.is_over() {
             break;
         }
         let told = Instant::now();
@@ -39,33 +62,6 @@ pub fn run(args: &BenchArgs) -> ExitCode {
         counted = total;
     }
     load.stop();
-    let mut reads = histogram();
-    let mut writes = histogram();
-    for client in clients {
-        match client.join() {
-            Ok(Ok(times)) => {
-                // All histograms have the same bounds, so adding them cannot fail.
-                let _ = reads.add(&times.reads);
-                let _ = writes.add(&times.writes);
-            }
-            Ok(Err(error)) => {
-                // Errors from the node already say what to do. Only connection errors need advice.
-                let advice = match error.kind() {
-                    io::ErrorKind::Other => String::new(),
-                    _ => format!(
-                        ". Is `tombolo serve` running, and is {} its --resp address?",
-                        args.resp
-                    ),
-                };
-                print_error(format!("{error}{advice}"));
-                return ExitCode::from(2);
-            }
-            // The thread's panic message has already been printed.
-            Err(_) => return ExitCode::FAILURE,
-        }
-    }
-    print_line(summary(&reads, &writes, began.elapsed()));
-    ExitCode::SUCCESS
 }
 
 /// Creates a histogram of microseconds, up to a minute, with three significant digits.

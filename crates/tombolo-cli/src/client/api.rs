@@ -1,17 +1,22 @@
-use std::fmt;
-use std::io::{Read, Write};
-use std::process::ExitCode;
+use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tombolo::Status;
 use tombolo_server::http::view::ErrorView;
 
-use super::{http, stream};
-use crate::text::print_error;
+use super::http::{self, Request};
+use crate::text::printable;
 
 /// Time limit for a response. The slowest is a digest, which walks a whole table.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Usual time limit for a status.
+pub const STATUS_WITHIN: Duration = Duration::from_secs(5);
+
+/// Default HTTP address of `tombolo serve`.
+pub const DEFAULT_HTTP: &str = "127.0.0.1:7380";
 
 /// The HTTP interface of one node.
 #[derive(Clone, Debug)]
@@ -20,32 +25,15 @@ pub struct Api {
 }
 
 /// Error of a request, worded for the operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+// It may contain names from other machines, whose escape sequences could disturb the terminal.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
     /// No node answers at the address.
+    #[error("{}", printable(.0))]
     NoNode(String),
     /// The node refused the request.
+    #[error("{}", printable(.0))]
     Refused(String),
-}
-
-impl ApiError {
-    /// Prints the error, and returns the matching exit status.
-    pub fn report(&self) -> ExitCode {
-        print_error(self.to_string());
-        match self {
-            ApiError::NoNode(_) => ExitCode::from(2),
-            ApiError::Refused(_) => ExitCode::FAILURE,
-        }
-    }
-}
-
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (ApiError::NoNode(error) | ApiError::Refused(error)) = self;
-        // The message may contain names from other machines, and escape sequences could disturb the
-        // terminal.
-        f.write_str(&crate::text::printable(error))
-    }
 }
 
 impl Api {
@@ -57,6 +45,30 @@ impl Api {
     /// Address of the node.
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    /// The option that makes a suggested command ask the same node. Empty for the default address.
+    pub fn hint(&self) -> String {
+        if self.address == DEFAULT_HTTP {
+            String::new()
+        } else {
+            format!(" --http {}", self.address)
+        }
+    }
+
+    /// Gets the status of the node, and waits for at most `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Always [`ApiError::NoNode`]: a node that refuses to tell its status has not answered.
+    pub fn status(&self, timeout: Duration) -> Result<Status, ApiError> {
+        self.parsed(&self.status_text(timeout)?)
+    }
+
+    /// Gets the status as text, like [`Api::status`].
+    pub(crate) fn status_text(&self, timeout: Duration) -> Result<String, ApiError> {
+        let answer = http::request(&self.address, "GET", "/api/v1/status", timeout);
+        self.checked(answer).map_err(|error| ApiError::NoNode(error.to_string()))
     }
 
     /// Gets the resource at `path`, below `/api/v1`.
@@ -84,8 +96,7 @@ impl Api {
     ///
     /// As [`Api::get`].
     pub fn get_text(&self, path: &str) -> Result<String, ApiError> {
-        let path = format!("/api/v1/{path}");
-        self.checked(http::request(&self.address, "GET", &path, PATIENCE))
+        self.checked(self.request("GET", path).exchange(io::empty(), 0))
     }
 
     /// Posts `body` to `path`.
@@ -94,8 +105,8 @@ impl Api {
     ///
     /// As [`Api::get`].
     pub fn post(&self, path: &str, body: &Value) -> Result<String, ApiError> {
-        let path = format!("/api/v1/{path}");
-        self.checked(http::send(&self.address, &path, &body.to_string(), PATIENCE))
+        let json = body.to_string();
+        self.upload(path, json.as_bytes(), json.len() as u64)
     }
 
     /// Copies the resource at `path`, which may be of any length, to `out`. Returns its length.
@@ -104,16 +115,12 @@ impl Api {
     ///
     /// As [`Api::get`], and if writing to `out` fails.
     pub fn download(&self, path: &str, out: &mut dyn Write) -> Result<u64, ApiError> {
-        let path = format!("/api/v1/{path}");
-        match stream::download(&self.address, &path, PATIENCE, out) {
-            Ok(Ok(count)) => Ok(count),
+        match self.request("GET", path).download(out).map_err(|error| self.silent(&error))? {
+            Ok(count) => Ok(count),
             // A node streams every successful response, so any other response is an error.
-            Ok(Err(answer)) => Err(self
-                .checked(Ok(answer))
-                .err()
-                .unwrap_or_else(|| self.no_node("an answer of unknown length"))),
-            // `checked` always fails here. It is called to add advice to the error.
-            Err(error) => self.checked(Err(error)).map(|_| 0),
+            Err(answer) => {
+                self.checked(Ok(answer)).and(Err(self.no_node("an answer of unknown length")))
+            }
         }
     }
 
@@ -122,25 +129,21 @@ impl Api {
     /// # Errors
     ///
     /// As [`Api::get`].
-    pub fn upload<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        file: &mut dyn Read,
-        length: u64,
-    ) -> Result<T, ApiError> {
-        let path = format!("/api/v1/{path}");
-        let answer = stream::upload(&self.address, &path, PATIENCE, file, length);
-        self.parsed(&self.checked(answer)?)
+    pub fn upload(&self, path: &str, file: impl Read, length: u64) -> Result<String, ApiError> {
+        self.checked(self.request("POST", path).exchange(file, length))
     }
 
-    fn checked(&self, answer: std::io::Result<http::Answer>) -> Result<String, ApiError> {
-        let address = &self.address;
-        let answer = answer.map_err(|error| {
-            ApiError::NoNode(format!(
-                "no node answers at {address}: {error}. Is `tombolo serve` running, and is \
-                 {address} its --http address? Name another one with --http HOST:PORT"
-            ))
-        })?;
+    fn request<'a>(&'a self, method: &'a str, path: &str) -> Request<'a> {
+        Request {
+            address: &self.address,
+            method,
+            path: format!("/api/v1/{path}"),
+            timeout: PATIENCE,
+        }
+    }
+
+    fn checked(&self, answer: io::Result<http::Answer>) -> Result<String, ApiError> {
+        let answer = answer.map_err(|error| self.silent(&error))?;
         if answer.code == 200 {
             return Ok(answer.body);
         }
@@ -149,6 +152,14 @@ impl Api {
             Ok(body) => Err(ApiError::Refused(body.error)),
             Err(_) => Err(self.no_node(&format!("HTTP {}", answer.code))),
         }
+    }
+
+    fn silent(&self, error: &io::Error) -> ApiError {
+        let address = &self.address;
+        ApiError::NoNode(format!(
+            "no node answers at {address}: {error}. Is `tombolo serve` running, and is {address} \
+             its --http address? Name another one with --http HOST:PORT"
+        ))
     }
 
     fn no_node(&self, why: &str) -> ApiError {

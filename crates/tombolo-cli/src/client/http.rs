@@ -1,8 +1,20 @@
-use std::io::{self, Read, Write};
+//! HTTP requests, one for each connection.
+
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use super::login::credentials;
+use super::socket::{self, Socket};
 
 /// Maximum size of a response. No node sends that much, but another program at the address might.
 const LARGEST: usize = 16 * 1024 * 1024;
+/// Limit of a response's head.
+const LONGEST_HEAD: usize = 16 * 1024;
+
+const NOT_HTTP: &str = "what answers does not speak HTTP";
+const CUT_OFF: &str = "the answer was cut off";
 
 /// Response to a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,78 +31,130 @@ pub struct Answer {
 ///
 /// If nobody listens, the time runs out, or the other side does not speak HTTP.
 pub fn request(address: &str, method: &str, path: &str, timeout: Duration) -> io::Result<Answer> {
-    exchange(address, method, path, "", timeout)
+    Request { address, method, path: path.to_owned(), timeout }.exchange(io::empty(), 0)
 }
 
-/// Posts `json` to `path`, and waits for the response like [`request`].
-///
-/// # Errors
-///
-/// As [`request`].
-pub fn send(address: &str, path: &str, json: &str, timeout: Duration) -> io::Result<Answer> {
-    exchange(address, "POST", path, json, timeout)
+/// A request, apart from its body.
+pub(super) struct Request<'a> {
+    pub(super) address: &'a str,
+    pub(super) method: &'a str,
+    pub(super) path: String,
+    /// Time limit of each read and write, and of a response that is not streamed.
+    pub(super) timeout: Duration,
 }
 
-fn exchange(
-    address: &str,
-    method: &str,
-    path: &str,
-    json: &str,
-    timeout: Duration,
-) -> io::Result<Answer> {
-    let deadline = Instant::now() + timeout;
-    let mut stream = super::socket::connect(address, timeout)?;
-    let head = format!(
-        "{}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{json}",
-        super::head(method, path, address),
-        json.len()
-    );
-    // Send head and body in one write, so that the body does not wait for a TCP acknowledgement.
-    stream.write_all(head.as_bytes())?;
-    let mut answer = Vec::new();
-    let mut buffer = [0; 16 * 1024];
+impl Request<'_> {
+    /// Sends the request with `length` bytes of `body`, and waits for the response.
+    pub(super) fn exchange(&self, body: impl Read, length: u64) -> io::Result<Answer> {
+        let mut stream = socket::connect(self.address, self.timeout)?;
+        let sent = self.send(&mut stream, body, length);
+        // A node that refuses a body responds before it has read everything, so that sending fails.
+        // The response then says more than the error of sending.
+        let mut answer = Vec::new();
+        let came = self.read_rest(stream, &mut answer);
+        // The earliest failure is the cause of the later ones.
+        parse(&answer).map_err(|error| sent.and(came).err().unwrap_or(error))
+    }
+
+    /// Sends the request, and copies a streamed response to `out`. Returns its length, or any other
+    /// response instead of copying it.
+    pub(super) fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, Answer>> {
+        let mut stream = BufReader::new(socket::connect(self.address, self.timeout)?);
+        self.send(stream.get_mut(), io::empty(), 0)?;
+        let mut head = Vec::new();
+        // Every read is bounded, because any program may answer at the address.
+        while !head.ends_with(b"\r\n\r\n") {
+            let count = stream.by_ref().take(1024).read_until(b'\n', &mut head)?;
+            if count == 0 || head.len() > LONGEST_HEAD {
+                return Err(wrong(NOT_HTTP));
+            }
+        }
+        // HTTP header names are case-insensitive.
+        let text = String::from_utf8_lossy(&head).to_ascii_lowercase();
+        // The length of a backup is not known in advance, so a node uses chunked encoding.
+        if text.starts_with("http/1.1 200 ") && text.contains("\r\ntransfer-encoding: chunked\r\n")
+        {
+            return copy_chunks(stream, out).map(Ok);
+        }
+        self.read_rest(stream, &mut head)?;
+        parse(&head).map(Err)
+    }
+
+    fn send(&self, stream: &mut Socket, body: impl Read, length: u64) -> io::Result<()> {
+        let Request { address, method, path, .. } = self;
+        let mut out = BufWriter::new(stream);
+        write!(out, "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n")?;
+        if let Some((user, password)) = credentials() {
+            let credentials = BASE64_STANDARD.encode(format!("{user}:{password}"));
+            write!(out, "Authorization: Basic {credentials}\r\n")?;
+        }
+        write!(out, "Content-Length: {length}\r\n\r\n")?;
+        io::copy(&mut body.take(length), &mut out)?;
+        out.flush()
+    }
+
+    /// Appends to `answer` until the other side closes the connection.
+    fn read_rest(&self, mut stream: impl Read, answer: &mut Vec<u8>) -> io::Result<()> {
+        let deadline = Instant::now() + self.timeout;
+        let mut buffer = [0; 16 * 1024];
+        while let count @ 1.. = stream.read(&mut buffer)? {
+            answer.extend_from_slice(&buffer[..count]);
+            if answer.len() > LARGEST {
+                return Err(io::Error::other("the answer is too long to be a node's"));
+            }
+            // The stream's timeout restarts with every read, so a deadline must limit the total.
+            if Instant::now() > deadline {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Copies a body in chunked encoding to `out`. Returns its length.
+fn copy_chunks(mut stream: impl BufRead, out: &mut dyn Write) -> io::Result<u64> {
+    let mut total = 0;
     loop {
-        match stream.read(&mut buffer)? {
-            0 => return parse(&answer),
-            count => answer.extend_from_slice(&buffer[..count]),
+        let mut line = Vec::new();
+        stream.by_ref().take(64).read_until(b'\n', &mut line)?;
+        let digits = String::from_utf8_lossy(line.trim_ascii_end());
+        let length = u64::from_str_radix(&digits, 16).map_err(|_| wrong(CUT_OFF))?;
+        // A complete response ends with an empty chunk.
+        if length == 0 {
+            return Ok(total);
         }
-        if answer.len() > LARGEST {
-            return Err(io::Error::other("the answer is too long to be a node's"));
-        }
-        // The stream's timeout restarts with every read, so a deadline must limit the total time.
-        if Instant::now() > deadline {
-            return Err(io::ErrorKind::TimedOut.into());
+        total += io::copy(&mut stream.by_ref().take(length), out)?;
+        // `copy` reports no error if the stream ends early, but then the chunk's CR LF is missing.
+        let mut end = [0; 2];
+        stream.read_exact(&mut end).map_err(|_| wrong(CUT_OFF))?;
+        if end != *b"\r\n" {
+            return Err(wrong("the answer is not in chunks as it says"));
         }
     }
 }
 
-pub(super) fn parse(answer: &[u8]) -> io::Result<Answer> {
-    let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-    let split = answer.windows(4).position(|window| window == b"\r\n\r\n");
-    let split = split.ok_or_else(|| wrong("what answers does not speak HTTP"))?;
-    let head = std::str::from_utf8(&answer[..split]).map_err(io::Error::other)?;
-    let mut lines = head.split("\r\n");
-    let mut first = lines.next().unwrap_or_default().splitn(3, ' ');
-    if !first.next().is_some_and(|version| version.starts_with("HTTP/1.")) {
-        return Err(wrong("what answers does not speak HTTP"));
-    }
-    let code = first.next().and_then(|code| code.parse().ok());
+fn parse(answer: &[u8]) -> io::Result<Answer> {
+    let text = str::from_utf8(answer).ok().filter(|text| text.starts_with("HTTP/1."));
+    let parts = text.and_then(|text| text.split_once("\r\n\r\n"));
+    let (head, body) = parts.ok_or_else(|| wrong(NOT_HTTP))?;
+    let code = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
     let code = code.ok_or_else(|| wrong("the answer has no status code"))?;
     // `Connection: close` ends the body with the stream, so only the length tells a complete body
     // from one that was cut off.
-    let body = &answer[split + 4..];
-    for line in lines {
-        let (name, value) = line.split_once(':').unwrap_or((line, ""));
+    for (name, value) in head.lines().filter_map(|line| line.split_once(':')) {
         if name.eq_ignore_ascii_case("content-length") && value.trim().parse() != Ok(body.len()) {
-            return Err(wrong("the answer was cut off"));
+            return Err(wrong(CUT_OFF));
         }
-        // This client cannot decode transfer encodings, and a node uses none for such responses.
+        // A node uses no transfer encoding for such responses.
         if name.eq_ignore_ascii_case("transfer-encoding") {
             return Err(wrong("the answer is encoded as no node does it"));
         }
     }
-    let body = String::from_utf8(body.to_vec()).map_err(io::Error::other)?;
-    Ok(Answer { code, body })
+    Ok(Answer { code, body: body.to_owned() })
+}
+
+fn wrong(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 #[cfg(test)]

@@ -2,48 +2,12 @@
 
 mod api;
 mod http;
+mod login;
 mod resp;
 mod socket;
-mod stream;
 
-pub use api::{Api, ApiError, dialled, escaped};
-pub use http::{Answer, request, send};
+pub use api::{Api, ApiError, DEFAULT_HTTP, STATUS_WITHIN, dialled, escaped};
+pub use http::{Answer, request};
+pub use login::{credentials, log_in_as};
 pub use resp::{Client, Reply};
 pub use socket::use_tls;
-
-use std::sync::OnceLock;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-
-/// User name that this process sends with its requests.
-static USER: OnceLock<String> = OnceLock::new();
-
-/// Chooses the user that all requests of this process come from.
-pub fn log_in_as(user: Option<String>) {
-    if let Some(user) = user {
-        // Ignore the result: the command line is parsed once, so the user cannot be set already.
-        let _ = USER.set(user);
-    }
-}
-
-/// The user and its password, if one of them was given. The password comes from the variable
-/// `TOMBOLO_PASSWORD`, because a flag would show it to other users of the machine.
-pub fn credentials() -> Option<(&'static str, String)> {
-    let password = std::env::var("TOMBOLO_PASSWORD").ok().filter(|it| !it.is_empty());
-    let user = USER.get().map(String::as_str);
-    // A request without credentials runs as `default`. So a given user is sent even without a
-    // password, and the node refuses it if one is required.
-    let is_given = user.is_some() || password.is_some();
-    is_given.then(|| (user.unwrap_or("default"), password.unwrap_or_default()))
-}
-
-/// First lines of a request to `address`.
-fn head(method: &str, path: &str, address: &str) -> String {
-    let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
-    if let Some((user, password)) = credentials() {
-        let credentials = STANDARD.encode(format!("{user}:{password}"));
-        head += &format!("Authorization: Basic {credentials}\r\n");
-    }
-    head
-}

@@ -2,60 +2,48 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tombolo_tls::{Secured, TlsError, Trust};
-
-use crate::args::TlsArgs;
+use tombolo_tls::{TlsError, Trust};
 
 /// Trusted certificate authorities, if this command uses TLS. All its connections then use TLS,
 /// including those to nodes that it discovers.
 static TRUST: OnceLock<Trust> = OnceLock::new();
 
-/// Uses TLS for all connections of this process, if the command line says so.
+/// Uses TLS for all connections of this process. Trusts the authority in the file `ca`, or those
+/// of the system.
 ///
 /// # Errors
 ///
 /// If the file of the authority cannot be used.
-pub fn use_tls(args: &TlsArgs) -> Result<(), TlsError> {
-    if args.tls || args.ca.is_some() {
-        let trust = Trust::open(args.ca.as_deref())?;
-        TRUST.get_or_init(|| trust);
-    }
+pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
+    let trust = Trust::open(ca)?;
+    TRUST.get_or_init(|| trust);
     Ok(())
 }
 
 /// Connection to a node.
-pub(super) enum Socket {
-    Plain(TcpStream),
-    Tls(Box<Secured>),
-}
+pub(super) struct Socket(Box<dyn Stream>);
+
+trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = match self {
-            Socket::Plain(stream) => stream.read(buffer),
-            Socket::Tls(stream) => stream.read(buffer),
-        };
-        read.map_err(clear)
+        self.0.read(buffer).map_err(clear)
     }
 }
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = match self {
-            Socket::Plain(stream) => stream.write(bytes),
-            Socket::Tls(stream) => stream.write(bytes),
-        };
-        written.map_err(clear)
+        self.0.write(bytes).map_err(clear)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        match self {
-            Socket::Plain(stream) => stream.flush(),
-            Socket::Tls(stream) => stream.flush(),
-        }
+        self.0.flush()
     }
 }
 
@@ -86,10 +74,10 @@ pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
 }
 
 fn secured(address: &str, stream: TcpStream) -> io::Result<Socket> {
-    let Some(trust) = TRUST.get() else { return Ok(Socket::Plain(stream)) };
+    let Some(trust) = TRUST.get() else { return Ok(Socket(Box::new(stream))) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     // A certificate names an IPv6 address without the brackets.
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let stream = trust.connect(host, stream).map_err(io::Error::other)?;
-    Ok(Socket::Tls(Box::new(stream)))
+    Ok(Socket(Box::new(stream)))
 }

@@ -1,9 +1,9 @@
 //! Parts of a row of [`settings`](super::settings).
 
-use std::fmt;
-use std::path::PathBuf;
-
 use clap::{Arg, ArgAction};
+
+/// Settings whose values may contain a password, and must not appear in messages.
+pub(super) const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
 
 /// Values that a setting accepts.
 pub(super) struct Value<T> {
@@ -13,8 +13,6 @@ pub(super) struct Value<T> {
     pub accepted: &'static str,
     /// Parser of the values as they were given.
     pub parse: Parse<T>,
-    /// True for values that must not appear in messages.
-    pub is_confidential: bool,
 }
 
 /// Parser of a setting's values. `None` is an invalid value.
@@ -41,7 +39,6 @@ pub struct Setting {
     placeholder: &'static str,
     is_list: bool,
     is_switch: bool,
-    is_confidential: bool,
 }
 
 impl Setting {
@@ -58,7 +55,6 @@ impl Setting {
             placeholder: value.placeholder,
             is_list: matches!(value.parse, Parse::Joined(_) | Parse::Each(_)),
             is_switch: matches!(value.parse, Parse::Switch(_)),
-            is_confidential: value.is_confidential,
         }
     }
 
@@ -82,7 +78,7 @@ impl Setting {
             .help(self.help())
             .action(action)
             // A generated password may begin with a dash.
-            .allow_hyphen_values(self.is_confidential);
+            .allow_hyphen_values(CONFIDENTIAL.contains(&self.name));
         if self.is_switch {
             // The equals sign keeps a bare flag from taking the next argument as its value.
             return flag.num_args(0..=1).require_equals(true).default_missing_value("true");
@@ -94,28 +90,4 @@ impl Setting {
 /// Name of the environment variable of a setting.
 pub(super) fn variable(name: &str) -> String {
     format!("TOMBOLO_{}", name.replace('-', "_").to_uppercase())
-}
-
-/// Place where the value of a setting was given, for messages.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// The command line.
-    Flag(&'static str),
-    /// The environment.
-    Variable(&'static str),
-    /// The configuration file.
-    File(&'static str, PathBuf),
-    /// The value was not given, so the default applies.
-    Default(&'static str),
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Origin::Flag(name) => write!(f, "--{name}"),
-            Origin::Variable(name) => f.write_str(&variable(name)),
-            Origin::File(name, path) => write!(f, "`{name}` in {}", path.display()),
-            Origin::Default(name) => write!(f, "default of `{name}`"),
-        }
-    }
 }

@@ -16,7 +16,8 @@ use super::value::{
     MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS, SIZE, SOCKET,
     TRUTH,
 };
-use super::{ConfigError, Setting, Sources};
+use super::{Setting, Sources};
+use crate::exit::Misuse;
 
 /// Makes [`Config`] and [`SETTINGS`] of rows `"key" field: Type = VALUES, default "text";`.
 ///
@@ -44,7 +45,7 @@ macro_rules! settings {
         )+];
 
         impl Config {
-            pub(super) fn read_each(sources: &Sources) -> Result<Self, ConfigError> {
+            pub(super) fn read_each(sources: &Sources) -> Result<Self, Misuse> {
                 Ok(Self {
                     $($field: settings!(@read sources, $name, $value $(, $default)?),)+
                 })

@@ -6,16 +6,14 @@ use std::{env, fmt, process};
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use super::setting::{Parse, Value, variable as variable_of};
-use super::{ConfigError, Origin, SETTINGS, Setting};
+use super::setting::{CONFIDENTIAL, Parse, Value, variable as variable_of};
+use super::{SETTINGS, Setting};
+use crate::exit::Misuse;
 
 /// Settings that take further values from numbered variables, such as `TOMBOLO_SECRET_2`. Their
 /// values may contain any character, so no separator would be safe.
 const NUMBERED: [&str; 2] = ["secret", "discovery"];
 const NUMBERS: RangeInclusive<usize> = 2..=8;
-
-/// Settings whose values may contain a password.
-const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
 
 /// The texts given for each setting: several for a repeated flag and for a list in the file, else
 /// one.
@@ -140,7 +138,7 @@ impl Sources {
         path: Option<&Path>,
         flags: &Flags,
         variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<Self, ConfigError> {
+    ) -> Result<Self, Misuse> {
         // Many tools can only set a variable to the empty string, not unset it.
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let values = |setting| variables_of(setting).filter_map(|name| variable(&name)).collect();
@@ -151,15 +149,16 @@ impl Sources {
         Ok(Self { flags: flags.0.clone(), variables, file, path: path.unwrap_or_default() })
     }
 
-    /// Returns a setting's texts from the source with the highest priority, and that source.
-    pub fn find(&self, name: &'static str) -> Option<(&[String], Origin)> {
+    /// Returns a setting's texts from the source with the highest priority, and the name of that
+    /// source for messages.
+    pub fn find(&self, name: &'static str) -> Option<(&[String], String)> {
         if let Some(texts) = self.flags.get(name) {
-            return Some((texts, Origin::Flag(name)));
+            return Some((texts, format!("--{name}")));
         }
         if let Some(texts) = self.variables.get(name) {
-            return Some((texts, Origin::Variable(name)));
+            return Some((texts, variable_of(name)));
         }
-        self.file.get(name).map(|texts| (&texts[..], Origin::File(name, self.path.clone())))
+        self.file.get(name).map(|texts| (&texts[..], in_file(name, &self.path)))
     }
 
     /// Parses the value of a setting, if one was given.
@@ -167,8 +166,8 @@ impl Sources {
         &self,
         name: &'static str,
         value: &Value<T>,
-    ) -> Result<Option<T>, ConfigError> {
-        self.find(name).map(|(texts, origin)| parse(texts, origin, value)).transpose()
+    ) -> Result<Option<T>, Misuse> {
+        self.find(name).map(|(texts, origin)| parse(name, texts, &origin, value)).transpose()
     }
 
     /// Parses the value of a setting, or its default value.
@@ -177,15 +176,20 @@ impl Sources {
         name: &'static str,
         value: &Value<T>,
         default: &str,
-    ) -> Result<T, ConfigError> {
+    ) -> Result<T, Misuse> {
         match self.read(name, value)? {
             Some(given) => Ok(given),
-            None => parse(&[default.to_owned()], Origin::Default(name), value),
+            None => parse(name, &[default.to_owned()], &format!("default of `{name}`"), value),
         }
     }
 }
 
-fn parse<T>(texts: &[String], origin: Origin, value: &Value<T>) -> Result<T, ConfigError> {
+/// Names the place of a setting in the file, for messages.
+fn in_file(name: &str, path: &Path) -> String {
+    format!("`{name}` in {}", path.display())
+}
+
+fn parse<T>(name: &str, texts: &[String], origin: &str, value: &Value<T>) -> Result<T, Misuse> {
     // A list is equivalent to one comma-separated text.
     let joined = texts.join(",");
     let parsed = match value.parse {
@@ -195,10 +199,10 @@ fn parse<T>(texts: &[String], origin: Origin, value: &Value<T>) -> Result<T, Con
     parsed.ok_or_else(|| {
         // A URL with a password, or a private key, may have been given to the wrong setting.
         let may_be_secret =
-            value.is_confidential || joined.contains('@') || joined.contains("-----BEGIN");
+            CONFIDENTIAL.contains(&name) || joined.contains('@') || joined.contains("-----BEGIN");
         let shown =
             if may_be_secret { "the given value".to_owned() } else { format!("`{joined}`") };
-        ConfigError::Wrong { origin, value: shown, accepted: value.accepted }
+        Misuse(format!("{origin}: {shown} is not accepted. Accepted is {}", value.accepted))
     })
 }
 
@@ -214,36 +218,36 @@ pub(super) fn named(key: &str) -> Option<&'static str> {
     SETTINGS.iter().map(|setting| setting.name).find(|known| *known == name)
 }
 
-fn read_file(path: &Path) -> Result<Written, ConfigError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-    read_text(&text, path)
+fn read_file(path: &Path) -> Result<Written, Misuse> {
+    let unreadable = |error| Misuse(format!("--config: cannot read {}: {error}", path.display()));
+    read_text(&std::fs::read_to_string(path).map_err(unreadable)?, path)
 }
 
-pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, ConfigError> {
+pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, Misuse> {
     let table: toml::Table = text.parse().map_err(|source: toml::de::Error| {
         // The parser's full message quotes the file, which could reveal a secret.
         let start = source.span().map_or(0, |span| span.start);
         let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
-        let reason = format!("line {line}: {}", source.message());
-        ConfigError::NotToml { path: path.to_owned(), reason }
+        let reason = source.message();
+        Misuse(format!("--config: {} is not TOML: line {line}: {reason}", path.display()))
     })?;
     let mut values = BTreeMap::new();
     for (name, value) in &table {
         // A misspelt key is an error, because ignoring it would silently leave the default in
         // place.
-        let key = named(name).ok_or_else(|| ConfigError::UnknownKey {
-            path: path.to_owned(),
-            key: name.clone(),
-            known: SETTINGS.iter().map(|setting| setting.name).collect::<Vec<_>>().join(", "),
+        let key = named(name).ok_or_else(|| {
+            let known = SETTINGS.iter().map(|setting| setting.name).collect::<Vec<_>>().join(", ");
+            Misuse(format!("{}: there is no key `{name}`. The keys are {known}", path.display()))
         })?;
-        let value = as_texts(value).ok_or_else(|| ConfigError::WrongShape {
-            origin: Origin::File(key, path.to_owned()),
-        })?;
+        let origin = in_file(key, path);
+        let shapes = "a text, a number, true, false, or a list of texts";
+        let wrong = || Misuse(format!("{origin}: the value must be {shapes}"));
+        let value = as_texts(value).ok_or_else(wrong)?;
         // TOML treats `cluster-name` and `cluster_name` as different keys, but they are one
         // setting.
         if values.insert(key, value).is_some() {
-            return Err(ConfigError::Twice { origin: Origin::File(key, path.to_owned()) });
+            let twice = "is given twice, with a dash and with an underscore. Keep one";
+            return Err(Misuse(format!("{origin} {twice}")));
         }
     }
     Ok(values)

@@ -13,7 +13,6 @@ pub(super) const NAME: Value<String> = Value {
     placeholder: "NAME",
     accepted: "1 to 64 letters, digits, dots, dashes and underscores",
     parse: Parse::One(name),
-    is_confidential: false,
 };
 
 fn name(text: &str) -> Option<String> {
@@ -26,19 +25,13 @@ pub(super) const NAMES: Value<Vec<String>> = Value {
     placeholder: "NAME,...",
     accepted: "1 to 64 letters, digits, dots, dashes and underscores, or \
      several such names with commas between them",
-    parse: Parse::Joined(names),
-    is_confidential: false,
+    parse: Parse::Joined(|text| text.split(',').map(|part| name(part.trim())).collect()),
 };
-
-fn names(text: &str) -> Option<Vec<String>> {
-    text.split(',').map(|part| name(part.trim())).collect()
-}
 
 pub(super) const SOCKET: Value<SocketAddr> = Value {
     placeholder: "IP:PORT",
     accepted: "IP:PORT, such as 127.0.0.1:7381, [::1]:7381 or 0.0.0.0:7381",
     parse: Parse::One(socket),
-    is_confidential: false,
 };
 
 fn socket(text: &str) -> Option<SocketAddr> {
@@ -53,7 +46,6 @@ pub(super) const HOST_PORT: Value<String> = Value {
     placeholder: "HOST:PORT",
     accepted: "HOST:PORT, such as node-1.example:7381, 10.0.0.1:7381 or [fd00::1]:7381",
     parse: Parse::One(host_port),
-    is_confidential: false,
 };
 
 fn host_port(text: &str) -> Option<String> {
@@ -64,7 +56,6 @@ pub(super) const SEEDS: Value<Vec<String>> = Value {
     placeholder: "HOST:PORT,...",
     accepted: "a list of HOST:PORT with commas between them, such as 10.0.0.1:7381,10.0.0.2:7381",
     parse: Parse::Joined(seeds),
-    is_confidential: false,
 };
 
 /// Parses a list of addresses. Ignores extra commas, which scripts often leave in such lists.
@@ -78,15 +69,12 @@ pub(super) const DISCOVERY: Value<Vec<String>> = Value {
     // Accept any text here: `check_together` validates it with a more precise error.
     accepted: "the description of a source",
     parse: Parse::Each(|texts| Some(texts.to_vec())),
-    // The address of a database contains a password.
-    is_confidential: true,
 };
 
 pub(super) const PASSWORD: Value<String> = Value {
     placeholder: "PASSWORD",
     accepted: "a text that is not empty",
     parse: Parse::One(password),
-    is_confidential: true,
 };
 
 fn password(text: &str) -> Option<String> {
@@ -96,19 +84,13 @@ fn password(text: &str) -> Option<String> {
 pub(super) const SECRETS: Value<Vec<String>> = Value {
     placeholder: "SECRET",
     accepted: PASSWORD.accepted,
-    parse: Parse::Each(secrets),
-    is_confidential: true,
+    parse: Parse::Each(|texts| texts.iter().map(|text| password(text)).collect()),
 };
-
-fn secrets(texts: &[String]) -> Option<Vec<String>> {
-    texts.iter().map(|text| password(text)).collect()
-}
 
 pub(super) const CONSISTENCY: Value<Consistency> = Value {
     placeholder: "ordered|eventual",
     accepted: "ordered or eventual",
     parse: Parse::One(|text| text.parse().ok()),
-    is_confidential: false,
 };
 
 pub(super) const ACK: Value<Ack> = Value {
@@ -116,7 +98,6 @@ pub(super) const ACK: Value<Ack> = Value {
     accepted: "all (linked nodes), local, or how many nodes must have a write, this one \
                included: 1, 2, ...",
     parse: Parse::One(ack),
-    is_confidential: false,
 };
 
 fn ack(text: &str) -> Option<Ack> {
@@ -131,14 +112,12 @@ pub(super) const NODES: Value<usize> = Value {
     placeholder: "NODES",
     accepted: "how many nodes the cluster has, such as 3",
     parse: Parse::One(count),
-    is_confidential: false,
 };
 
 pub(super) const COUNT: Value<usize> = Value {
     placeholder: "N",
     accepted: "a whole number, more than nothing, such as 1000",
     parse: Parse::One(count),
-    is_confidential: false,
 };
 
 fn count(text: &str) -> Option<usize> {
@@ -149,7 +128,6 @@ pub(super) const PATIENCE: Value<Option<Duration>> = Value {
     placeholder: "DURATION|never",
     accepted: "never, or a whole number with its unit, such as 500ms, 5s or 2m",
     parse: Parse::One(patience),
-    is_confidential: false,
 };
 
 /// Parses a duration, or `never` as the inner `None`.
@@ -161,7 +139,6 @@ pub(super) const DURATION: Value<Duration> = Value {
     placeholder: "DURATION",
     accepted: "a whole number with its unit, more than nothing, such as 500ms, 5s or 2m",
     parse: Parse::One(duration),
-    is_confidential: false,
 };
 
 /// Parses a duration.
@@ -183,14 +160,12 @@ pub(super) const FOLDER: Value<PathBuf> = Value {
     placeholder: "DIR",
     accepted: "the path of a folder, which is made if it is not there",
     parse: Parse::One(folder),
-    is_confidential: false,
 };
 
 pub(super) const FILE: Value<PathBuf> = Value {
     placeholder: "FILE.pem",
     accepted: "the path of a file, not its content",
     parse: Parse::One(|text| folder(text).filter(|_| !text.contains("-----BEGIN"))),
-    is_confidential: false,
 };
 
 pub(super) const ACL_FILE: Value<PathBuf> = Value { placeholder: "FILE", ..FILE };
@@ -203,13 +178,8 @@ pub(super) const SIZE: Value<usize> = Value {
     placeholder: "4MiB|...",
     accepted: "a whole number of bytes, more than nothing, with a unit if you like: 65536, \
                64KiB, 4MiB, 1GB",
-    parse: Parse::One(size),
-    is_confidential: false,
+    parse: Parse::One(|text| usize::try_from(byte_count(text)?).ok()),
 };
-
-fn size(text: &str) -> Option<usize> {
-    usize::try_from(byte_count(text)?).ok()
-}
 
 /// Limit of the memory of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -227,7 +197,6 @@ pub(super) const MEMORY: Value<MaxMemory> = Value {
     accepted: "a percentage from 1% to 100%, a whole number of bytes, with a unit if you like, \
                such as 512MiB or 4GB, or unlimited",
     parse: Parse::One(memory),
-    is_confidential: false,
 };
 
 fn memory(text: &str) -> Option<MaxMemory> {
@@ -245,13 +214,8 @@ pub(super) const RATE: Value<u64> = Value {
     placeholder: "50MB|...",
     accepted: "a whole number of bytes a second, more than nothing, with a unit \
      if you like: 500000, 500KB, 50MB, 20MiB/s",
-    parse: Parse::One(rate),
-    is_confidential: false,
+    parse: Parse::One(|text| byte_count(text.strip_suffix("/s").unwrap_or(text))),
 };
-
-fn rate(text: &str) -> Option<u64> {
-    byte_count(text.strip_suffix("/s").unwrap_or(text))
-}
 
 /// Parses a number of bytes. Units distinguish 1000 (`kB`) from 1024 (`KiB`), but are
 /// case-insensitive.
@@ -275,20 +239,14 @@ pub fn byte_count(text: &str) -> Option<u64> {
 pub(super) const TRUTH: Value<bool> = Value {
     placeholder: "true|false",
     accepted: "true or false",
-    parse: Parse::Switch(truth),
-    is_confidential: false,
+    parse: Parse::Switch(|text| text.parse().ok()),
 };
-
-fn truth(text: &str) -> Option<bool> {
-    text.parse().ok()
-}
 
 pub(super) const FILTER: Value<Targets> = Value {
     placeholder: "FILTER",
     accepted: "off, error, warn, info, debug or trace, or TARGET=LEVEL such as \
      tombolo=debug, or several of them with commas between",
     parse: Parse::One(filter),
-    is_confidential: false,
 };
 
 /// Parses a log filter. A bare word must be a level: the library would treat a misspelt level as a

@@ -5,70 +5,44 @@ mod render;
 mod tests;
 
 use std::process::ExitCode;
+use std::time::SystemTime;
 
+use anyhow::bail;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::args::{ChoiceArgs, ConflictsArgs, ResolveArgs, UndoArgs};
 use crate::client::{Api, ApiError, escaped};
+use crate::exit::{Exit, Misuse};
 use crate::text::{print_error, print_line, wants_colours};
 
 pub use render::render;
 
-/// Exit status for a wrong argument, the same as clap's.
-const WRONG_FLAG: u8 = 2;
-
 /// Runs `tombolo conflicts`.
-pub fn list(args: &ConflictsArgs) -> ExitCode {
-    let api = Api::new(&args.node.http);
-    let text = match api.get_text(&path(args.table.as_deref())) {
-        Ok(text) => text,
-        Err(error) => return error.report(),
-    };
+pub fn list(api: &Api, args: &ConflictsArgs) -> Exit {
+    let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
+    let text = api.get_text(&format!("conflicts{}", table.unwrap_or_default()))?;
     if args.json {
         // Print the response unchanged, so that fields of a newer node are kept.
         print_line(text.trim_end());
-        return ExitCode::SUCCESS;
+    } else {
+        let view: ConflictsView = api.parsed(&text)?;
+        print_line(render(&view, SystemTime::now(), &api.hint(), wants_colours()).trim_end());
     }
-    match api.parsed::<ConflictsView>(&text) {
-        Ok(view) => {
-            let now = std::time::SystemTime::now();
-            print_line(render(&view, now, &args.node.hint(), wants_colours()).trim_end());
-            ExitCode::SUCCESS
-        }
-        Err(error) => error.report(),
-    }
-}
-
-fn path(table: Option<&str>) -> String {
-    match table {
-        Some(table) => format!("conflicts?table={}", escaped(table)),
-        None => "conflicts".to_owned(),
-    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `tombolo resolve`.
-pub fn resolve(args: &ResolveArgs) -> ExitCode {
-    let body = match resolve_body(args) {
-        Ok(body) => body,
-        Err(error) => {
-            print_error(error);
-            return ExitCode::from(WRONG_FLAG);
-        }
+pub fn resolve(api: &Api, args: &ResolveArgs) -> Exit {
+    let body = resolve_body(args).map_err(Misuse)?;
+    let became = match &args.choice {
+        ChoiceArgs { take: Some(dot), .. } => format!("holds the value of {dot} now"),
+        ChoiceArgs { value: Some(_), .. } => "holds the value given now".to_owned(),
+        _ => "holds nothing now".to_owned(),
     };
-    match Api::new(&args.node.http).post("conflicts/resolve", &body) {
-        Ok(_) => {
-            let became = match &args.choice {
-                ChoiceArgs { take: Some(dot), .. } => format!("holds the value of {dot} now"),
-                ChoiceArgs { value: Some(_), .. } => "holds the value given now".to_owned(),
-                _ => "holds nothing now".to_owned(),
-            };
-            print_line(format!("table {}, key {}: resolved, it {became}", args.table, args.key));
-            ExitCode::SUCCESS
-        }
-        Err(error) => with_advice(error, &args.node.hint()),
-    }
+    let done = format!("table {}, key {}: resolved, it {became}", args.table, args.key);
+    decide(api, "conflicts/resolve", &body, &done)
 }
 
 fn resolve_body(args: &ResolveArgs) -> Result<Value, String> {
@@ -93,29 +67,22 @@ fn resolve_body(args: &ResolveArgs) -> Result<Value, String> {
 }
 
 /// Runs `tombolo undo`.
-pub fn undo(args: &UndoArgs) -> ExitCode {
-    let mut body = json!({ "id": args.id });
+pub fn undo(api: &Api, args: &UndoArgs) -> Exit {
     // Without a table, the node looks for the id in all its tables.
-    if let Some(table) = &args.table {
-        body["table"] = json!(table);
-    }
-    match Api::new(&args.node.http).post("conflicts/undo", &body) {
-        Ok(_) => {
-            print_line(format!(
-                "{}: undone. The discarded value is back here, and replicated to the other nodes",
-                args.id
-            ));
-            ExitCode::SUCCESS
-        }
-        Err(error) => with_advice(error, &args.node.hint()),
-    }
+    let body = json!({ "id": args.id, "table": args.table });
+    let done = "undone. The discarded value is back here, and replicated to the other nodes";
+    decide(api, "conflicts/undo", &body, &format!("{}: {done}", args.id))
 }
 
-/// Prints a refusal, and the command that lists the valid names.
-fn with_advice(error: ApiError, hint: &str) -> ExitCode {
-    let code = error.report();
-    if let ApiError::Refused(_) = error {
-        print_error(format!("see `tombolo conflicts{hint}`"));
+/// Sends a decision and prints `done`. After a refusal, names the command that lists valid names.
+fn decide(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
+    match api.post(path, body) {
+        Ok(_) => print_line(done),
+        Err(refusal @ ApiError::Refused(_)) => {
+            print_error(refusal.to_string());
+            bail!("see `tombolo conflicts{}`", api.hint());
+        }
+        Err(error) => bail!(error),
     }
-    code
+    Ok(ExitCode::SUCCESS)
 }

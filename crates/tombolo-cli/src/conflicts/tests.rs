@@ -94,7 +94,7 @@ fn an_empty_list_is_stated() {
 fn resolve_args(arguments: &[&str]) -> Result<ResolveArgs, String> {
     let all = ["tombolo", "resolve", "carts", "ada"].iter().chain(arguments);
     match Cli::try_parse_from(all).map_err(|error| error.to_string())?.command {
-        Command::Resolve(args) => Ok(args),
+        Command::Resolve(asked) => Ok(asked.args),
         other => panic!("{other:?}"),
     }
 }

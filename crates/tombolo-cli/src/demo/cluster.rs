@@ -3,12 +3,15 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail, ensure};
 use tombolo::Status;
 use tombolo::status::{MemberState, Verdict};
 
 use super::interrupt::Interrupt;
 use super::node::{Node, Plan};
 
+/// Time limit for every condition that the demo waits for.
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// Time that nodes have for an orderly shutdown before they are killed.
 const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 /// Interval for checking conditions, and so the precision of the times shown.
@@ -20,12 +23,13 @@ const SHOWN_LINES: usize = 12;
 pub(super) struct Cluster {
     nodes: Vec<Node>,
     folder: PathBuf,
+    interrupt: Interrupt,
 }
 
 impl Cluster {
-    pub(super) fn start(plans: Vec<Plan>) -> Result<Cluster, String> {
-        let folder = make_folder().map_err(|error| format!("no folder for the logs: {error}"))?;
-        let mut cluster = Cluster { nodes: Vec::new(), folder };
+    pub(super) fn start(plans: Vec<Plan>, interrupt: Interrupt) -> Result<Cluster> {
+        let folder = make_folder().context("no folder for the logs")?;
+        let mut cluster = Cluster { nodes: Vec::new(), folder, interrupt };
         for plan in plans {
             // If a node fails to start, `Drop` stops those that are already running.
             cluster.nodes.push(Node::start(plan, &cluster.folder)?);
@@ -46,22 +50,20 @@ impl Cluster {
         &self.folder
     }
 
+    /// True once a signal has asked the demo to stop.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.interrupt.is_set()
+    }
+
     /// The status of every running node, in order.
-    pub(super) fn statuses(&self) -> Result<Vec<Status>, String> {
+    pub(super) fn statuses(&self) -> Result<Vec<Status>> {
         self.nodes.iter().filter(|node| node.is_running()).map(Node::status).collect()
     }
 
     /// Waits until every node is ready and linked to every other.
-    pub(super) fn wait_until_whole(
-        &mut self,
-        within: Duration,
-        interrupt: &Interrupt,
-    ) -> Result<(), String> {
+    pub(super) fn wait_until_whole(&mut self, what: &str) -> Result<Duration> {
         let count = self.nodes.len();
-        let waited = self.wait_until("one cluster", within, interrupt, |views| {
-            views.iter().all(|view| is_whole(view, count))
-        });
-        waited.map(|_| ())
+        self.wait_until(what, PATIENCE, |views| views.iter().all(|view| is_whole(view, count)))
     }
 
     /// Waits until `holds` is true for the statuses of all running nodes. Returns the time it took.
@@ -70,26 +72,21 @@ impl Cluster {
         &mut self,
         what: &str,
         within: Duration,
-        interrupt: &Interrupt,
         holds: impl Fn(&[Status]) -> bool,
-    ) -> Result<Duration, String> {
+    ) -> Result<Duration> {
         let began = Instant::now();
         loop {
             // Fail at once if a node has died: its log explains more than a timeout would.
             if let Some(death) = self.new_deaths().into_iter().next() {
-                return Err(death);
+                bail!(death);
             }
             // An error is ignored here, because a node that is starting does not answer yet.
             let views = self.statuses();
             if views.as_ref().is_ok_and(|views| holds(views)) {
                 return Ok(began.elapsed());
             }
-            if interrupt.is_set() {
-                return Err("interrupted".to_owned());
-            }
-            if began.elapsed() > within {
-                return Err(self.why_not(what, within));
-            }
+            ensure!(!self.is_interrupted(), "interrupted");
+            ensure!(began.elapsed() <= within, self.why_not(what, within));
             thread::sleep(LOOK_EVERY);
         }
     }
@@ -104,7 +101,7 @@ impl Cluster {
                 Ok(view) => {
                     format!("{}; not ready: {}", view.verdict_line, view.missing.join(", "))
                 }
-                Err(error) => error,
+                Err(error) => error.to_string(),
             };
             text += &format!("\n{}: {says}\n{}", node.plan.name, node.last_log_lines(SHOWN_LINES));
         }

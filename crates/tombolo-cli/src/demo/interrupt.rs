@@ -14,17 +14,14 @@ pub(super) struct Interrupt(Arc<AtomicBool>);
 impl Interrupt {
     /// Starts to listen. The first signal sets the flag, for an orderly shutdown. The second ends
     /// this process at once; the nodes notice that their parent is gone, and stop.
-    pub(super) fn listen() -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("cannot listen to signals: {error}");
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    pub(super) fn listen() -> std::io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // Signals can only be registered inside a runtime.
         let inside = runtime.enter();
         let mut signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]
             .into_iter()
             .map(signal)
-            .collect::<Result<Vec<Signal>, _>>()
-            .map_err(failed)?;
+            .collect::<std::io::Result<Vec<Signal>>>()?;
         drop(inside);
         let interrupt = Interrupt(Arc::default());
         let mark = interrupt.clone();
@@ -37,7 +34,7 @@ impl Interrupt {
                 std::process::exit(i32::from(INTERRUPTED));
             });
         };
-        thread::Builder::new().name("signals".to_owned()).spawn(listen).map_err(failed)?;
+        thread::Builder::new().name("signals".to_owned()).spawn(listen)?;
         Ok(interrupt)
     }
 

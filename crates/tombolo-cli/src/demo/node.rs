@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use tombolo::Status;
 
-use crate::client::{self, Client};
-use crate::status;
+use crate::client::{Api, Client};
 
 /// Number of bytes read from the end of a log.
 const LOG_TAIL: u64 = 16 * 1024;
@@ -51,25 +51,18 @@ impl Plan {
         (0..count).map(plan).collect()
     }
 
-    fn arguments(&self) -> Vec<String> {
-        let mut arguments = vec!["serve".to_owned()];
-        let mut add =
-            |flag: &str, value: &str| arguments.extend([flag.to_owned(), value.to_owned()]);
-        add("--name", &self.name);
-        add("--resp", &self.resp);
-        add("--http", &self.http);
-        add("--listen", &self.cluster);
-        if !self.others.is_empty() {
-            add("--join", &self.others.join(","));
-        }
-        // The tour cuts links, which a node allows only with this flag.
-        arguments.push("--drills".to_owned());
-        arguments
+    /// The arguments of the process. None of them contains a space.
+    fn arguments(&self) -> String {
+        // The tour cuts links, which a node allows only with `--drills`.
+        let Plan { name, resp, http, cluster, others } = self;
+        let join =
+            if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
+        format!("serve --name {name} --resp {resp} --http {http} --listen {cluster}{join} --drills")
     }
 
     /// The command that starts this node by hand.
     pub(super) fn command_line(&self) -> String {
-        format!("{} {}", program(), self.arguments().join(" "))
+        format!("{} {}", program(), self.arguments())
     }
 }
 
@@ -82,18 +75,17 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn start(plan: Plan, folder: &Path) -> Result<Node, String> {
+    pub(super) fn start(plan: Plan, folder: &Path) -> Result<Node> {
         let log = folder.join(format!("{}.log", plan.name));
-        let child = spawn(&plan, &log)
-            .map_err(|error| format!("cannot start the node {}: {error}", plan.name))?;
+        let child =
+            spawn(&plan, &log).with_context(|| format!("cannot start the node {}", plan.name))?;
         Ok(Node { plan, log, child, ended: None })
     }
 
     /// Starts the process again after it ended.
-    pub(super) fn restart(&mut self) -> Result<(), String> {
+    pub(super) fn restart(&mut self) -> Result<()> {
         let child = spawn(&self.plan, &self.log);
-        self.child =
-            child.map_err(|error| format!("cannot start {} again: {error}", self.plan.name))?;
+        self.child = child.with_context(|| format!("cannot start {} again", self.plan.name))?;
         self.ended = None;
         Ok(())
     }
@@ -145,25 +137,23 @@ impl Node {
         }
     }
 
-    pub(super) fn status(&self) -> Result<Status, String> {
-        status::ask(&self.plan.http, PATIENCE).map(|(_, view)| view)
+    pub(super) fn status(&self) -> Result<Status> {
+        Ok(self.api().status(PATIENCE)?)
     }
 
-    pub(super) fn redis(&self) -> Result<Client, String> {
-        Client::connect(&self.plan.resp, WRITE_PATIENCE).map_err(|error| {
-            format!("cannot connect to {} at {}: {error}", self.plan.name, self.plan.resp)
-        })
+    pub(super) fn api(&self) -> Api {
+        Api::new(&self.plan.http)
+    }
+
+    pub(super) fn redis(&self) -> Result<Client> {
+        Client::connect(&self.plan.resp, WRITE_PATIENCE)
+            .with_context(|| format!("cannot connect to {} at {}", self.plan.name, self.plan.resp))
     }
 
     /// Starts a drill on this node.
-    pub(super) fn drill(&self, path: &str) -> Result<(), String> {
-        let path = format!("/api/v1/drills/{path}");
-        let answer = client::request(&self.plan.http, "POST", &path, PATIENCE)
-            .map_err(|error| format!("{} does not answer POST {path}: {error}", self.plan.name))?;
-        if answer.code == 200 {
-            return Ok(());
-        }
-        Err(format!("{} refuses POST {path}: {}", self.plan.name, answer.body.trim()))
+    pub(super) fn drill(&self, path: &str) -> Result<()> {
+        let done = self.api().upload(&format!("drills/{path}"), io::empty(), 0);
+        done.map(drop).with_context(|| format!("the drill {path} on {}", self.plan.name))
     }
 
     /// The last `count` lines of the log, each prefixed with the node's name.
@@ -196,7 +186,7 @@ fn spawn(plan: &Plan, log: &Path) -> io::Result<Child> {
         }
     }
     command
-        .args(plan.arguments())
+        .args(plan.arguments().split(' '))
         // The node's standard input is a pipe from this process. It closes when this process ends,
         // even by SIGKILL. Other nodes do not inherit this process's end of the pipe.
         .arg("--exit-with-parent")

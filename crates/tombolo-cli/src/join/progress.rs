@@ -1,16 +1,14 @@
 use std::io::IsTerminal;
-use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{ProgressStatus, TableStatus};
 
-use super::PATIENCE;
 use crate::args::ProgressArgs;
-use crate::client::dialled;
-use crate::status;
-use crate::text::{grouped, print_error, print_line, printable, shortened, span};
+use crate::client::{Api, STATUS_WITHIN};
+use crate::exit::{Exit, status_of};
+use crate::text::{grouped, print_line, printable, shortened, span};
 
 /// Interval for redrawing the progress on a terminal.
 const DRAW_EVERY: Duration = Duration::from_millis(200);
@@ -21,18 +19,11 @@ const BAR: u64 = 24;
 
 /// Runs `tombolo join-progress`. Exit status: 0 once all tables are complete, 1 with `--once` if
 /// they are not, 2 if no node answers.
-pub fn run(args: &ProgressArgs) -> ExitCode {
-    let address = dialled(&args.node.http);
+pub fn run(api: &Api, args: &ProgressArgs) -> Exit {
     let draws = std::io::stdout().is_terminal() && !args.once;
     let mut last: Vec<String> = Vec::new();
     loop {
-        let view = match status::ask(&address, PATIENCE) {
-            Ok((_, view)) => view,
-            Err(error) => {
-                print_error(error);
-                return ExitCode::from(2);
-            }
-        };
+        let view = api.status(STATUS_WITHIN)?;
         // Bars are drawn only on a terminal, where they can be redrawn. In a log they would pile
         // up.
         let lines = lines(&view, draws);
@@ -42,11 +33,8 @@ pub fn run(args: &ProgressArgs) -> ExitCode {
             // Unchanged lines are left out, because they would only fill a log.
             lines.iter().filter(|line| !last.contains(line)).for_each(print_line);
         }
-        if is_complete(&view) {
-            return ExitCode::SUCCESS;
-        }
-        if args.once {
-            return ExitCode::FAILURE;
+        if is_complete(&view) || args.once {
+            return Ok(status_of(is_complete(&view)));
         }
         last = lines;
         thread::sleep(if draws { DRAW_EVERY } else { TELL_EVERY });

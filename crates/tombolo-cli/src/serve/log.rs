@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -21,7 +20,7 @@ const QUEUE: usize = 4096;
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
 /// Starts the log. `filter` selects the messages. With `json` each line is a JSON object.
-pub(super) fn start(filter: &Targets, json: bool) -> Log {
+pub(super) fn start(filter: &Targets, json: bool) -> Queue {
     let (sender, receiver) = sync_channel(QUEUE);
     let lost = Arc::new(AtomicU64::new(0));
     let queue = Queue { sender, lost: lost.clone() };
@@ -34,24 +33,22 @@ pub(super) fn start(filter: &Targets, json: bool) -> Log {
         );
     }
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let writer = queue.clone();
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal() && !plain)
-        .with_writer(queue.clone());
+        .with_writer(move || writer.clone());
     let lines = if json { lines.json().flatten_event(true).boxed() } else { lines.boxed() };
     // Ignore the error if a logger is already installed, as in tests.
     let _ = tracing_subscriber::registry().with(filter.clone()).with(lines).try_init();
-    Log(queue)
+    queue
 }
 
-/// The running log.
-pub(super) struct Log(Queue);
-
-impl Log {
+impl Queue {
     /// Waits until the queued lines are written, or the time limit is reached.
-    pub(super) fn flush(&self) {
+    pub(super) fn finish(&self) {
         let (done, wait) = sync_channel(1);
         // A full queue means that the output is stuck. Then the exit does not wait for it.
-        if self.0.sender.try_send(Entry::Flush(done)).is_ok() {
+        if self.sender.try_send(Entry::Flush(done)).is_ok() {
             let _ = wait.recv_timeout(FLUSH_WITHIN);
         }
     }
@@ -64,7 +61,7 @@ enum Entry {
 
 /// The sending end of the queue. Every call of `write` passes one complete line.
 #[derive(Clone)]
-struct Queue {
+pub(super) struct Queue {
     sender: SyncSender<Entry>,
     lost: Arc<AtomicU64>,
 }
@@ -80,14 +77,6 @@ impl Write for Queue {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-impl MakeWriter<'_> for Queue {
-    type Writer = Queue;
-
-    fn make_writer(&self) -> Queue {
-        self.clone()
     }
 }
 

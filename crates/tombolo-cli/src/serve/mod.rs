@@ -4,7 +4,6 @@ mod limits;
 mod listen;
 mod log;
 mod memory;
-mod parent;
 mod signals;
 
 use std::process::ExitCode;
@@ -12,9 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
-use tombolo::status::Latencies;
 use tombolo::{Node, StartError, StopReason};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_server::{http, resp};
@@ -23,7 +21,8 @@ use tracing::{error, info, warn};
 
 use crate::args::ServeArgs;
 use crate::check;
-use crate::config::{Config, WRONG_CONFIGURATION};
+use crate::config::Config;
+use crate::exit::{Exit, NOT_BEGUN};
 use crate::text::print_error;
 use limits::Connections;
 use listen::Listeners;
@@ -36,13 +35,10 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(25);
 const TASKS_END_WITHIN: Duration = Duration::from_millis(200);
 
 /// Runs `tombolo serve`.
-pub fn run(args: &ServeArgs) -> ExitCode {
+pub fn run(args: &ServeArgs) -> Exit {
     // This comes first, because a configuration from a pipe can be read only once.
     args.settings.hide_secrets();
-    let config = match Config::read_or_report(args.config.as_deref(), &args.settings) {
-        Ok(config) => config,
-        Err(status) => return status,
-    };
+    let config = Config::read(args.config.as_deref(), &args.settings)?;
     let log = log::start(&config.log, config.log_json);
     let connections = Connections::allowed(config.max_clients);
     let ended = run_node(&config, connections, args.exit_with_parent);
@@ -57,15 +53,13 @@ pub fn run(args: &ServeArgs) -> ExitCode {
             match error.downcast_ref() {
                 // These are configuration errors that span several values, so only the library
                 // detects them.
-                Some(StartError::Detector | StartError::TooMany { .. }) => {
-                    ExitCode::from(WRONG_CONFIGURATION)
-                }
+                Some(StartError::Detector | StartError::TooMany { .. }) => NOT_BEGUN.into(),
                 _ => ExitCode::FAILURE,
             }
         }
     };
-    log.flush();
-    code
+    log.finish();
+    Ok(code)
 }
 
 fn run_node(
@@ -81,10 +75,7 @@ fn run_node(
         .build()
         .context("cannot start the runtime")?;
     let ended = runtime.block_on(async {
-        let mut signals = Signals::listen().context("cannot listen to signals")?;
-        if exit_with_parent {
-            signals.add(parent::death());
-        }
+        let mut signals = Signals::listen(exit_with_parent).context("cannot listen to signals")?;
         let mut started_after = UNIX_EPOCH;
         loop {
             let ended = serve(config, connections, &mut signals, started_after).await;
@@ -129,14 +120,18 @@ async fn serve(
         node.status().address,
     );
     let shutdown = CancellationToken::new();
-    let mut servers =
-        Servers::spawn(listeners, &node, config, (tls, users), connections, &shutdown);
+    let mut servers = spawn_servers(listeners, &node, config, (tls, users), connections, &shutdown);
     let ended = tokio::select! {
         () = signals.next() => Ok(()),
         reason = node.stopped() => Err(anyhow::Error::new(reason).context("this node had to stop")),
-        error = servers.failed() => Err(error),
+        Some(ended) = servers.join_next() => Err(failure(ended)),
     };
-    let leave = leave(&node, servers, &shutdown);
+    // The servers stop first, so that the peers still receive the last writes.
+    let leave = async {
+        shutdown.cancel();
+        while servers.join_next().await.is_some() {}
+        node.leave().await;
+    };
     tokio::select! {
         left = tokio::time::timeout(LEAVE_WITHIN, leave) => match left {
             Ok(()) => info!("{} left the cluster", node.name()),
@@ -227,93 +222,60 @@ async fn start(config: &Config, started_after: SystemTime) -> anyhow::Result<Nod
     })
 }
 
-/// Shuts down cleanly. The servers stop first, so that the peers still receive the last writes.
-async fn leave(node: &Node, servers: Servers, shutdown: &CancellationToken) {
-    shutdown.cancel();
-    servers.ended().await;
-    node.leave().await;
-}
-
-/// The tasks of the two servers.
-struct Servers {
-    resp: JoinHandle<anyhow::Result<()>>,
-    http: JoinHandle<anyhow::Result<()>>,
-}
-
-impl Servers {
-    fn spawn(
-        listeners: Listeners,
-        node: &Node,
-        config: &Config,
-        (tls, acl_file): (Option<Tls>, Option<AclFile>),
-        connections: Connections,
-        shutdown: &CancellationToken,
-    ) -> Self {
+/// Starts the Redis server and the HTTP server.
+fn spawn_servers(
+    listeners: Listeners,
+    node: &Node,
+    config: &Config,
+    (tls, acl_file): (Option<Tls>, Option<AclFile>),
+    connections: Connections,
+    shutdown: &CancellationToken,
+) -> JoinSet<anyhow::Result<()>> {
+    if let Some(tls) = tls.clone() {
+        let shutdown = shutdown.clone();
+        tokio::spawn(async move { tls.follow(shutdown, || {}).await });
+    }
+    let resp = resp::Settings {
+        password: config.password.clone().map(Into::into),
+        acl_file,
+        open: config.insecure,
+        tls,
+        consistency: config.consistency,
+        ack: config.ack,
+        ack_timeout: config.ack_timeout,
+        max_connections: connections.redis,
+        idle_timeout: config.idle_timeout,
+        max_reply: config.max_reply,
+        ..resp::Settings::default()
+    };
+    let http = http::Settings {
+        access: http::Access {
+            password: resp.password.clone(),
+            acl_file: resp.acl_file.clone(),
+            open: resp.open,
+            hosts: names_of(node),
+            refusals: Arc::clone(&resp.refusals),
+        },
+        tls: resp.tls.clone(),
+        drills: config.drills,
+        max_connections: connections.http,
         // The Redis server measures these times, and the metrics over HTTP show them.
-        let ack_latencies = Arc::new(Latencies::default());
-        if let Some(tls) = &tls {
-            let tls = tls.clone();
-            let shutdown = shutdown.clone();
-            tokio::spawn(async move { tls.follow(shutdown, || {}).await });
-        }
-        let settings = resp::Settings {
-            ack_latencies: Arc::clone(&ack_latencies),
-            password: config.password.clone().map(Into::into),
-            acl_file: acl_file.clone(),
-            open: config.insecure,
-            tls: tls.clone(),
-            consistency: config.consistency,
-            ack: config.ack,
-            ack_timeout: config.ack_timeout,
-            max_connections: connections.redis,
-            idle_timeout: config.idle_timeout,
-            max_reply: config.max_reply,
-            ..resp::Settings::default()
-        };
-        let refusals = Arc::clone(&settings.refusals);
-        let resp = resp::run(listeners.resp, node.clone(), settings, shutdown.clone());
-        let settings = http::Settings {
-            access: http::Access {
-                password: config.password.clone().map(Into::into),
-                acl_file,
-                open: config.insecure,
-                hosts: names_of(node),
-                refusals,
-            },
-            tls,
-            drills: config.drills,
-            max_connections: connections.http,
-            ack_latencies,
-        };
-        let http = http::run(listeners.http, node.clone(), settings, shutdown.clone());
-        Self {
-            resp: tokio::spawn(async { resp.await.context("RESP ended") }),
-            http: tokio::spawn(async { http.await.context("HTTP ended") }),
-        }
-    }
+        ack_latencies: Arc::clone(&resp.ack_latencies),
+    };
+    let resp = resp::run(listeners.resp, node.clone(), resp, shutdown.clone());
+    let http = http::run(listeners.http, node.clone(), http, shutdown.clone());
+    let mut servers = JoinSet::new();
+    servers.spawn(async { resp.await.context("RESP ended") });
+    servers.spawn(async { http.await.context("HTTP ended") });
+    servers
+}
 
-    /// Resolves when a server ends by itself, which is always an error.
-    async fn failed(&mut self) -> anyhow::Error {
-        let ended = tokio::select! {
-            ended = &mut self.resp => ended,
-            ended = &mut self.http => ended,
-        };
-        match ended {
-            Ok(Err(error)) => error,
-            Ok(Ok(())) => anyhow::anyhow!("a server ended unexpectedly"),
-            Err(error) => anyhow::Error::new(error).context("a server panicked"),
-        }
-    }
-
-    /// Waits for both servers to end, after the shutdown was requested.
-    async fn ended(self) {
-        for server in [self.resp, self.http] {
-            // A server that has ended already was handled by `failed`, and polling its handle again
-            // would panic.
-            if !server.is_finished() {
-                let _ = server.await;
-            }
-        }
+/// Explains the end of a server that ended by itself, which is always an error.
+fn failure(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Error {
+    match ended {
+        Ok(Err(error)) => error,
+        Ok(Ok(())) => anyhow::anyhow!("a server ended unexpectedly"),
+        Err(error) => anyhow::Error::new(error).context("a server panicked"),
     }
 }
 

@@ -1,47 +1,48 @@
-use std::io;
+use std::sync::Arc;
+use std::{io, thread};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tokio::sync::Notify;
+use tracing::{info, warn};
 
 /// The events that ask the node to stop.
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// Removed after its first use, because a cancelled token would otherwise resolve again at
-    /// once.
-    parent: Option<CancellationToken>,
+    parent_ended: Arc<Notify>,
 }
 
 impl Signals {
-    pub(super) fn listen() -> io::Result<Self> {
+    /// Starts to listen. With `to_parent`, the end of the parent process is such an event, too.
+    pub(super) fn listen(to_parent: bool) -> io::Result<Self> {
+        let parent_ended = Arc::default();
+        if to_parent {
+            watch_parent(Arc::clone(&parent_ended));
+        }
         let interrupt = signal(SignalKind::interrupt())?;
-        Ok(Self { interrupt, terminate: signal(SignalKind::terminate())?, parent: None })
-    }
-
-    /// Adds the end of the parent process as a reason to stop.
-    pub(super) fn add(&mut self, death: CancellationToken) {
-        self.parent = Some(death);
+        Ok(Self { interrupt, terminate: signal(SignalKind::terminate())?, parent_ended })
     }
 
     /// Resolves each time the node is asked to stop.
     pub(super) async fn next(&mut self) {
-        // The future below borrows this clone, so that `self.parent` can be cleared when it
-        // completes.
-        let parent = self.parent.clone();
-        let death = async {
-            match &parent {
-                Some(token) => token.cancelled().await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             _ = self.interrupt.recv() => info!("SIGINT: leaving"),
             _ = self.terminate.recv() => info!("SIGTERM: leaving"),
-            () = death => {
-                self.parent = None;
-                info!("the parent process ended: leaving");
-            }
+            () = self.parent_ended.notified() => info!("the parent process ended: leaving"),
         }
+    }
+}
+
+/// Notifies `ended` when standard input closes. The parent process holds the other end of that
+/// pipe, so this detects its end by any cause, even SIGKILL.
+fn watch_parent(ended: Arc<Notify>) {
+    // A separate thread, because a pending read of tokio's stdin would block the runtime's
+    // shutdown.
+    let watch = move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        ended.notify_one();
+    };
+    if thread::Builder::new().name("tombolo-parent".to_owned()).spawn(watch).is_err() {
+        warn!("no thread to watch the parent: this node will outlive it");
     }
 }

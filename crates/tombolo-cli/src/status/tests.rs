@@ -221,7 +221,7 @@ fn an_unreachable_node_is_reported_with_advice() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
-    let error = ask(&address, PATIENCE).unwrap_err();
+    let error = Api::new(&address).status(STATUS_WITHIN).unwrap_err().to_string();
     assert!(error.starts_with(&format!("no node answers at {address}: ")), "{error}");
     assert!(error.ends_with("Name another one with --http HOST:PORT"), "{error}");
 }

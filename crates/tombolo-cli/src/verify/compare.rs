@@ -2,11 +2,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Serialize;
 use tombolo_server::http::view::{DigestPartView, DigestView, SumView};
 
 use super::nodes::Peer;
-use crate::client::{ApiError, escaped};
-use crate::status;
+use crate::client::{ApiError, STATUS_WITHIN, escaped};
 
 /// Time limit of the search for the first different key. Each part that differs costs every node a
 /// walk over its table.
@@ -14,11 +14,9 @@ const LOOK_WITHIN: Duration = Duration::from_secs(30);
 /// Records that expire within this time are not compared, because nodes remove them at different
 /// moments.
 const LASTING: Duration = Duration::from_secs(10);
-/// Time limit for a node's status.
-const PATIENCE: Duration = Duration::from_secs(5);
-
 /// Result of the comparison of one table.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(tag = "result", rename_all = "snake_case")]
 pub(crate) enum Finding {
     /// All nodes hold the same data.
     Equal {
@@ -38,7 +36,7 @@ pub(crate) enum Finding {
 }
 
 /// The first key of a table that differs between nodes.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct FirstKey {
     /// The key as text.
     pub(crate) key: String,
@@ -153,7 +151,7 @@ impl<'a> Round<'a> {
         let mut lines = Vec::new();
         for node in self.nodes {
             // A node that does not answer is reported as such elsewhere.
-            let Ok((_, view)) = status::ask(node.api.address(), PATIENCE) else { continue };
+            let Ok(view) = node.api.status(STATUS_WITHIN) else { continue };
             let held = view.tables.into_iter().filter(|table| table.name == self.table);
             let held: Vec<String> =
                 held.flat_map(|table| table.held).map(|held| held.peer).collect();

@@ -10,12 +10,12 @@ mod render;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::args::VerifyArgs;
 use crate::client::ApiError;
+use crate::exit::{Exit, status_of};
 use crate::text::{print_line, wants_colours};
 use compare::{Finding, Round};
 use nodes::{Found, Peer};
@@ -48,17 +48,14 @@ impl Report {
 }
 
 /// Runs `tombolo verify`.
-pub fn run(args: &VerifyArgs) -> ExitCode {
-    let report = match verify(&args.http, args.table.as_deref(), args.within) {
-        Ok(report) => report,
-        Err(error) => return error.report(),
-    };
+pub fn run(args: &VerifyArgs) -> Exit {
+    let report = verify(&args.http, args.table.as_deref(), args.within)?;
     if args.json {
         print_line(render::json(&report));
     } else {
         print_line(report.render(wants_colours()).trim_end());
     }
-    ExitCode::from(u8::from(!report.is_equal()))
+    Ok(status_of(report.is_equal()))
 }
 
 /// Compares one table or all, on all members that can be found. Tables that are being written are
@@ -97,7 +94,11 @@ pub(crate) fn verify(
             thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
         }
     }
-    Ok(Report { nodes: names(&nodes), left_out, tables: findings })
+    Ok(Report {
+        nodes: nodes.into_iter().map(|node| node.name).collect(),
+        left_out,
+        tables: findings,
+    })
 }
 
 /// Compares a table. Returns `None` if it is not equal and there is time for another attempt.
@@ -107,10 +108,6 @@ fn look(nodes: &[Peer], table: &str, last: bool) -> Option<Finding> {
         equal @ Finding::Equal { .. } => Some(equal),
         _ => last.then(|| round.explained()),
     }
-}
-
-fn names(nodes: &[Peer]) -> Vec<String> {
-    nodes.iter().map(|node| node.name.clone()).collect()
 }
 
 /// Selects the tables to compare.

@@ -4,11 +4,8 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{MemberState, MemberStatus};
 
-use crate::client::{Api, ApiError, dialled};
-use crate::status;
+use crate::client::{Api, ApiError, STATUS_WITHIN, dialled};
 
-/// Time limit for a node whose address was given.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// Time limit for a node whose address was only guessed.
 const GUESS_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -37,7 +34,7 @@ pub(super) struct Found {
 pub(super) fn find(addresses: &[String]) -> Result<Found, ApiError> {
     let mut asked: Vec<(String, Status)> = Vec::new();
     for address in addresses.iter().map(|written| dialled(written)) {
-        let (_, view) = status::ask(&address, PATIENCE).map_err(ApiError::NoNode)?;
+        let view = Api::new(&address).status(STATUS_WITHIN)?;
         if let Some((_, first)) = asked.first()
             && !is_of_one_cluster(first, &view)
         {
@@ -105,12 +102,12 @@ fn look_for(member: &MemberStatus, asked: &[(String, Status)]) -> Result<(String
     let Some(address) = guess(first, &view.address, &member.address) else {
         return Err(name_it.to_owned());
     };
-    match status::ask(&address, GUESS_PATIENCE) {
+    match Api::new(&address).status(GUESS_PATIENCE) {
         // Another program or another cluster may be using the guessed port.
-        Ok((_, found)) if found.name == member.name && is_of_one_cluster(&found, view) => {
+        Ok(found) if found.name == member.name && is_of_one_cluster(&found, view) => {
             Ok((address, found))
         }
-        Ok((_, found)) => Err(format!("at {address} answers {}; {name_it}", found.name)),
+        Ok(found) => Err(format!("at {address} answers {}; {name_it}", found.name)),
         Err(_) => Err(format!("no node answers at {address}; {name_it}")),
     }
 }

@@ -1,4 +1,4 @@
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::Report;
 use super::compare::{Finding, FirstKey};
@@ -70,32 +70,13 @@ fn place(first: Option<&FirstKey>) -> String {
 
 /// Renders the report as JSON.
 pub(super) fn json(report: &Report) -> String {
-    let tables: Map<String, Value> =
-        report.tables.iter().map(|(name, it)| (name.clone(), finding(it))).collect();
     let left_out: Vec<Value> =
         report.left_out.iter().map(|(node, why)| json!({ "node": node, "why": why })).collect();
     let value = json!({
         "equal": report.is_equal(),
         "nodes": report.nodes,
         "left_out": left_out,
-        "tables": tables,
+        "tables": report.tables,
     });
     format!("{value:#}")
-}
-
-fn finding(finding: &Finding) -> Value {
-    match finding {
-        Finding::Equal { fingerprint } => json!({ "result": "equal", "fingerprint": fingerprint }),
-        Finding::NotComparable { why } => json!({ "result": "not_comparable", "why": why }),
-        Finding::Different { first: None } => json!({ "result": "different", "first": null }),
-        Finding::Different { first: Some(first) } => json!({
-            "result": "different",
-            "first": {
-                "key": first.key,
-                "key_base64": first.key_base64,
-                "nodes": first.nodes,
-                "certain": first.certain,
-            },
-        }),
-    }
 }

@@ -1,5 +1,6 @@
 use std::time::Instant;
 
+use anyhow::{Context, Result};
 use tombolo::Status;
 use tombolo::status::{MemberState, MemberStatus};
 
@@ -12,7 +13,7 @@ use crate::text::{grouped, measured};
 const RECORDS: usize = 200;
 
 /// Step 5: a node crashes, misses writes and a delete, and restarts with empty memory.
-pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     let victim = tour.count() - 1;
     let name = tour.name(victim).to_owned();
     // The new process has the name of the killed one. Only the start time tells them apart.
@@ -46,7 +47,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     })?;
     let took = began.elapsed();
     let view = tour.cluster.nodes()[victim].status()?;
-    let table = default_table(&view).ok_or("the node that came back has no table")?;
+    let table = default_table(&view).context("the node that came back has no table")?;
     tell(format!(
         "{name} started with nothing and is whole again after {}: {} records, fingerprint {:016x}",
         measured(took),

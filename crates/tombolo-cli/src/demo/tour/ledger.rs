@@ -1,10 +1,10 @@
+use anyhow::{Context, Result};
 use serde_json::json;
 use tombolo::Status;
-use tombolo::status::TableStatus;
 use tombolo_server::http::view::ConflictsView;
 
 use super::policies::{CASES, Case, KEY};
-use super::stage::{Tour, tell};
+use super::stage::{Tour, table, tell};
 use crate::conflicts::render;
 use crate::text::{print_line, wants_colours};
 
@@ -14,15 +14,13 @@ const BY_TIME: &Case = &CASES[0];
 const BY_HAND: &Case = &CASES[1];
 
 /// Step 7: the conflict ledger, a resolution, and an undo.
-pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     tour.wait_until("alarm on every node", |views| undecided(views).all(|count| count == 1))?;
     tour.wait_until("entry of what the newest value replaced", |views| {
-        let noted = |view: &Status| {
-            view.tables.iter().any(|table| table.name == BY_TIME.table && table.ledger.noted > 0)
-        };
+        let noted = |view| table(view, BY_TIME.table).is_some_and(|it| it.ledger.noted > 0);
         views.iter().all(noted)
     })?;
-    let view: ConflictsView = ask(tour, 0)?;
+    let view: ConflictsView = tour.api(0).get("conflicts")?;
     let text = render(&view, std::time::SystemTime::now(), "", wants_colours());
     tell(format!("tombolo conflicts, asked on {}:\n", tour.name(0)));
     text.lines().for_each(|line| print_line(format!("     {line}").trim_end()));
@@ -30,30 +28,22 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     undo(tour)
 }
 
-fn ask(tour: &Tour<'_>, node: usize) -> Result<ConflictsView, String> {
-    tour.api(node).get("conflicts").map_err(|error| error.to_string())
-}
-
 /// The number of undecided keys on every node, in the table that waits for a decision.
 fn undecided(views: &[Status]) -> impl Iterator<Item = usize> {
-    let table = |view: &Status| -> Option<TableStatus> {
-        view.tables.iter().find(|table| table.name == BY_HAND.table).cloned()
-    };
     // A node that lacks the table must not be mistaken for one without conflicts.
-    views.iter().map(move |view| table(view).map_or(usize::MAX, |it| it.ledger.undecided))
+    views.iter().map(|view| table(view, BY_HAND.table).map_or(usize::MAX, |it| it.ledger.undecided))
 }
 
 /// Resolves the conflict with the value that is not shown now, which makes the change visible.
-fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<(), String> {
+fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<()> {
     let [wanted, _] = BY_HAND.sides;
     let waits =
         view.undecided.iter().find(|one| one.table == BY_HAND.table && one.key == KEY.as_bytes());
-    let waits = waits.ok_or("the undecided key is not listed")?;
+    let waits = waits.context("the undecided key is not listed")?;
     let sibling = waits.siblings.iter().find(|one| one.value.as_deref() == Some(wanted.as_bytes()));
-    let dot = &sibling.ok_or_else(|| format!("no sibling holds {wanted}"))?.dot;
+    let dot = &sibling.with_context(|| format!("no sibling holds {wanted}"))?.dot;
     let body = json!({ "table": BY_HAND.table, "key": KEY, "take": dot });
-    let done = tour.api(0).post("conflicts/resolve", &body);
-    done.map_err(|error| format!("resolve: {error}"))?;
+    tour.api(0).post("conflicts/resolve", &body).context("resolve")?;
     tour.wait_for_value(BY_HAND.table, KEY, Some(wanted))?;
     tour.wait_until("end of the alarm", |views| undecided(views).all(|count| count == 0))?;
     print_line("");
@@ -65,23 +55,24 @@ fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<(), String> {
 }
 
 /// Restores the value that the policy `newest` discarded.
-fn undo(tour: &mut Tour<'_>) -> Result<(), String> {
+fn undo(tour: &mut Tour<'_>) -> Result<()> {
     let [lost, _] = BY_TIME.sides;
     let mut found = None;
     // Each ledger has only what its own node discarded. So the ledgers of all nodes are searched.
     for node in 0..tour.count() {
-        let view = ask(tour, node)?;
+        let view: ConflictsView = tour.api(node).get("conflicts")?;
         let entry = view.conflicts.into_iter().find(|one| {
             let holds = |value: &Option<Vec<u8>>| value.as_deref() == Some(lost.as_bytes());
             one.table == BY_TIME.table && one.lost.iter().any(|event| holds(&event.value))
         });
         found = found.or(entry.map(|entry| (node, entry.id)));
     }
-    let (node, id) = found.ok_or_else(|| {
+    let (node, id) = found.with_context(|| {
         format!("no ledger has an entry of table {} that lost {lost}", BY_TIME.table)
     })?;
-    let done = tour.api(node).post("conflicts/undo", &json!({ "id": id, "table": BY_TIME.table }));
-    done.map_err(|error| format!("undo: {error}"))?;
+    tour.api(node)
+        .post("conflicts/undo", &json!({ "id": id, "table": BY_TIME.table }))
+        .context("undo")?;
     tour.wait_for_value(BY_TIME.table, KEY, Some(lost))?;
     let table = BY_TIME.table;
     tell(format!("tombolo undo {id} --table {table}: {lost} again, on every node"));

@@ -13,13 +13,15 @@ mod write;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use anyhow::Result;
+
 use super::cluster::Cluster;
-use super::interrupt::{INTERRUPTED, Interrupt};
+use super::interrupt::INTERRUPTED;
 use crate::text::{Tone, measured, print_line, wants_colours};
 use stage::Tour;
 use story::Story;
 
-type Step = fn(&mut Tour<'_>) -> Result<(), String>;
+type Step = fn(&mut Tour<'_>) -> Result<()>;
 
 const STEPS: [(&str, Step); 9] = [
     ("write on one node, read on all", write::run),
@@ -34,20 +36,20 @@ const STEPS: [(&str, Step); 9] = [
 ];
 
 /// Runs all steps on a healthy cluster. Succeeds only if every step does.
-pub(super) fn play(cluster: &mut Cluster, interrupt: &Interrupt) -> ExitCode {
+pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
     let began = Instant::now();
-    let mut tour = Tour { cluster, interrupt, began, story: Story::default() };
+    let mut tour = Tour { cluster, began, story: Story::default() };
     let colours = wants_colours();
     for (index, (title, step)) in STEPS.iter().enumerate() {
         let number = index + 1;
         print_line(format!("\n{}", Tone::Strong.paint(&format!("{number}. {title}"), colours)));
         let step_began = Instant::now();
         if let Err(error) = step(&mut tour) {
-            let failed = format!("step {number} ({title}) did not hold: {error}");
+            let failed = format!("step {number} ({title}) did not hold: {error:#}");
             print_line(format!("   {}", Tone::Bad.paint(&failed, colours)));
             print_line(format!("   the logs are in {}", tour.cluster.folder().display()));
             // A signal also makes the step fail, but gets a different exit status.
-            return if interrupt.is_set() {
+            return if tour.cluster.is_interrupted() {
                 ExitCode::from(INTERRUPTED)
             } else {
                 ExitCode::FAILURE

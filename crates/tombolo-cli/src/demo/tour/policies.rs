@@ -1,13 +1,14 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use tombolo::Status;
 
 use super::split;
-use super::stage::{PATIENCE, Tour, tell};
+use super::stage::{Tour, tell};
 use crate::client::Reply;
-use crate::demo::cluster::is_whole;
+use crate::demo::cluster::PATIENCE;
 use crate::text::{Grid, Tone, cell, measured, print_line, wants_colours};
 
 /// The key that both sides write, in every table.
@@ -61,7 +62,7 @@ pub(super) const CASES: [Case; 4] = [
 ];
 
 /// Step 6: the same split under four policies, and a table that hides the records of absent nodes.
-pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     declare(tour)?;
     let owner = tour.count() - 1;
     for case in &CASES {
@@ -72,7 +73,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     let noticed = split::sever(tour)?;
     tell(format!("cut in two again, every node says so after {}", measured(noticed)));
     // The owner cannot be reached from the first node any more, so its record is hidden.
-    wait_for_presence(tour, None)?;
+    tour.wait_for_value_on(0, PRESENCE, "last", None)?;
     tell(format!(
         "table {PRESENCE}: {} does not see the record of {} any more (owner_down=hide)",
         tour.name(0),
@@ -87,19 +88,19 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
         tour.put(right, case.table, KEY, case.sides[1])?;
     }
     heal(tour)?;
-    wait_for_presence(tour, Some("online"))?;
+    tour.wait_for_value_on(0, PRESENCE, "last", Some("online"))?;
     tell(format!("table {PRESENCE}: the record of {} is back", tour.name(owner)));
     Ok(())
 }
 
-fn declare(tour: &mut Tour<'_>) -> Result<(), String> {
+fn declare(tour: &mut Tour<'_>) -> Result<()> {
     let mut tables: Vec<(&str, &str, &str)> =
         CASES.iter().map(|case| (case.table, case.policy, "keep")).collect();
     tables.push((PRESENCE, "newest", "hide"));
     for (name, policy, owner_down) in &tables {
         let body = json!({ "name": name, "policy": policy, "owner_down": owner_down });
         let made = tour.api(0).post("tables/create", &body);
-        made.map_err(|error| format!("cannot create table {name}: {error}"))?;
+        made.with_context(|| format!("cannot create table {name}"))?;
     }
     let has = |view: &Status, name: &str| {
         view.tables.iter().any(|table| table.name == name && table.complete && table.writable)
@@ -112,18 +113,15 @@ fn declare(tour: &mut Tour<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn heal(tour: &mut Tour<'_>) -> Result<(), String> {
-    for node in tour.cluster.nodes() {
-        node.drill("heal")?;
-    }
+fn heal(tour: &mut Tour<'_>) -> Result<()> {
+    tour.heal()?;
     let began = Instant::now();
     for case in &CASES {
         tour.wait_for_value(case.table, KEY, Some(case.now))?;
     }
     // These values can be correct before all other tables are synced, so wait for the whole
     // cluster.
-    let count = tour.count();
-    tour.wait_until("whole cluster", |views| views.iter().all(|view| is_whole(view, count)))?;
+    tour.cluster.wait_until_whole("whole cluster")?;
     tell(format!("healed: every node reads the same after {}", measured(began.elapsed())));
     let headings = tour.sides().map(|side| tour.names(side));
     let mut grid = Grid::new(&["POLICY", &headings[0], &headings[1], "NOW", "WHY"]);
@@ -140,45 +138,30 @@ fn heal(tour: &mut Tour<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the first node reads `value` under the key that the last node owns.
-fn wait_for_presence(tour: &Tour<'_>, value: Option<&str>) -> Result<(), String> {
-    tour.wait_for_value_on(0, PRESENCE, "last", value)
-}
-
 impl Tour<'_> {
     /// Writes to a table whose changes the tour's history does not track.
-    pub(super) fn put(
-        &self,
-        node: usize,
-        table: &str,
-        key: &str,
-        value: &str,
-    ) -> Result<(), String> {
+    pub(super) fn put(&self, node: usize, table: &str, key: &str, value: &str) -> Result<()> {
         // Each call opens its own connection, so SELECT does not affect other calls.
         let commands = [vec!["SELECT", table], vec!["SET", key, value]];
         let ok = Reply::Simple("OK".to_owned());
-        let replies = self.redis(node)?.pipeline(&commands).map_err(|error| error.to_string())?;
-        if replies == [ok.clone(), ok] {
-            return Ok(());
-        }
+        let replies = self.redis(node)?.pipeline(&commands)?;
         let name = self.name(node);
-        Err(format!("SET {key} {value} in table {table} on {name}: {replies:?}"))
+        ensure!(
+            replies == [ok.clone(), ok],
+            "SET {key} {value} in table {table} on {name}: {replies:?}"
+        );
+        Ok(())
     }
 
-    fn value(&self, node: usize, table: &str, key: &str) -> Result<Reply, String> {
+    fn value(&self, node: usize, table: &str, key: &str) -> Result<Reply> {
         let commands = [["SELECT", table], ["GET", key]];
-        let replies = self.redis(node)?.pipeline(&commands).map_err(|error| error.to_string())?;
+        let replies = self.redis(node)?.pipeline(&commands)?;
         // The first reply is that of SELECT.
-        replies.into_iter().nth(1).ok_or_else(|| "no reply".to_owned())
+        replies.into_iter().nth(1).context("no reply")
     }
 
     /// Waits until every node reads `value`.
-    pub(super) fn wait_for_value(
-        &self,
-        table: &str,
-        key: &str,
-        value: Option<&str>,
-    ) -> Result<(), String> {
+    pub(super) fn wait_for_value(&self, table: &str, key: &str, value: Option<&str>) -> Result<()> {
         (0..self.count()).try_for_each(|node| self.wait_for_value_on(node, table, key, value))
     }
 
@@ -188,7 +171,7 @@ impl Tour<'_> {
         table: &str,
         key: &str,
         value: Option<&str>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let wanted = Reply::Bulk(value.map(str::to_owned));
         let began = Instant::now();
         loop {
@@ -198,14 +181,10 @@ impl Tour<'_> {
             }
             // Return an error instead of exiting on Ctrl-C, because the nodes must still be
             // stopped.
-            if self.interrupt.is_set() {
-                return Err("interrupted".to_owned());
-            }
+            ensure!(!self.cluster.is_interrupted(), "interrupted");
             if began.elapsed() > PATIENCE {
                 let name = self.name(node);
-                return Err(format!(
-                    "GET {key} in table {table} on {name}: still {found:?}, not {wanted:?}"
-                ));
+                bail!("GET {key} in table {table} on {name}: still {found:?}, not {wanted:?}");
             }
             thread::sleep(LOOK_EVERY);
         }

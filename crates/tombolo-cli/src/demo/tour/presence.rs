@@ -1,7 +1,8 @@
+use anyhow::{Result, ensure};
 use tombolo::Status;
 
 use super::policies::PRESENCE;
-use super::stage::{Tour, tell};
+use super::stage::{Tour, table, tell};
 use crate::demo::cluster::is_whole;
 use crate::text::measured;
 use crate::verify::verify;
@@ -10,7 +11,7 @@ use crate::verify::verify;
 const EQUAL_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Step 8: the records of a killed node are hidden, and removed when the node starts again.
-pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     let victim = tour.count() - 1;
     let name = tour.name(victim).to_owned();
     tour.put(0, PRESENCE, "first", "online")?;
@@ -45,19 +46,16 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
 
 /// The number of records, and how many of them are hidden.
 fn presence(view: &Status) -> (usize, u64) {
-    let table = view.tables.iter().find(|table| table.name == PRESENCE);
-    table.map_or((0, 0), |table| (table.records, table.hidden))
+    table(view, PRESENCE).map_or((0, 0), |table| (table.records, table.hidden))
 }
 
 /// Step 9: compares every table of every node by digests.
-pub(super) fn compare(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn compare(tour: &mut Tour<'_>) -> Result<()> {
     let addresses: Vec<String> =
         tour.cluster.nodes().iter().map(|node| node.plan.http.clone()).collect();
-    let report = verify(&addresses, None, EQUAL_WITHIN).map_err(|error| error.to_string())?;
+    let report = verify(&addresses, None, EQUAL_WITHIN)?;
     let text = report.render(crate::text::wants_colours());
-    if !report.is_equal() {
-        return Err(format!("tombolo verify does not say equal:\n{text}"));
-    }
+    ensure!(report.is_equal(), "tombolo verify does not say equal:\n{text}");
     text.lines().filter(|line| !line.is_empty()).for_each(tell);
     Ok(())
 }

@@ -1,6 +1,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, ensure};
 use tombolo::status::Verdict;
 
 use super::stage::{Tour, tell};
@@ -30,7 +31,7 @@ const APART: Duration = Duration::from_millis(20);
 const RECORDS: usize = 500;
 
 /// Step 2: cuts every link between the two sides, at both ends.
-pub(super) fn cut(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn cut(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides();
     let began = Instant::now();
     let noticed = sever(tour)?;
@@ -46,7 +47,7 @@ pub(super) fn cut(tour: &mut Tour<'_>) -> Result<(), String> {
 }
 
 /// Cuts the links between the two sides. Returns the time until every node noticed.
-pub(super) fn sever(tour: &mut Tour<'_>) -> Result<Duration, String> {
+pub(super) fn sever(tour: &mut Tour<'_>) -> Result<Duration> {
     let [left, right] = tour.sides();
     for one in left {
         for other in right.clone() {
@@ -71,7 +72,7 @@ pub(super) fn sever(tour: &mut Tour<'_>) -> Result<Duration, String> {
 }
 
 /// Step 3: both sides write different keys and the same keys.
-pub(super) fn edit(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn edit(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides().map(|side| side.start);
     tour.story.begin_split(right);
     let script = [
@@ -124,15 +125,15 @@ pub(super) fn edit(tour: &mut Tour<'_>) -> Result<(), String> {
 
 /// Checks that the sides do not see each other's writes. Otherwise the following steps would prove
 /// nothing.
-fn check_apart(tour: &Tour<'_>, left: usize, right: usize) -> Result<(), String> {
+fn check_apart(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> {
     let mut shown = Vec::new();
     for (node, value) in [(left, "red"), (right, "blue")] {
-        let reply =
-            tour.redis(node)?.call(&["GET", "colour"]).map_err(|error| error.to_string())?;
+        let reply = tour.redis(node)?.call(&["GET", "colour"])?;
         let name = tour.name(node);
-        if reply != Reply::Bulk(Some(value.to_owned())) {
-            return Err(format!("GET colour on {name}: {reply:?}, not {value}: no cut?"));
-        }
+        ensure!(
+            reply == Reply::Bulk(Some(value.to_owned())),
+            "GET colour on {name}: {reply:?}, not {value}: no cut?"
+        );
         shown.push(format!("{name} {value}"));
     }
     tell(format!("GET colour: {}", shown.join(", ")));

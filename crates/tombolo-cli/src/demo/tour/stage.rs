@@ -2,24 +2,21 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, ensure};
 use tombolo::Status;
 use tombolo::status::TableStatus;
 
 use super::story::{Op, Story};
 use crate::client::{Api, Client, Reply};
-use crate::demo::cluster::Cluster;
-use crate::demo::interrupt::Interrupt;
+use crate::demo::cluster::{Cluster, PATIENCE};
 use crate::text::{grouped, print_line};
 
-/// Time limit for every condition in the tour.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// Commands per pipeline; see [`Client::pipeline`].
 const BATCH: usize = 500;
 
 /// State shared by the steps.
 pub(super) struct Tour<'a> {
     pub(super) cluster: &'a mut Cluster,
-    pub(super) interrupt: &'a Interrupt,
     pub(super) began: Instant,
     pub(super) story: Story,
 }
@@ -44,12 +41,12 @@ impl Tour<'_> {
         [0..half, half..self.count()]
     }
 
-    pub(super) fn redis(&self, node: usize) -> Result<Client, String> {
+    pub(super) fn redis(&self, node: usize) -> Result<Client> {
         self.cluster.nodes()[node].redis()
     }
 
     pub(super) fn api(&self, node: usize) -> Api {
-        Api::new(&self.cluster.nodes()[node].plan.http)
+        self.cluster.nodes()[node].api()
     }
 
     /// Waits until `holds` is true for the statuses of all running nodes.
@@ -57,21 +54,18 @@ impl Tour<'_> {
         &mut self,
         what: &str,
         holds: impl Fn(&[Status]) -> bool,
-    ) -> Result<Duration, String> {
-        self.cluster.wait_until(what, PATIENCE, self.interrupt, holds)
+    ) -> Result<Duration> {
+        self.cluster.wait_until(what, PATIENCE, holds)
+    }
+
+    /// Ends the cuts of all nodes.
+    pub(super) fn heal(&self) -> Result<()> {
+        self.cluster.nodes().iter().try_for_each(|node| node.drill("heal"))
     }
 
     /// Executes `op` on `key` at `node`, and records it in the story. Returns the time it took.
-    pub(super) fn act(&mut self, node: usize, key: &str, op: Op) -> Result<Duration, String> {
-        let mut redis = self.redis(node)?;
-        let at = self.began.elapsed();
-        let began = Instant::now();
-        let reply = redis.call(&op.command(key));
-        let took = began.elapsed();
-        op.check(reply).map_err(|error| format!("{} {key} on {}: {error}", op, self.name(node)))?;
-        // Record the change only after success, because a refused command changed nothing.
-        self.story.note(at, node, key, op);
-        Ok(took)
+    pub(super) fn act(&mut self, node: usize, key: &str, op: Op) -> Result<Duration> {
+        self.act_on_many(node, &[key.to_owned()], &op)
     }
 
     /// Executes `op` on each of `keys` at `node`, in pipelines. Returns the time for all.
@@ -80,7 +74,7 @@ impl Tour<'_> {
         node: usize,
         keys: &[String],
         op: &Op,
-    ) -> Result<Duration, String> {
+    ) -> Result<Duration> {
         let mut redis = self.redis(node)?;
         let mut took = Duration::ZERO;
         for batch in keys.chunks(BATCH) {
@@ -90,10 +84,11 @@ impl Tour<'_> {
             let replies = redis.pipeline(&commands);
             // Stop the clock here, to exclude the time for checking the replies.
             took += began.elapsed();
-            let replies = replies.map_err(|error| format!("on {}: {error}", self.name(node)))?;
+            let replies = replies.with_context(|| format!("on {}", self.name(node)))?;
             for (key, reply) in batch.iter().zip(replies) {
-                let checked = op.check(Ok(reply));
-                checked.map_err(|error| format!("{op} {key} on {}: {error}", self.name(node)))?;
+                let checked = op.check(&reply);
+                checked.with_context(|| format!("{op} {key} on {}", self.name(node)))?;
+                // Record the change only after success, because a refused command changed nothing.
                 self.story.note(at, node, key, op.clone());
             }
         }
@@ -102,29 +97,25 @@ impl Tour<'_> {
 
     /// Checks that every node holds exactly the records that the tour's history predicts. Returns
     /// the number of values compared.
-    pub(super) fn check_all_values(&self) -> Result<u64, String> {
+    pub(super) fn check_all_values(&self) -> Result<u64> {
         let expected = self.story.expected();
         let live = expected.values().filter(|value| value.is_some()).count();
         let mut compared = 0;
         for node in 0..self.count() {
             let mut redis = self.redis(node)?;
-            let failed = |error| format!("on {}: {error}", self.name(node));
+            let name = self.name(node);
+            let failed = || format!("on {name}");
             // A surplus record shows only in the count, because no GET asks for it.
-            let size = redis.call(&["DBSIZE"]).map_err(failed)?;
-            if size != Reply::Integer(live as i64) {
-                let name = self.name(node);
-                return Err(format!("{name} should have {live} records; DBSIZE says {size:?}"));
-            }
+            let size = redis.call(&["DBSIZE"]).with_context(failed)?;
+            let is_right = size == Reply::Integer(live as i64);
+            ensure!(is_right, "{name} should have {live} records; DBSIZE says {size:?}");
             let all: Vec<(&str, Option<&str>)> = expected.iter().map(|(k, v)| (*k, *v)).collect();
             for batch in all.chunks(BATCH) {
                 let commands: Vec<[&str; 2]> = batch.iter().map(|(key, _)| ["GET", key]).collect();
-                let replies = redis.pipeline(&commands).map_err(failed)?;
+                let replies = redis.pipeline(&commands).with_context(failed)?;
                 for ((key, value), reply) in batch.iter().zip(replies) {
                     let right = Reply::Bulk(value.map(str::to_owned));
-                    if reply != right {
-                        let name = self.name(node);
-                        return Err(format!("GET {key} on {name}: {reply:?}, not {right:?}"));
-                    }
+                    ensure!(reply == right, "GET {key} on {name}: {reply:?}, not {right:?}");
                     compared += 1;
                 }
             }
@@ -133,12 +124,10 @@ impl Tour<'_> {
     }
 
     /// Checks that all nodes have equal tables, and prints a line about it.
-    pub(super) fn tell_equal(&self) -> Result<(), String> {
+    pub(super) fn tell_equal(&self) -> Result<()> {
         let views = self.cluster.statuses()?;
-        let table = views.first().and_then(default_table).ok_or("there is no table")?;
-        if !are_equal(&views) {
-            return Err("the nodes are not equal any more".to_owned());
-        }
+        let table = views.first().and_then(default_table).context("there is no table")?;
+        ensure!(are_equal(&views), "the nodes are not equal any more");
         let compared = self.check_all_values()?;
         tell(format!(
             "equal on all nodes: {} records, fingerprint {:016x}; {} values are those of the story",
@@ -155,8 +144,12 @@ pub(super) fn tell(line: impl AsRef<str>) {
     print_line(format!("   {}", line.as_ref()));
 }
 
+pub(super) fn table<'a>(view: &'a Status, name: &str) -> Option<&'a TableStatus> {
+    view.tables.iter().find(|table| table.name == name)
+}
+
 pub(super) fn default_table(view: &Status) -> Option<&TableStatus> {
-    view.tables.iter().find(|table| table.name == "default")
+    table(view, "default")
 }
 
 /// True if all nodes have the same number of records and the same fingerprint.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io;
 use std::ops::Range;
 use std::time::Duration;
+
+use anyhow::{Result, ensure};
 
 use crate::client::Reply;
 use crate::text::measured;
@@ -35,16 +36,13 @@ impl Op {
     }
 
     /// Checks that the reply reports success.
-    pub(super) fn check(&self, reply: io::Result<Reply>) -> Result<(), String> {
+    pub(super) fn check(&self, reply: &Reply) -> Result<()> {
         let right = match self {
             Op::Set(_) => Reply::Simple("OK".to_owned()),
             Op::Delete => Reply::Integer(1),
         };
-        match reply {
-            Ok(reply) if reply == right => Ok(()),
-            Ok(reply) => Err(format!("the reply is {reply:?}, not {right:?}")),
-            Err(error) => Err(error.to_string()),
-        }
+        ensure!(*reply == right, "the reply is {reply:?}, not {right:?}");
+        Ok(())
     }
 }
 

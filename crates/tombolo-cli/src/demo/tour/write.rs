@@ -1,5 +1,7 @@
 use std::time::Instant;
 
+use anyhow::{Result, ensure};
+
 use super::stage::{Tour, are_equal, tell};
 use super::story::Op;
 use crate::client::Reply;
@@ -16,7 +18,7 @@ pub(super) fn key(index: usize) -> String {
 }
 
 /// Step 1: a write gets its reply once all nodes have it, so that all can read it at once.
-pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
+pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     let took = tour.act(0, "greeting", Op::Set("hello"))?;
     tell(format!(
         "SET greeting hello on {}: acknowledged by all {} nodes in {}",
@@ -29,15 +31,12 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<(), String> {
     for node in 0..tour.count() {
         let mut redis = tour.redis(node)?;
         let began = Instant::now();
-        let reply = redis.call(&["GET", "greeting"]).map_err(|error| error.to_string())?;
+        let reply = redis.call(&["GET", "greeting"])?;
         let took = measured(began.elapsed());
-        if reply != Reply::Bulk(Some("hello".to_owned())) {
-            let name = tour.name(node);
-            return Err(format!(
-                "GET greeting on {name}: {reply:?}, though the write was answered"
-            ));
-        }
-        reads.push(format!("{} hello ({took})", tour.name(node)));
+        let name = tour.name(node);
+        let is_there = reply == Reply::Bulk(Some("hello".to_owned()));
+        ensure!(is_there, "GET greeting on {name}: {reply:?}, though the write was answered");
+        reads.push(format!("{name} hello ({took})"));
     }
     tell(format!("GET greeting: {}", reads.join(", ")));
 

@@ -12,8 +12,7 @@ use tombolo::status::{MemberState, Verdict};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tombolo_cli::client::{Answer, Client, Reply, request};
-use tombolo_cli::status;
+use tombolo_cli::client::{Answer, Api, Client, Reply, request};
 
 /// Time limit of every wait. Generous, for a machine that is busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(40);
@@ -162,7 +161,7 @@ impl Node {
     }
 
     pub fn status(&self) -> Option<Status> {
-        status::ask(&self.http(), PATIENCE).ok().map(|(_, view)| view)
+        Api::new(&self.http()).status(PATIENCE).ok()
     }
 
     pub fn wait_until_ready(&self) {

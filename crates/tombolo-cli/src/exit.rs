@@ -1,0 +1,29 @@
+//! The end of a command: its error message and its exit status.
+
+use std::process::ExitCode;
+
+use crate::client::ApiError;
+use crate::text::print_error;
+
+/// Result of a command: its exit status, or an error that [`report`] prints.
+pub type Exit = anyhow::Result<ExitCode>;
+
+/// Exit status of a command that could not begin. clap uses the same for unknown flags.
+pub const NOT_BEGUN: u8 = 2;
+
+/// A wrong flag, variable or file. Nothing was done.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Misuse(pub String);
+
+/// Exit status of a command that answers a question: 0 for yes, 1 for no.
+pub fn status_of(is_yes: bool) -> ExitCode {
+    ExitCode::from(u8::from(!is_yes))
+}
+
+/// Prints an error. Returns [`NOT_BEGUN`] for a [`Misuse`] and if no node answers, otherwise 1.
+pub fn report(error: &anyhow::Error) -> ExitCode {
+    print_error(format!("{error:#}"));
+    let is_unanswered = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));
+    if is_unanswered || error.is::<Misuse>() { NOT_BEGUN.into() } else { ExitCode::FAILURE }
+}
