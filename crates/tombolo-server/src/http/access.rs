@@ -13,15 +13,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use tombolo::Node;
 use tombolo_redis::acl::User;
 
 use super::idle::Connection;
 use super::response::ApiError;
-use super::rights::{Caller, Origin};
-use crate::password::Password;
-use crate::resp::acl::{AclFile, DEFAULT_USER, Log, Users};
-use crate::resp::commands::TABLE;
+use super::rights::Caller;
+use super::settings::Access;
+use super::state::ApiState;
+use crate::resp::acl::DEFAULT_USER;
 
 /// Public paths for health probes and metrics scrapers. None of them exposes a record.
 const PUBLIC: [&str; 3] = ["/health", "/ready", "/metrics"];
@@ -34,36 +33,7 @@ const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else 
 #[derive(Clone, Copy)]
 pub(super) struct Peer(pub(super) SocketAddr);
 
-/// Rules for requests that are not public.
-#[derive(Clone, Debug, Default)]
-pub struct Access {
-    /// Password of the user `default`.
-    pub password: Option<Password>,
-    /// ACL file. Its users apply until the first change of a user in the cluster.
-    pub acl_file: Option<AclFile>,
-    /// True if requests from other machines are also served without a password.
-    pub open: bool,
-    /// Host names of the node. A request without a password must be addressed to one of them, to
-    /// `localhost` or to an IP address.
-    pub hosts: Vec<String>,
-    /// Log of wrong passwords and missing rights, for `ACL LOG`.
-    pub refusals: Arc<Log>,
-}
-
-/// The access rules, combined with the users of the cluster.
-pub(super) struct Gate {
-    access: Access,
-    users: Arc<Users>,
-    node: Node,
-}
-
-impl Gate {
-    pub(super) fn new(node: &Node, access: Access) -> Gate {
-        let password = access.password.as_deref();
-        let users = Arc::new(Users::new(node.clone(), &TABLE, password, access.acl_file.clone()));
-        Gate { access, users, node: node.clone() }
-    }
-
+impl ApiState {
     fn is_password_of_default(&self, password: &[u8]) -> bool {
         let user = self.users.default_user();
         !user.needs_no_password() && user.accepts(password)
@@ -72,7 +42,7 @@ impl Gate {
     /// Finds out which user a request comes from.
     fn identify(&self, request: &Request, peer: IpAddr) -> Result<(String, Arc<User>), Denied> {
         let headers = request.headers();
-        let claim = self.access.decide(request.method(), headers, peer)?;
+        let claim = self.settings.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
         let Claim::Credentials { name, password } = claim else {
             // On other machines, the password of `default` is needed even if the node is open.
@@ -100,7 +70,7 @@ impl Gate {
         }
         if user.needs_no_password() {
             // A `nopass` user accepts every password, so the credentials prove nothing.
-            self.access.admit_without_password(headers, peer)?;
+            self.settings.access.admit_without_password(headers, peer)?;
         }
         Ok((name, user))
     }
@@ -108,27 +78,25 @@ impl Gate {
 
 /// Refuses requests that the rules do not allow.
 pub(super) async fn check(
-    State(gate): State<Arc<Gate>>,
+    State(state): State<Arc<ApiState>>,
     Extension(Peer(peer)): Extension<Peer>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let is_public = PUBLIC.contains(&request.uri().path());
     // Asked before the users are read, which may become known in between.
-    let is_joining = !is_public && !gate.users.are_known();
-    let identified = (!is_public).then(|| gate.identify(&request, peer.ip()));
+    let is_joining = !is_public && !state.users.are_known();
+    let identified = (!is_public).then(|| state.identify(&request, peer.ip()));
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
     // and block health probes.
     if !matches!(identified, Some(Ok(_))) {
         request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.wait());
     }
     let Some(identified) = identified else { return next.run(request).await };
-    let origin = Origin { peer, refusals: Arc::clone(&gate.access.refusals) };
     match identified {
         Ok((name, user)) => {
             let path = request.uri().path();
-            let users = Arc::clone(&gate.users);
-            let caller = Caller::new(name, user, users, gate.node.clone(), origin, path);
+            let caller = Caller::new(state, name, user, peer, path);
             if let Err(refusal) = caller.check_path(path, is_joining) {
                 return refusal.into_response();
             }
@@ -136,8 +104,8 @@ pub(super) async fn check(
             next.run(request).await
         }
         Err(Denied::WrongPassword { user }) => {
-            origin.log(&user, "auth", b"AUTH");
-            origin.refusals.warn_of_wrong_password(peer);
+            state.settings.access.log(peer, &user, "auth", b"AUTH");
+            state.settings.access.refusals.warn_of_wrong_password(peer);
             // A wait for each wrong password makes guessing slow.
             tokio::time::sleep(GUESS_PAUSE).await;
             unauthorized("the user or the password is wrong")

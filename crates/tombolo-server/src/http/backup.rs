@@ -2,22 +2,23 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use axum::body::HttpBody;
-use axum::extract::{Query, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
-use serde::de::DeserializeOwned;
+use axum::response::IntoResponse;
 use tombolo::backup::RestoreError;
 
-use super::response::{self, ApiError};
-use super::state::{ApiState, BACKUPS, RESTORES};
+use super::params::query_of;
+use super::response::{self, Answer, ApiError, bad};
+use super::state::ApiState;
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
 use crate::operate;
 
 /// Streams a backup of all tables, or of one.
-pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn backup(State(state): State<Arc<ApiState>>, uri: Uri) -> Answer {
     let query: TableQuery = query_of(&uri)?;
     if let Some(name) = &query.table {
         // Only checks that the table exists: a backup of an unknown table would be an empty file.
@@ -29,10 +30,7 @@ pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Re
         let error = format!("the node is not ready: {missing}");
         return Err(ApiError::new(StatusCode::CONFLICT, error));
     }
-    let Ok(place) = state.backups.try_acquire_owned() else {
-        let error = format!("{BACKUPS} backups are being made: try again when one has ended");
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
-    };
+    let place = state.backups.take()?;
     let mut backup = state.node.backup(query.table.as_deref());
     let (sender, body) = stream();
     // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
@@ -52,15 +50,9 @@ pub(super) async fn backup(State(state): State<ApiState>, uri: Uri) -> Result<Re
 }
 
 /// Writes those records of a backup that the tables lack. A dry run only reports these records.
-pub(super) async fn restore(
-    State(state): State<ApiState>,
-    request: Request,
-) -> Result<Response, ApiError> {
+pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request) -> Answer {
     let query: RestoreQuery = query_of(request.uri())?;
-    let Ok(_place) = state.restores.try_acquire() else {
-        let error = format!("{RESTORES} restores are arriving: try again when one has ended");
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
-    };
+    let _place = state.restores.take()?;
     let mut restore = state.node.restore(query.table.as_deref(), query.dry_run);
     let mut body = request.into_body();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
@@ -72,14 +64,7 @@ pub(super) async fn restore(
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let tables = restore.finish().map_err(restore_error)?;
-    Ok(response::json(StatusCode::OK, &RestoreView { dry_run: query.dry_run, tables }))
-}
-
-fn query_of<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
-    let wrong = |error: axum::extract::rejection::QueryRejection| {
-        bad(format!("the query cannot be used: {}", error.body_text()))
-    };
-    Query::try_from_uri(uri).map(|Query(query)| query).map_err(wrong)
+    Ok(response::ok(&RestoreView { dry_run: query.dry_run, tables }))
 }
 
 fn restore_error(error: RestoreError) -> ApiError {
@@ -88,8 +73,4 @@ fn restore_error(error: RestoreError) -> ApiError {
         _ => StatusCode::CONFLICT,
     };
     ApiError::new(code, error.to_string())
-}
-
-fn bad(error: String) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, error)
 }

@@ -1,45 +1,27 @@
 //! HTTP handlers that list conflicts and apply an operator's decisions.
 
-use axum::extract::{Extension, State};
-use axum::http::StatusCode;
-use axum::response::Response;
 use tombolo::Ack;
 use tombolo::conflict::Choice;
+use tombolo::raw::RawTable;
 
-use super::params::{Params, one_of};
-use super::response::{self, ApiError};
+use super::params::{Call, one_of, required};
+use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
-use super::state::ApiState;
 use super::view::{ConflictsQuery, ResolveQuery, UndoQuery};
 use super::writes::written;
 use crate::declare::PATIENCE;
 use crate::operate::{self, LISTED, MOST_LISTED};
 
-pub(super) async fn list(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<ConflictsQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
     let limit = query.limit.unwrap_or(LISTED);
     if !(1..=MOST_LISTED).contains(&limit) {
         return Err(bad(format!("limit is a number from 1 to {MOST_LISTED}")));
     }
-    // The list shows keys of all tables, so the user needs the right to read all keys.
-    caller.check(None, None)?;
-    let is_unrestricted = caller.user.is_unrestricted();
-    let name = query.table.as_deref();
-    let tables = operate::tables_in_conflict(&state.node, name, is_unrestricted)?;
-    let listing = operate::conflicts(&tables, limit);
-    Ok(response::json(StatusCode::OK, &listing))
+    Ok(response::ok(&operate::conflicts(&tables(&caller, query.table.as_deref())?, limit)))
 }
 
-pub(super) async fn resolve(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<ResolveQuery>,
-) -> Result<Response, ApiError> {
-    let what = "give the key as one of key and key_base64";
-    let key = one_of(query.key, query.key_base64, what)?.ok_or_else(|| bad(what.to_owned()))?;
+pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
+    let key = required(query.key, query.key_base64, "key")?;
     let what = "give the new content as one of take, value, value_base64 and delete: true";
     let value = one_of(query.value, query.value_base64, what)?;
     // Exactly one of `take`, `value`, `value_base64` and `delete` must be given.
@@ -47,27 +29,22 @@ pub(super) async fn resolve(
         (Some(dot), None, false) => Choice::Take(dot),
         (None, Some(value), false) => Choice::Value(value),
         (None, None, true) => Choice::Delete,
-        _ => return Err(bad(what.to_owned())),
+        _ => return Err(bad(what)),
     };
-    caller.check(Some(&query.table), Some(&key))?;
-    let table = operate::table(&state.node, &query.table)?;
+    let table = caller.table(&query.table, &key)?;
     let receipt = operate::resolve(&table, &key, choice, Ack::Local, PATIENCE).await?;
     written(&table, receipt)
 }
 
-pub(super) async fn undo(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<UndoQuery>,
-) -> Result<Response, ApiError> {
-    caller.check(None, None)?;
-    let is_unrestricted = caller.user.is_unrestricted();
-    let name = query.table.as_deref();
-    let tables = operate::tables_in_conflict(&state.node, name, is_unrestricted)?;
+pub(super) async fn undo(Call(caller, query): Call<UndoQuery>) -> Answer {
+    let tables = tables(&caller, query.table.as_deref())?;
     let (table, receipt) = operate::undo(&tables, &query.id, Ack::Local, PATIENCE).await?;
     written(&table, receipt)
 }
 
-fn bad(error: String) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, error)
+/// Returns the named table, or all whose conflicts the user may see.
+fn tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, ApiError> {
+    // Conflicts show keys of all tables, so the user needs the right to read all keys.
+    caller.check(None, None)?;
+    Ok(operate::tables_in_conflict(caller.node(), name, caller.user.is_unrestricted())?)
 }

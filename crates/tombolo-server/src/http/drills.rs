@@ -1,62 +1,56 @@
 //! Drills: an operator cuts this node off from peers to watch the cluster handle it, or previews a
 //! join.
 
-use axum::extract::State;
+use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::Response;
+use serde_json::json;
 
-use super::params::Params;
-use super::response::{self, ApiError};
-use super::state::ApiState;
-use super::view::{CutQuery, DrillView, RehearseQuery};
+use super::params::Call;
+use super::response::{self, Answer, ApiError, bad};
+use super::rights::Caller;
+use super::view::{CutQuery, RehearseQuery};
 
 /// Closes the links with one member and refuses new ones, until [`heal`].
-pub(super) async fn cut(
-    State(state): State<ApiState>,
-    Params(query): Params<CutQuery>,
-) -> Result<Response, ApiError> {
-    allowed(&state)?;
+pub(super) async fn cut(Call(caller, query): Call<CutQuery>) -> Answer {
+    allowed(&caller)?;
     let peer = query.peer.unwrap_or_default();
-    check_peer(&state, &peer)?;
+    check_peer(&caller, &peer)?;
     let refused = |error| ApiError::new(StatusCode::CONFLICT, format!("cannot cut: {error}"));
-    state.node.admin().cut(&peer).map_err(refused)?;
-    Ok(drill_state(&state))
+    caller.node().admin().cut(&peer).map_err(refused)?;
+    Ok(drill_state(&caller))
 }
 
 /// Allows links again to all peers that drills have cut off.
-pub(super) async fn heal(State(state): State<ApiState>) -> Result<Response, ApiError> {
-    allowed(&state)?;
-    state.node.admin().heal();
-    Ok(drill_state(&state))
+pub(super) async fn heal(Extension(caller): Extension<Caller>) -> Answer {
+    allowed(&caller)?;
+    caller.node().admin().heal();
+    Ok(drill_state(&caller))
 }
 
 /// Turns the merge rehearsal on or off. While it is on, no table merges with a returning island,
 /// and the status shows what a merge would do.
-pub(super) async fn rehearse(
-    State(state): State<ApiState>,
-    Params(query): Params<RehearseQuery>,
-) -> Result<Response, ApiError> {
-    allowed(&state)?;
-    state.node.admin().rehearse(query.on);
-    Ok(drill_state(&state))
+pub(super) async fn rehearse(Call(caller, query): Call<RehearseQuery>) -> Answer {
+    allowed(&caller)?;
+    caller.node().admin().rehearse(query.on);
+    Ok(drill_state(&caller))
 }
 
-fn drill_state(state: &ApiState) -> Response {
-    let status = state.node.status();
-    let view = DrillView { cuts: status.cuts, rehearsing: status.rehearsing };
-    response::json(StatusCode::OK, &view)
+fn drill_state(caller: &Caller) -> Response {
+    let status = caller.node().status();
+    response::ok(&json!({ "cuts": status.cuts, "rehearsing": status.rehearsing }))
 }
 
-fn allowed(state: &ApiState) -> Result<(), ApiError> {
-    if state.settings.drills {
+fn allowed(caller: &Caller) -> Result<(), ApiError> {
+    if caller.state.settings.drills {
         return Ok(());
     }
     let error = "drills are off on this node. Start it with --drills to allow them";
     Err(ApiError::new(StatusCode::FORBIDDEN, error))
 }
 
-fn check_peer(state: &ApiState, peer: &str) -> Result<(), ApiError> {
-    let status = state.node.status();
+fn check_peer(caller: &Caller, peer: &str) -> Result<(), ApiError> {
+    let status = caller.node().status();
     let others = status.members.iter().filter(|member| !member.is_self);
     let mut known: Vec<&str> = others.map(|member| member.name.as_str()).collect();
     known.sort_unstable();
@@ -69,11 +63,11 @@ fn check_peer(state: &ApiState, peer: &str) -> Result<(), ApiError> {
     if peer.is_empty() {
         let error =
             format!("name the peer to cut off: /api/v1/drills/cut?peer=NAME. Known: {names}");
-        return Err(ApiError::new(StatusCode::BAD_REQUEST, error));
+        return Err(bad(error));
     }
     if peer == status.name {
         let error = format!("a node cannot be cut off from itself. Known others: {names}");
-        return Err(ApiError::new(StatusCode::BAD_REQUEST, error));
+        return Err(bad(error));
     }
     let error = format!("no member is called `{peer}`. Known: {names}");
     Err(ApiError::new(StatusCode::NOT_FOUND, error))

@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 use tombolo::Node;
 
 use super::accept::{BRIEF, converse};
-use super::access::{Access, Peer};
-use super::{ApiState, Settings, router};
+use super::access::Peer;
+use super::{Access, ApiState, Settings, router};
 use crate::resp::fuzzing::Treasure;
 
 /// A password-protected node: its runtime, its router, and a secret record that must not leak.

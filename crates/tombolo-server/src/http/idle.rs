@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -15,6 +15,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use hyper::body::{Frame, SizeHint};
 use tokio_util::sync::CancellationToken;
+
+use crate::lock::lock;
 
 /// The idle connections of a server.
 #[derive(Clone, Default)]
@@ -31,13 +33,8 @@ struct Queue {
 impl Idle {
     /// Ends the connection that has been idle for the longest time. Returns false if none is idle.
     pub(super) fn end_longest(&self) -> bool {
-        let longest = self.lock().waiting.pop_first();
+        let longest = lock(&self.0).waiting.pop_first();
         longest.inspect(|(_, end)| end.cancel()).is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        // The queue is valid after every statement, so a panic leaves nothing half done.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -60,7 +57,7 @@ impl Connection {
     /// Marks the connection as idle, so that it may be closed to make room for a new one.
     pub(super) fn wait(&self) {
         self.work();
-        let mut queue = self.idle.lock();
+        let mut queue = lock(&self.idle.0);
         queue.last += 1;
         let number = queue.last;
         queue.waiting.insert(number, self.end.clone());
@@ -69,7 +66,7 @@ impl Connection {
     }
 
     fn work(&self) {
-        self.idle.lock().waiting.remove(&self.number.load(Ordering::Relaxed));
+        lock(&self.idle.0).waiting.remove(&self.number.load(Ordering::Relaxed));
     }
 }
 

@@ -1,27 +1,21 @@
 //! The live status: server-sent events, each with what has changed since the one before.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::{Extension, State};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum::extract::Extension;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tombolo::Node;
 use tombolo::status::TableStatus;
-use tombolo::{Node, Status};
 
-use super::response::{self, ApiError};
+use super::history::{changes, sample};
+use super::response::{self, Answer};
 use super::rights::Caller;
 use super::state::ApiState;
 use super::stream::stream;
-use super::view::{LiveTable, LiveView, Sample, UserView};
-use crate::time::millis;
-
-/// Maximum number of clients of the live status. Each costs one status computation per second.
-pub(super) const VIEWERS: usize = 32;
+use super::view::{LiveTable, LiveView, UserView};
 
 /// Shortest pause between two events.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -35,87 +29,26 @@ const SHARE: u32 = 50;
 /// cleanly. Browsers then reconnect automatically.
 const LASTS: Duration = Duration::from_secs(240);
 
-/// Interval between samples of the history. `SAMPLES` of them cover ten minutes.
-const SAMPLE_PAUSE: Duration = Duration::from_secs(5);
-const SAMPLES: usize = 120;
-/// Like [`SHARE`], but for the history's samples, which are taken even without a viewer.
-const SAMPLE_SHARE: u32 = 1_000;
-
-/// Samples of the last minutes, oldest first.
-#[derive(Clone, Debug, Default)]
-pub(super) struct History(Arc<Mutex<VecDeque<Sample>>>);
-
-impl History {
-    fn samples(&self) -> Vec<Sample> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect()
-    }
-
-    fn add(&self, sample: Sample) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if samples.len() == SAMPLES {
-            samples.pop_front();
-        }
-        samples.push_back(sample);
-    }
-
-    /// Takes samples until `shutdown`.
-    pub(super) async fn record(self, node: Node, shutdown: CancellationToken) {
-        loop {
-            let began = Instant::now();
-            let asked = node.clone();
-            // Compute the status on a blocking thread, because this thread serves all clients.
-            let status = tokio::task::spawn_blocking(move || asked.status());
-            if let Ok(status) = status.await {
-                self.add(sample(&status));
-            }
-            let pause = SAMPLE_PAUSE.max(began.elapsed() * SAMPLE_SHARE);
-            tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = shutdown.cancelled() => return,
-            }
-        }
-    }
-}
-
-fn sample(status: &Status) -> Sample {
-    Sample {
-        at: millis(status.now),
-        changes: status.tables.iter().map(changes).sum(),
-        lag_ops: status.links.iter().map(|link| link.lag_ops).max().unwrap_or_default(),
-        age_ms: status.freshness.reachable().map(|age| age.as_millis() as u64),
-    }
-}
-
-fn changes(table: &TableStatus) -> u64 {
-    table.seen.iter().map(|(_, count)| count).sum()
-}
-
 /// Streams the status to a client until the client disconnects.
-pub(super) async fn live(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Response, ApiError> {
-    let Ok(place) = Arc::clone(&state.viewers).try_acquire_owned() else {
-        let error = format!("{VIEWERS} clients follow the status already: close one");
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
-    };
+pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
+    let place = caller.state.viewers.take()?;
     let (sender, body) = stream();
     // The task owns the permit, so the slot is freed when the client disconnects.
     tokio::spawn(async move {
         let _place = place;
-        follow(&state, &caller, &sender).await;
+        follow(&caller, &sender).await;
     });
     Ok(response::events(body))
 }
 
-async fn follow(state: &ApiState, caller: &Caller, client: &mpsc::Sender<Vec<u8>>) {
+async fn follow(caller: &Caller, client: &mpsc::Sender<Vec<u8>>) {
     let user = UserView { name: caller.name.clone(), rights: caller.classes() };
     let mut told = Told { user, ..Told::default() };
     let first = Instant::now();
     // Rights are checked only when a stream opens, so a change of the user ends the stream.
     while first.elapsed() < LASTS && caller.is_current() {
         let began = Instant::now();
-        let asked = state.clone();
+        let asked = Arc::clone(&caller.state);
         // With many tables an event takes milliseconds to compute, which would block all clients.
         // The blocking thread may outlive this future, so it takes `told` and returns it with the
         // event.

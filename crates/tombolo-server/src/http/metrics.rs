@@ -42,7 +42,7 @@ pub(super) fn render(status: &Status, times: Times<'_>) -> String {
 }
 
 fn node(text: &mut Text, status: &Status) {
-    text.family("tombolo_node_info", "gauge", "Always 1; the labels describe the node.");
+    text.family("tombolo_node_info", "Always 1; the labels describe the node.");
     text.sample(
         "tombolo_node_info",
         &[
@@ -54,12 +54,12 @@ fn node(text: &mut Text, status: &Status) {
         1,
     );
     let started = seconds(status.started);
-    text.gauge("tombolo_start_time_seconds", "Unix time at which the node started.", started);
+    text.single("tombolo_start_time_seconds", "Unix time at which the node started.", started);
     let uptime = millis(status.now).saturating_sub(millis(status.started)) as f64 / 1e3;
-    text.gauge("tombolo_uptime_seconds", "Seconds since the node started.", uptime);
+    text.single("tombolo_uptime_seconds", "Seconds since the node started.", uptime);
     let is_ready = u8::from(status.ready);
-    text.gauge("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
-    text.family("tombolo_verdict", "gauge", "1 for the node's verdict on the cluster, else 0.");
+    text.single("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
+    text.family("tombolo_verdict", "1 for the node's verdict on the cluster, else 0.");
     use Verdict::{Alone, Apart, Converging, Down, Joining, Split, Whole};
     // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
     for verdict in [Joining, Alone, Whole, Converging, Apart, Down, Split] {
@@ -67,30 +67,34 @@ fn node(text: &mut Text, status: &Status) {
         text.sample("tombolo_verdict", &[("verdict", &verdict)], value);
     }
     let help = "Secrets that the node accepts; more than one while a change of it rolls out.";
-    text.gauge("tombolo_secrets", help, status.secrets);
+    text.single("tombolo_secrets", help, status.secrets);
     let works = u8::from(status.discovery.works);
-    text.gauge("tombolo_discovery_works", "1 if every back-end answered last time, else 0.", works);
+    text.single(
+        "tombolo_discovery_works",
+        "1 if every back-end answered last time, else 0.",
+        works,
+    );
     let found = status.discovery.addresses.len();
-    text.gauge("tombolo_discovery_addresses", "Addresses that discovery found.", found);
+    text.single("tombolo_discovery_addresses", "Addresses that discovery found.", found);
     if let Some(snapshots) = &status.snapshots {
         let fails = u8::from(snapshots.error.is_some());
-        text.gauge("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
+        text.single("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
     }
     let MemoryStatus { used, limit, evicted, .. } = status.memory;
     let help = "Allocated bytes of the process, records included.";
-    text.gauge("tombolo_memory_used_bytes", help, used);
+    text.single("tombolo_memory_used_bytes", help, used);
     let help = "Bytes from which on writes that grow are refused; +Inf without a limit.";
     let limit = limit.map_or("+Inf".to_owned(), |limit| limit.to_string());
-    text.gauge("tombolo_memory_limit_bytes", help, limit);
+    text.single("tombolo_memory_limit_bytes", help, limit);
     let help = "Records that this node deleted because its memory was nearly full.";
-    text.counter("tombolo_evictions_total", help, evicted);
+    text.single("tombolo_evictions_total", help, evicted);
     let cuts = status.cuts.len();
-    text.gauge("tombolo_drill_cuts", "Peers that drills cut this node off from.", cuts);
+    text.single("tombolo_drill_cuts", "Peers that drills cut this node off from.", cuts);
 }
 
 fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
     let name = "tombolo_certificate_expiry_timestamp_seconds";
-    text.family(name, "gauge", "Unix time at which the certificate expires.");
+    text.family(name, "Unix time at which the certificate expires.");
     for certificate in certificates {
         let whom = &certificate.shown_to;
         let seconds = millis(certificate.expires) / 1_000;
@@ -103,13 +107,13 @@ fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
 
 fn members(text: &mut Text, status: &Status) {
     let members = &status.members;
-    text.family("tombolo_members", "gauge", "Members by state, this node included.");
+    text.family("tombolo_members", "Members by state, this node included.");
     for state in [MemberState::Up, MemberState::Down, MemberState::Left] {
         let count = members.iter().filter(|member| member.state == state).count();
         text.sample("tombolo_members", &[("state", &state)], count);
     }
     // Several incarnations can share a name; the label `started` keeps their series apart.
-    text.family("tombolo_member_up", "gauge", "1 if the member is up, else 0.");
+    text.family("tombolo_member_up", "1 if the member is up, else 0.");
     for member in members {
         let labels: Labels<'_> = &[
             ("member", &member.name),
@@ -118,11 +122,7 @@ fn members(text: &mut Text, status: &Status) {
         ];
         text.sample("tombolo_member_up", labels, u8::from(member.state == MemberState::Up));
     }
-    text.family(
-        "tombolo_member_state_timestamp_seconds",
-        "gauge",
-        "Unix time at which the state began.",
-    );
+    text.family("tombolo_member_state_timestamp_seconds", "Unix time at which the state began.");
     for member in members {
         let labels: Labels<'_> = &[("member", &member.name), ("started", &millis(member.started))];
         text.sample("tombolo_member_state_timestamp_seconds", labels, seconds(member.since));
@@ -130,95 +130,81 @@ fn members(text: &mut Text, status: &Status) {
 }
 
 fn links(text: &mut Text, links: &[LinkStatus]) {
-    let mut family = |name, kind, help, value: fn(&LinkStatus) -> f64| {
-        text.family(name, kind, help);
+    let mut family = |name, help, value: fn(&LinkStatus) -> f64| {
+        text.family(name, help);
         for link in links {
             text.sample(name, &[("peer", &link.peer)], value(link));
         }
     };
-    family(
-        "tombolo_link_up_timestamp_seconds",
-        "gauge",
-        "Unix time at which the link came up.",
-        |l| seconds(l.since),
-    );
+    family("tombolo_link_up_timestamp_seconds", "Unix time at which the link came up.", |l| {
+        seconds(l.since)
+    });
     let help = "1 if the peer does not know this node's preferred secret yet, else 0.";
-    family("tombolo_link_old_secret", "gauge", help, |l| u8::from(l.old_secret).into());
-    family("tombolo_link_encrypted", "gauge", "1 if the link is encrypted, else 0.", |l| {
+    family("tombolo_link_old_secret", help, |l| u8::from(l.old_secret).into());
+    family("tombolo_link_encrypted", "1 if the link is encrypted, else 0.", |l| {
         u8::from(l.encrypted).into()
     });
-    family("tombolo_link_heard_timestamp_seconds", "gauge", "Unix time of the last input.", |l| {
+    family("tombolo_link_heard_timestamp_seconds", "Unix time of the last input.", |l| {
         seconds(l.last_heard)
     });
-    family("tombolo_link_round_trip_seconds", "gauge", "Round-trip time to the peer.", |l| {
+    family("tombolo_link_round_trip_seconds", "Round-trip time to the peer.", |l| {
         l.round_trip.as_secs_f64()
     });
-    family(
-        "tombolo_link_lag_ops",
-        "gauge",
-        "Operations that the peer has not acknowledged.",
-        |l| l.lag_ops as f64,
-    );
-    family("tombolo_link_lag_bytes", "gauge", "Bytes queued for the peer.", |l| l.lag_bytes as f64);
-    family("tombolo_link_received_bytes_total", "counter", "Bytes received.", |l| {
-        l.bytes_in as f64
+    family("tombolo_link_lag_ops", "Operations that the peer has not acknowledged.", |l| {
+        l.lag_ops as f64
     });
-    family("tombolo_link_sent_bytes_total", "counter", "Bytes sent.", |l| l.bytes_out as f64);
-    family("tombolo_link_received_ops_total", "counter", "Operations received.", |l| {
-        l.ops_in as f64
-    });
-    family("tombolo_link_sent_ops_total", "counter", "Operations sent.", |l| l.ops_out as f64);
-    family("tombolo_link_overflows_total", "counter", "Overflows of the send queue.", |l| {
-        l.overflows as f64
-    });
+    family("tombolo_link_lag_bytes", "Bytes queued for the peer.", |l| l.lag_bytes as f64);
+    family("tombolo_link_received_bytes_total", "Bytes received.", |l| l.bytes_in as f64);
+    family("tombolo_link_sent_bytes_total", "Bytes sent.", |l| l.bytes_out as f64);
+    family("tombolo_link_received_ops_total", "Operations received.", |l| l.ops_in as f64);
+    family("tombolo_link_sent_ops_total", "Operations sent.", |l| l.ops_out as f64);
+    family("tombolo_link_overflows_total", "Overflows of the send queue.", |l| l.overflows as f64);
 }
 
 fn tables(text: &mut Text, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
-    family("tombolo_table_records", "gauge", "Live records.", |t| t.records as u64);
-    family("tombolo_table_bytes", "gauge", "Bytes of the live records.", |t| t.bytes as u64);
-    family("tombolo_table_tombstones", "gauge", "Deletes not yet seen by every member.", |t| {
+    family("tombolo_table_records", "Live records.", |t| t.records as u64);
+    family("tombolo_table_bytes", "Bytes of the live records.", |t| t.bytes as u64);
+    family("tombolo_table_tombstones", "Deletes not yet seen by every member.", |t| {
         t.tombstones as u64
     });
-    family("tombolo_table_expired_total", "counter", "Records that have expired.", |t| t.expired);
+    family("tombolo_table_expired_total", "Records that have expired.", |t| t.expired);
     // Reduced to 53 bits, which a double holds exactly, so that an alert can compare the nodes:
     // `max by (table) != min by (table)`. As a label, every write would start a new series.
     let help = "Low 53 bits of the fingerprint; equal tables have equal fingerprints.";
-    family("tombolo_table_fingerprint", "gauge", help, |t| t.fingerprint & EXACT);
-    family("tombolo_table_writable", "gauge", "1 if the table takes writes, else 0.", |t| {
+    family("tombolo_table_fingerprint", help, |t| t.fingerprint & EXACT);
+    family("tombolo_table_writable", "1 if the table takes writes, else 0.", |t| {
         u64::from(t.writable)
     });
-    family("tombolo_table_complete", "gauge", "1 if synced with all linked peers, else 0.", |t| {
+    family("tombolo_table_complete", "1 if synced with all linked peers, else 0.", |t| {
         u64::from(t.complete)
     });
     let help = "1 if another node declares the table differently, else 0.";
-    family("tombolo_table_conflict", "gauge", help, |t| u64::from(t.conflict.is_some()));
-    family("tombolo_table_unacknowledged", "gauge", "Writes that some peer lacks.", |t| {
-        t.unacknowledged
-    });
-    family("tombolo_table_writes_total", "counter", "Writes made at this node.", |t| t.writes);
-    family("tombolo_table_epoch", "gauge", "Times the table was altered.", |t| t.epoch.into());
+    family("tombolo_table_conflict", help, |t| u64::from(t.conflict.is_some()));
+    family("tombolo_table_unacknowledged", "Writes that some peer lacks.", |t| t.unacknowledged);
+    family("tombolo_table_writes_total", "Writes made at this node.", |t| t.writes);
+    family("tombolo_table_epoch", "Times the table was altered.", |t| t.epoch.into());
     let help = "Records hidden because their owner is down.";
-    family("tombolo_table_hidden_records", "gauge", help, |t| t.hidden);
-    family("tombolo_sync_expected", "gauge", "Records announced by syncs in progress.", |t| {
+    family("tombolo_table_hidden_records", help, |t| t.hidden);
+    family("tombolo_sync_expected", "Records announced by syncs in progress.", |t| {
         t.progress.as_ref().map_or(0, |progress| progress.expected)
     });
-    family("tombolo_sync_received", "gauge", "Records received by syncs in progress.", |t| {
+    family("tombolo_sync_received", "Records received by syncs in progress.", |t| {
         t.progress.as_ref().map_or(0, |progress| progress.received)
     });
 }
 
 fn conflicts(text: &mut Text, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
-    family("tombolo_table_siblings", "gauge", "Keys with siblings.", |t| t.siblings as u64);
+    family("tombolo_table_siblings", "Keys with siblings.", |t| t.siblings as u64);
     let help = "Conflicts that wait for an operator's decision.";
-    family("tombolo_table_undecided", "gauge", help, |t| t.ledger.undecided as u64);
+    family("tombolo_table_undecided", help, |t| t.ledger.undecided as u64);
     let help = "Conflicts recorded in the ledger since the start.";
-    family("tombolo_table_conflicts_total", "counter", help, |t| t.ledger.noted);
+    family("tombolo_table_conflicts_total", help, |t| t.ledger.noted);
     let help = "Conflicts dropped from the ledger to make room.";
-    family("tombolo_table_ledger_dropped_total", "counter", help, |t| t.ledger.dropped);
+    family("tombolo_table_ledger_dropped_total", help, |t| t.ledger.dropped);
     let help = "Linked peers with which the table waits to be merged.";
-    family("tombolo_table_held_apart", "gauge", help, |t| {
+    family("tombolo_table_held_apart", help, |t| {
         t.held.iter().filter(|held| held.apart).count() as u64
     });
 }
@@ -227,9 +213,9 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
 fn by_table<'a>(
     text: &'a mut Text,
     tables: &'a [TableStatus],
-) -> impl FnMut(&str, &str, &str, fn(&TableStatus) -> u64) + 'a {
-    move |name, kind, help, value| {
-        text.family(name, kind, help);
+) -> impl FnMut(&str, &str, fn(&TableStatus) -> u64) + 'a {
+    move |name, help, value| {
+        text.family(name, help);
         for table in tables {
             text.sample(name, &[("table", &table.name)], value(table));
         }
@@ -239,7 +225,7 @@ fn by_table<'a>(
 fn clocks(text: &mut Text, clocks: &[ClockStatus]) {
     let name = "tombolo_clock_ahead_seconds";
     let help = "Seconds by which the clock of a node's machine is ahead of the cluster's time.";
-    text.family(name, "gauge", help);
+    text.family(name, help);
     for clock in clocks {
         text.sample(name, &[("node", &clock.node)], clock.offset.as_secs_f64());
     }
@@ -248,7 +234,7 @@ fn clocks(text: &mut Text, clocks: &[ClockStatus]) {
 fn lags(text: &mut Text, freshness: &Freshness) {
     let name = "tombolo_lag_seconds";
     let help = "Age of the data that this node has from a linked node, at most.";
-    text.family(name, "gauge", help);
+    text.family(name, help);
     for member in freshness.members.iter().filter(|member| member.reachable) {
         // The lag is unknown during a sync, so the member gets no sample then.
         if let Some(age) = member.age {
@@ -267,26 +253,25 @@ type Labels<'a> = &'a [(&'a str, &'a dyn Display)];
 struct Text(String);
 
 impl Text {
-    /// Writes the header of a metric. Its samples must follow directly.
-    fn family(&mut self, name: &str, kind: &str, help: &str) {
+    /// Writes the header of a metric. Its samples must follow directly. A name that ends in
+    /// `_total` is that of a counter, any other that of a gauge.
+    fn family(&mut self, name: &str, help: &str) {
+        self.header(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help);
+    }
+
+    fn header(&mut self, name: &str, kind: &str, help: &str) {
         // Writing into a String cannot fail.
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    /// Writes a gauge with one sample and no labels.
-    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.family(name, "gauge", help);
-        self.sample(name, &[], value);
-    }
-
-    /// Writes a counter with one sample and no labels.
-    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.family(name, "counter", help);
+    /// Writes a metric with one sample and no labels.
+    fn single(&mut self, name: &str, help: &str, value: impl Display) {
+        self.family(name, help);
         self.sample(name, &[], value);
     }
 
     fn histogram(&mut self, name: &str, help: &str, latencies: &Latencies) {
-        self.family(name, "histogram", help);
+        self.header(name, "histogram", help);
         let (buckets, sum) = latencies.cumulated();
         let mut count = 0;
         for (limit, up_to) in buckets {

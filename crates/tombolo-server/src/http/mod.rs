@@ -12,6 +12,7 @@ mod convergence;
 mod drills;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod history;
 mod idle;
 mod live;
 mod members;
@@ -47,10 +48,9 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
 
-pub use access::Access;
 use metrics::Times;
 use response::ApiError;
-pub use settings::Settings;
+pub use settings::{Access, Settings};
 use state::ApiState;
 use view::ReadyView;
 
@@ -74,8 +74,7 @@ pub async fn run(
     accept::serve(listener, router(state), tls, most, shutdown).await
 }
 
-fn router(state: ApiState) -> Router {
-    let access = Arc::new(access::Gate::new(&state.node, state.settings.access.clone()));
+fn router(state: Arc<ApiState>) -> Router {
     Router::new()
         .route("/", get(page::index))
         .route("/login", get(access::log_in))
@@ -112,7 +111,7 @@ fn router(state: ApiState) -> Router {
         .fallback(unknown_path)
         // A layer covers only what was added before it. So the access rules come last, and hold for
         // unknown paths, too.
-        .layer(middleware::from_fn_with_state(access, access::check))
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), access::check))
         .with_state(state)
 }
 
@@ -122,14 +121,14 @@ async fn health() -> &'static str {
     "alive\n"
 }
 
-async fn ready(State(state): State<ApiState>) -> Response {
+async fn ready(State(state): State<Arc<ApiState>>) -> Response {
     let missing = state.node.missing();
     // Load balancers judge by the status code alone.
     let code = if missing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     response::json(code, &ReadyView { ready: missing.is_empty(), missing })
 }
 
-async fn metrics(State(state): State<ApiState>) -> Response {
+async fn metrics(State(state): State<Arc<ApiState>>) -> Response {
     let times = Times {
         acknowledged: &state.settings.ack_latencies,
         applied: state.node.admin().apply_latencies(),
@@ -139,8 +138,8 @@ async fn metrics(State(state): State<ApiState>) -> Response {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 
-async fn status(State(state): State<ApiState>) -> Response {
-    response::json(StatusCode::OK, &state.status())
+async fn status(State(state): State<Arc<ApiState>>) -> Response {
+    response::ok(&state.status())
 }
 
 async fn unknown_path(uri: Uri) -> ApiError {

@@ -5,34 +5,33 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::{self, Body};
 use axum::extract::{FromRequest, Query, Request};
-use axum::http::StatusCode;
+use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 
-use super::response::ApiError;
+use super::response::{ApiError, bad};
+use super::rights::Caller;
 
 /// Longest body of a request. Larger values can be written over the Redis protocol.
 const MOST_BYTES: usize = 1 << 20;
 /// Time limit for receiving a body.
 const BODY_WITHIN: Duration = Duration::from_secs(10);
 
-/// Extractor for the parameters of a request.
-pub(super) struct Params<T>(pub(super) T);
+/// Extractor for the user that a request comes from, and the request's parameters.
+pub(super) struct Call<T>(pub(super) Caller, pub(super) T);
 
-impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Params<T> {
+impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Call<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
+        let caller = parts.extensions.remove().expect("only public paths have no user");
         let body = read(body).await?;
-        let has_query = parts.uri.query().is_some_and(|query| !query.is_empty());
         if body.is_empty() {
-            let Query(params) = Query::try_from_uri(&parts.uri)
-                .map_err(|error| bad(format!("the query cannot be used: {}", error.body_text())))?;
-            return Ok(Params(params));
+            return Ok(Call(caller, query_of(&parts.uri)?));
         }
-        if has_query {
-            return Err(bad("pass parameters in the body or in the query, not in both".to_owned()));
+        if parts.uri.query().is_some_and(|query| !query.is_empty()) {
+            return Err(bad("pass parameters in the body or in the query, not in both"));
         }
         let wrong = |why: &str| {
             bad(format!("the body is not the JSON object that {} takes: {why}", parts.uri.path()))
@@ -42,8 +41,14 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Params<T> {
             return Err(wrong("it does not begin with {"));
         }
         let Json(params) = Json::from_bytes(&body).map_err(|error| wrong(&error.body_text()))?;
-        Ok(Params(params))
+        Ok(Call(caller, params))
     }
+}
+
+/// The parameters in a query string.
+pub(super) fn query_of<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
+    let query = Query::try_from_uri(uri).map(|Query(query)| query);
+    query.map_err(|error| bad(format!("the query cannot be used: {}", error.body_text())))
 }
 
 async fn read(body: Body) -> Result<body::Bytes, ApiError> {
@@ -65,15 +70,22 @@ pub(super) fn one_of(
     what: &str,
 ) -> Result<Option<Vec<u8>>, ApiError> {
     match (text, exact) {
-        (Some(_), Some(_)) => Err(bad(what.to_owned())),
+        (Some(_), Some(_)) => Err(bad(what)),
         (text, None) => Ok(text.map(String::into_bytes)),
-        (None, Some(exact)) => match BASE64_STANDARD.decode(&exact) {
-            Err(_) => Err(bad(format!("{exact:?} is not base64 with padding"))),
-            Ok(decoded) => Ok(Some(decoded)),
-        },
+        (None, Some(exact)) => decoded(&exact).map(Some),
     }
 }
 
-fn bad(error: String) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, error)
+/// Like [`one_of`], for a parameter that must be given. `name` is that of the text.
+pub(super) fn required(
+    text: Option<String>,
+    exact: Option<String>,
+    name: &str,
+) -> Result<Vec<u8>, ApiError> {
+    let what = format!("give the {name} as one of {name} and {name}_base64");
+    one_of(text, exact, &what)?.ok_or_else(|| bad(what))
+}
+
+pub(super) fn decoded(text: &str) -> Result<Vec<u8>, ApiError> {
+    BASE64_STANDARD.decode(text).map_err(|_| bad(format!("{text:?} is not base64 with padding")))
 }

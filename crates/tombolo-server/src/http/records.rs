@@ -2,19 +2,16 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use axum::extract::{Extension, State};
 use axum::http::StatusCode;
-use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tombolo::Kind;
 use tombolo::raw::{RawRecord, RawTable};
 use tombolo_data::Members;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::params::{Params, one_of};
-use super::response::{self, ApiError};
+use super::params::{Call, decoded, one_of};
+use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
-use super::state::ApiState;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
 use crate::collections::members;
 use crate::operate;
@@ -36,17 +33,12 @@ const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) async fn search(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<RecordsQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     let limit = query.limit.unwrap_or(LIMIT);
     if !(1..=MOST).contains(&limit) {
         return Err(bad(format!("limit is a number from 1 to {MOST}")));
     }
-    caller.check(Some(&query.table), None)?;
-    let table = operate::filled_table(&state.node, &query.table)?;
+    let table = caller.filled_table(&query.table)?;
     // The search takes milliseconds, in which this thread could not serve clients.
     let searched = tokio::task::spawn_blocking(move || {
         let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
@@ -57,31 +49,27 @@ pub(super) async fn search(
         };
         // A matcher that ran out of work may have missed keys, so the page must not be returned.
         if page.matcher.gave_up() {
-            return Err(bad("the pattern takes too long: use a shorter one".to_owned()));
+            return Err(bad("the pattern takes too long: use a shorter one"));
         }
         Ok(RecordsView { records: page.records, next, searched: page.searched })
     });
     let failed =
         |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("no search: {error}"));
-    Ok(response::json(StatusCode::OK, &searched.await.map_err(failed)??))
+    Ok(response::ok(&searched.await.map_err(failed)??))
 }
 
-pub(super) async fn one(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<RecordQuery>,
-) -> Result<Response, ApiError> {
-    let table = operate::filled_table(&state.node, &query.table)?;
+pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
+    let table = operate::filled_table(caller.node(), &query.table)?;
     if query.id.is_none() && table.kind() == Kind::Bag {
         let text = "a key of a bag has several objects: search it with /api/v1/records?match=KEY, \
                     or with `tombolo scan KEY --values`";
-        return Err(bad(text.to_owned()));
+        return Err(bad(text));
     }
     let what = "name the record by one of key, key_base64 and id";
     let id = match (one_of(query.key, query.key_base64, what)?, query.id) {
         (Some(key), None) => key,
         (None, Some(id)) => decoded(&id)?,
-        _ => return Err(bad(what.to_owned())),
+        _ => return Err(bad(what)),
     };
     if table.kind() != Kind::Bag {
         // Check the rights before the lookup, whose result would reveal whether the key exists.
@@ -103,7 +91,7 @@ pub(super) async fn one(
         let error = format!("table {:?} has no such record now", query.table);
         ApiError::new(StatusCode::NOT_FOUND, error)
     };
-    Ok(response::json(StatusCode::OK, &found.ok_or_else(gone)??))
+    Ok(response::ok(&found.ok_or_else(gone)??))
 }
 
 /// A page under construction.
@@ -162,7 +150,7 @@ impl<'t> Page<'t> {
     /// Searches an unordered table: first the records, then the collections. The cursor is a scan
     /// cursor, prefixed with [`COLLECTIONS`] in the second phase.
     fn scan(&mut self, cursor: Option<&str>) -> Result<Option<String>, ApiError> {
-        let wrong = |_| bad("the cursor is not one of this table".to_owned());
+        let wrong = |_| bad("the cursor is not one of this table");
         let text = cursor.unwrap_or("0");
         let of_collections = text.strip_prefix(COLLECTIONS);
         let mut has_records = of_collections.is_none();
@@ -210,7 +198,7 @@ impl<'t> Page<'t> {
             }
             ControlFlow::Continue(())
         });
-        walked.map_err(|error| bad(error.to_string()))?;
+        walked.map_err(bad)?;
         Ok(last)
     }
 }
@@ -222,12 +210,4 @@ fn key_and_value<'r>(
     record: RawRecord<'r>,
 ) -> (std::borrow::Cow<'r, [u8]>, &'r [u8]) {
     table.object_at(id, record).unwrap_or((id.into(), record.value))
-}
-
-fn decoded(text: &str) -> Result<Vec<u8>, ApiError> {
-    BASE64_STANDARD.decode(text).map_err(|_| bad(format!("{text:?} is not base64 with padding")))
-}
-
-fn bad(error: String) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, error)
 }

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -7,9 +9,27 @@ use tombolo::WriteError;
 use super::view::{ErrorView, Json};
 use crate::operate::OperationError;
 
+/// Result of a handler.
+pub(super) type Answer = Result<Response, ApiError>;
+
 /// A response in JSON. Ends with a line feed, so that it reads well in a terminal.
 pub(super) fn json(code: StatusCode, view: &impl Json) -> Response {
     (code, [(header::CONTENT_TYPE, "application/json")], view.to_json()).into_response()
+}
+
+/// A successful response in JSON.
+pub(super) fn ok(view: &impl Json) -> Response {
+    json(StatusCode::OK, view)
+}
+
+/// A successful response with a JSON object of one field.
+pub(super) fn field(name: &str, value: impl Json) -> Response {
+    ok(&BTreeMap::from([(name, value)]))
+}
+
+/// The error for an invalid request.
+pub(super) fn bad(error: impl ToString) -> ApiError {
+    ApiError::new(StatusCode::BAD_REQUEST, error.to_string())
 }
 
 /// A response of server-sent events, which are the pieces of `body`.

@@ -1,22 +1,23 @@
 //! Rights of HTTP requests. Each request needs the same rights as a command of the Redis protocol.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::StatusCode;
 use tombolo::Node;
+use tombolo::raw::RawTable;
 use tombolo_data::CollectionType;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::Command;
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
 use super::response::ApiError;
-use crate::databases;
+use super::settings::Access;
+use super::state::ApiState;
 use crate::resp::acl::log::{self, Context};
-use crate::resp::acl::{Log, Users};
 use crate::resp::commands::TABLE;
+use crate::{databases, operate};
 
 /// Prefix of all paths that read or change data.
 const API: &str = "/api/v1/";
@@ -47,23 +48,16 @@ const COMMANDS: &[(&str, &str)] = &[
 /// Text that stands in for the command name when a request that needs all rights is refused.
 const EVERY_COMMAND: &str = "every command";
 
-/// The address that a request comes from, and the log of its refusals.
-#[derive(Clone)]
-pub(super) struct Origin {
-    pub(super) peer: SocketAddr,
-    pub(super) refusals: Arc<Log>,
-}
-
-impl Origin {
-    /// Adds a refusal to ACL LOG.
-    pub(super) fn log(&self, user: &str, reason: &'static str, object: &[u8]) {
+impl Access {
+    /// Adds a refusal of the client at `peer` to ACL LOG.
+    pub(super) fn log(&self, peer: SocketAddr, user: &str, reason: &'static str, object: &[u8]) {
         self.refusals.add(log::Entry {
             count: 1,
             reason,
             context: Context::Http,
             object: object.to_vec(),
             user: user.to_owned(),
-            client: format!("id=0 addr={} user={user}", self.peer),
+            client: format!("id=0 addr={peer} user={user}"),
             latest: Instant::now(),
         });
     }
@@ -74,33 +68,41 @@ impl Origin {
 pub(super) struct Caller {
     pub(super) name: String,
     pub(super) user: Arc<User>,
-    users: Arc<Users>,
-    node: Node,
-    origin: Origin,
+    pub(super) state: Arc<ApiState>,
+    peer: SocketAddr,
     /// Command whose rights the request needs. `None` if it needs all rights.
     command: Option<&'static Spec>,
 }
 
-impl fmt::Debug for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.name)
-    }
-}
-
 impl Caller {
     pub(super) fn new(
+        state: Arc<ApiState>,
         name: String,
         user: Arc<User>,
-        users: Arc<Users>,
-        node: Node,
-        origin: Origin,
+        peer: SocketAddr,
         path: &str,
     ) -> Caller {
         let known = path.strip_prefix(API).and_then(|path| {
             COMMANDS.iter().find(|(known, _)| *known == path).map(|(_, command)| *command)
         });
         let command = known.and_then(|command| TABLE.named(command.as_bytes()));
-        Caller { name, user, users, node, origin, command }
+        Caller { name, user, state, peer, command }
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        &self.state.node
+    }
+
+    /// Looks up a table to write it, if the user has the rights on the table and the key.
+    pub(super) fn table(&self, name: &str, key: &[u8]) -> Result<RawTable, ApiError> {
+        self.check(Some(name), Some(key))?;
+        Ok(operate::table(self.node(), name)?)
+    }
+
+    /// Looks up a table to read it, if the user has the rights on the table.
+    pub(super) fn filled_table(&self, name: &str) -> Result<RawTable, ApiError> {
+        self.check(Some(name), None)?;
+        Ok(operate::filled_table(self.node(), name)?)
     }
 
     /// Returns false once the user has been changed or deleted. The user's streams must end then.
@@ -110,7 +112,7 @@ impl Caller {
             // well.
             Arc::ptr_eq(&user, &self.user) || user == self.user
         };
-        self.users.find(&self.name).is_some_and(same)
+        self.state.users.find(&self.name).is_some_and(same)
     }
 
     /// Checks that the user may use this path at all. Handlers check the table and the key.
@@ -127,7 +129,7 @@ impl Caller {
             return Ok(());
         }
         let command = self.command.map_or(EVERY_COMMAND, |spec| spec.name);
-        self.origin.log(&self.name, Denied::Command.reason(), command.as_bytes());
+        self.log(Denied::Command, command.as_bytes());
         Err(self.refusal(command))
     }
 
@@ -142,7 +144,7 @@ impl Caller {
         let Err(denied) = checked else { return Ok(()) };
         let command = self.command.map_or(EVERY_COMMAND, |spec| spec.name);
         let object = key.filter(|_| matches!(denied, Denied::Key(_)));
-        self.origin.log(&self.name, denied.reason(), object.unwrap_or(command.as_bytes()));
+        self.log(denied, object.unwrap_or(command.as_bytes()));
         // The refusal names the missing right, for the administrator who can grant it.
         let table = table.map_or(String::new(), |table| format!(" in table {table:?}"));
         let key = if key.is_some() { ", for this key" } else { "" };
@@ -151,7 +153,7 @@ impl Caller {
 
     /// True if the user may read a key.
     pub(super) fn may_read(&self, table: &str, key: &[u8]) -> bool {
-        self.user.is_unrestricted() || self.may_call("get", table, key)
+        self.may_call("get", table, key)
     }
 
     /// True if the user may read all members of a collection.
@@ -163,7 +165,7 @@ impl Caller {
             CollectionType::SortedSet => "zrange",
             CollectionType::List => "lrange",
         };
-        self.user.is_unrestricted() || self.may_call(command, table, key)
+        self.may_call(command, table, key)
     }
 
     /// Checks that the user may read all members of a collection.
@@ -180,9 +182,8 @@ impl Caller {
     }
 
     fn may_call(&self, command: &str, table: &str, key: &[u8]) -> bool {
-        TABLE
-            .named(command.as_bytes())
-            .is_some_and(|spec| self.permits(spec, Some(table), Some(key)).is_ok())
+        let permits = |spec| self.permits(spec, Some(table), Some(key)).is_ok();
+        self.user.is_unrestricted() || TABLE.named(command.as_bytes()).is_some_and(permits)
     }
 
     fn permits(
@@ -203,7 +204,7 @@ impl Caller {
         words.extend(key);
         let command: Command = words.into_iter().collect();
         let table = table.unwrap_or_default();
-        let database = |number| databases::table_name(&self.node, number);
+        let database = |number| databases::table_name(self.node(), number);
         let request = Request { spec, args: command.args(), table, database: &database };
         self.user.check(&request)
     }
@@ -220,6 +221,10 @@ impl Caller {
             ("drill", self.user.is_unrestricted()),
         ];
         classes.iter().filter(|(_, may)| *may).map(|(class, _)| (*class).to_owned()).collect()
+    }
+
+    fn log(&self, denied: Denied, object: &[u8]) {
+        self.state.settings.access.log(self.peer, &self.name, denied.reason(), object);
     }
 
     fn refusal(&self, what: &str) -> ApiError {

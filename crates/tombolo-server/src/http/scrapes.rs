@@ -1,15 +1,13 @@
 //! Shared rendering of the metrics. The endpoint is public, so its cost must not grow with the
 //! number of clients.
 
-use std::sync::Arc;
-
 use axum::body::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// The most recently rendered metrics text.
-#[derive(Clone, Default)]
-pub(super) struct Scrapes(Arc<Mutex<Option<Made>>>);
+#[derive(Default)]
+pub(super) struct Scrapes(Mutex<Option<Made>>);
 
 struct Made {
     text: Bytes,

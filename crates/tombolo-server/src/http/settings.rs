@@ -5,7 +5,8 @@ use std::sync::Arc;
 use tombolo::status::Latencies;
 use tombolo_tls::Tls;
 
-use super::access::Access;
+use crate::password::Password;
+use crate::resp::acl::{AclFile, Log};
 
 /// Options of the HTTP interface.
 #[derive(Clone, Debug)]
@@ -35,4 +36,20 @@ impl Default for Settings {
             ack_latencies: Arc::default(),
         }
     }
+}
+
+/// Rules for requests that are not public.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// Password of the user `default`.
+    pub password: Option<Password>,
+    /// ACL file. Its users apply until the first change of a user in the cluster.
+    pub acl_file: Option<AclFile>,
+    /// True if requests from other machines are also served without a password.
+    pub open: bool,
+    /// Host names of the node. A request without a password must be addressed to one of them, to
+    /// `localhost` or to an IP address.
+    pub hosts: Vec<String>,
+    /// Log of wrong passwords and missing rights, for `ACL LOG`.
+    pub refusals: Arc<Log>,
 }

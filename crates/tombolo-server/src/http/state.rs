@@ -2,56 +2,53 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use axum::http::StatusCode;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tombolo::status::CertificateStatus;
 use tombolo::{Node, Status};
 
-use super::live::{self, VIEWERS};
+use super::history::History;
+use super::response::ApiError;
 use super::scrapes::Scrapes;
-use super::settings::Settings;
-
-/// Maximum number of concurrent backups. If a client stops reading, its backup keeps the latest
-/// chunks in memory until the connection closes.
-pub(super) const BACKUPS: usize = 8;
-
-/// Maximum number of concurrent restores. Each keeps the incoming record in memory.
-pub(super) const RESTORES: usize = 2;
-
-/// Largest number of watches. Each holds up to 1 MiB of changes for a slow client.
-pub(super) const WATCHES: usize = 64;
+use super::settings::{Access, Settings};
+use crate::resp::acl::Users;
+use crate::resp::commands::TABLE;
 
 /// State shared by all handlers.
-#[derive(Clone)]
 pub(super) struct ApiState {
     pub(super) node: Node,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Settings,
+    pub(super) users: Users,
     /// Admits one walk over a whole table at a time.
     pub(super) walk: Arc<Semaphore>,
-    /// Limits the number of concurrent backups.
-    pub(super) backups: Arc<Semaphore>,
-    /// Limits the number of concurrent restores.
-    pub(super) restores: Arc<Semaphore>,
-    /// Limits the number of clients of the live status.
-    pub(super) viewers: Arc<Semaphore>,
-    pub(super) history: live::History,
+    /// Backups. If a client stops reading, its backup keeps the latest chunks in memory until the
+    /// connection closes.
+    pub(super) backups: Places,
+    /// Restores. Each keeps the incoming record in memory.
+    pub(super) restores: Places,
+    /// Clients of the live status. Each costs one status computation per second.
+    pub(super) viewers: Places,
+    /// Clients that watch a table. Each holds up to 1 MiB of changes if it is slow.
+    pub(super) watches: Places,
+    pub(super) history: History,
     pub(super) scrapes: Scrapes,
-    /// Limits the number of clients that watch a table.
-    pub(super) watches: Arc<Semaphore>,
 }
 
 impl ApiState {
-    pub(super) fn new(node: Node, settings: Settings) -> ApiState {
-        ApiState {
+    pub(super) fn new(node: Node, settings: Settings) -> Arc<ApiState> {
+        let Access { password, acl_file, .. } = &settings.access;
+        Arc::new(ApiState {
+            users: Users::new(node.clone(), &TABLE, password.as_deref(), acl_file.clone()),
             node,
-            settings: Arc::new(settings),
+            settings,
             walk: Arc::new(Semaphore::new(1)),
-            backups: Arc::new(Semaphore::new(BACKUPS)),
-            restores: Arc::new(Semaphore::new(RESTORES)),
-            viewers: Arc::new(Semaphore::new(VIEWERS)),
-            history: live::History::default(),
+            backups: Places::new(8, "backups are being made: try again when one has ended"),
+            restores: Places::new(2, "restores are arriving: try again when one has ended"),
+            viewers: Places::new(32, "clients follow the status already: close one"),
+            watches: Places::new(64, "clients watch tables already: close one"),
+            history: History::default(),
             scrapes: Scrapes::default(),
-            watches: Arc::new(Semaphore::new(WATCHES)),
-        }
+        })
     }
 
     /// Returns the node's status, including the TLS certificate that is presented to clients.
@@ -61,5 +58,23 @@ impl ApiState {
             status.certificates.extend(CertificateStatus::list("clients", tls.ends()));
         }
         status
+    }
+}
+
+/// A limit of the requests of one kind that run at the same time.
+pub(super) struct Places {
+    free: Arc<Semaphore>,
+    refusal: String,
+}
+
+impl Places {
+    fn new(most: usize, are_taken: &str) -> Places {
+        Places { free: Arc::new(Semaphore::new(most)), refusal: format!("{most} {are_taken}") }
+    }
+
+    /// Takes a place until the permit is dropped, or refuses the request.
+    pub(super) fn take(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        let place = Arc::clone(&self.free).try_acquire_owned();
+        place.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, &self.refusal))
     }
 }

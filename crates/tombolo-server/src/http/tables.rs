@@ -1,60 +1,46 @@
 //! HTTP handlers that list tables and apply an operator's changes to them.
 
-use axum::extract::{Extension, State};
+use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::Response;
-use serde_json::json;
 
-use super::params::Params;
-use super::response::{self, ApiError};
+use super::params::Call;
+use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
-use super::state::ApiState;
-use super::view::{DeclareQuery, NameQuery, TablesView};
+use super::view::{DeclareQuery, NameQuery};
 use crate::declare::{self, DeclarationChanges, Field, PATIENCE};
 use crate::operate::{self, OperationError};
 
-pub(super) async fn list(State(state): State<ApiState>) -> Response {
-    response::json(StatusCode::OK, &TablesView { tables: state.node.status().tables })
+pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
+    response::field("tables", caller.node().status().tables)
 }
 
-pub(super) async fn create(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<DeclareQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
     declare::check_name(&query.name).map_err(bad)?;
     let declaration = changes(&query)?.declaration();
     declaration.check().map_err(bad)?;
-    declare::check_room(&state.node, &query.name).map_err(operate::OperationError::from)?;
-    let created = declare::declare(&state.node, &query.name, declaration, PATIENCE).await;
+    declare::check_room(caller.node(), &query.name).map_err(OperationError::from)?;
+    let created = declare::declare(caller.node(), &query.name, declaration, PATIENCE).await;
     created.map_err(|error| match error {
         tombolo::CreateError::Invalid(_) | tombolo::CreateError::Field(_) => bad(error),
         // All other errors depend on the cluster's state, such as a different declaration of the
         // table.
         other => ApiError::new(StatusCode::CONFLICT, other.to_string()),
     })?;
-    show(&state, &query.name)
+    show(&caller, &query.name)
 }
 
-pub(super) async fn alter(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<DeclareQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
-    operate::alter(&state.node, &query.name, changes(&query)?)?;
-    show(&state, &query.name)
+    operate::alter(caller.node(), &query.name, changes(&query)?)?;
+    show(&caller, &query.name)
 }
 
-pub(super) async fn drop(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<NameQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
-    operate::drop(&state.node, &query.name)?;
-    Ok(response::json(StatusCode::OK, &json!({ "dropped": query.name })))
+    operate::drop(caller.node(), &query.name)?;
+    Ok(response::field("dropped", query.name))
 }
 
 fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
@@ -78,35 +64,23 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
     Ok(changes)
 }
 
-pub(super) async fn approve(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<NameQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn approve(Call(caller, query): Call<NameQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
-    state.node.admin().approve(&query.name).map_err(OperationError::from)?;
-    show(&state, &query.name)
+    caller.node().admin().approve(&query.name).map_err(OperationError::from)?;
+    show(&caller, &query.name)
 }
 
-pub(super) async fn choose(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    Params(query): Params<NameQuery>,
-) -> Result<Response, ApiError> {
+pub(super) async fn choose(Call(caller, query): Call<NameQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
-    state.node.admin().choose_side(&query.name).map_err(OperationError::from)?;
-    show(&state, &query.name)
+    caller.node().admin().choose_side(&query.name).map_err(OperationError::from)?;
+    show(&caller, &query.name)
 }
 
 /// Responds with the table's current state.
-fn show(state: &ApiState, name: &str) -> Result<Response, ApiError> {
-    let status = state.node.status();
+fn show(caller: &Caller, name: &str) -> Answer {
+    let status = caller.node().status();
     let table = status.tables.iter().find(|table| table.name == name);
     // Another client may have dropped the table in the meantime.
     let gone = || ApiError::new(StatusCode::CONFLICT, format!("table {name:?} is gone"));
-    Ok(response::json(StatusCode::OK, table.ok_or_else(gone)?))
-}
-
-fn bad(error: impl ToString) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, error.to_string())
+    Ok(response::ok(table.ok_or_else(gone)?))
 }

@@ -8,20 +8,20 @@ mod convergence;
 mod live;
 mod record;
 mod request;
-mod table;
 
 pub use change::{ChangeView, ChangedRecord};
-pub use convergence::{ConvergedView, DigestPartView, DigestView, SumView};
+pub use convergence::{DigestPartView, DigestView, SumView};
 pub use live::{LiveTable, LiveView, Sample, UserView};
 pub use record::{RecordView, RecordsView};
 pub(super) use request::{
-    ConflictsQuery, DeclareQuery, DeleteQuery, DigestQuery, NameQuery, RecordQuery, RecordsQuery,
-    RehearseQuery, ResolveQuery, RestoreQuery, SetQuery, TableQuery, UndoQuery, WatchQuery,
+    ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, NameQuery, RecordQuery,
+    RecordsQuery, RehearseQuery, ResolveQuery, RestoreQuery, SetQuery, TableQuery, UndoQuery,
+    WatchQuery,
 };
-pub use table::{RestoreView, TablesView, WrittenView};
 
 pub use crate::conflicts::ConflictsView;
 use serde::{Deserialize, Serialize};
+use tombolo::backup::RestoredTable;
 
 /// Serialisation of a view to JSON.
 pub trait Json: Serialize {
@@ -43,20 +43,13 @@ pub struct ReadyView {
     pub missing: Vec<String>,
 }
 
-/// Response to `/api/v1/members/forget`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ForgottenView {
-    /// Name of the node that is no longer a member.
-    pub forgotten: String,
-}
-
-/// Response to a drill.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct DrillView {
-    /// Peers that this node is cut off from.
-    pub cuts: Vec<String>,
-    /// True during a merge rehearsal, in which no table merges with a returning island.
-    pub rehearsing: bool,
+/// `/api/v1/restore`: result of a restore, or of its dry run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RestoreView {
+    /// True if nothing was written.
+    pub dry_run: bool,
+    /// One entry for each table of the backup.
+    pub tables: Vec<RestoredTable>,
 }
 
 /// Response to a request that was refused.
@@ -64,11 +57,4 @@ pub struct DrillView {
 pub struct ErrorView {
     /// The reason, and what to do about it.
     pub error: String,
-}
-
-/// Parameters of `/api/v1/drills/cut`.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct CutQuery {
-    pub(super) peer: Option<String>,
 }

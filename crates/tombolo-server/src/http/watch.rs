@@ -1,11 +1,8 @@
 //! Changes of a table as server-sent events.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Extension, State};
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::http::HeaderMap;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tombolo::raw::{Filter, RawTable, Watch};
@@ -13,13 +10,11 @@ use tombolo::{Cursor, WatchEvent};
 use tombolo_data::{Aspect, Subject};
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::params::Params;
-use super::response::{self, ApiError};
+use super::params::Call;
+use super::response::{self, Answer, bad};
 use super::rights::Caller;
-use super::state::{ApiState, WATCHES};
 use super::stream::stream;
 use super::view::{ChangeView, WatchQuery};
-use crate::operate;
 
 /// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
 /// cursor.
@@ -29,24 +24,13 @@ const LASTS: Duration = Duration::from_secs(240);
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
 /// Streams the content of a table, and then its changes.
-pub(super) async fn watch(
-    State(state): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    Params(query): Params<WatchQuery>,
-) -> Result<Response, ApiError> {
-    caller.check(Some(&query.table), None)?;
-    let table = operate::filled_table(&state.node, &query.table)?;
+pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQuery>) -> Answer {
+    let table = caller.filled_table(&query.table)?;
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
-    let cursor = cursor.map_err(|error| {
-        ApiError::new(StatusCode::BAD_REQUEST, format!("the cursor cannot be used: {error}"))
-    })?;
-    let Ok(place) = Arc::clone(&state.watches).try_acquire_owned() else {
-        let error = format!("{WATCHES} clients watch tables already: close one");
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
-    };
+    let cursor = cursor.map_err(|error| bad(format!("the cursor cannot be used: {error}")))?;
+    let place = caller.state.watches.take()?;
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
     // `follow` matches the full pattern. A prefix only keeps most other keys out of the queue.
     let filter = match table.takes_collections() {

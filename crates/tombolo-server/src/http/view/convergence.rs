@@ -5,14 +5,6 @@ use std::collections::BTreeMap;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use tombolo::raw::Digest;
-use tombolo::status::Convergence;
-
-/// `/api/v1/converged`: comparison of all members, by table.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ConvergedView {
-    /// The comparison for each table, by its name.
-    pub tables: BTreeMap<String, Convergence>,
-}
 
 /// `/api/v1/digest?table=T`: checksums of a table, to compare it with another node's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

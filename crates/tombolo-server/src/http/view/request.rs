@@ -132,3 +132,10 @@ pub(in crate::http) struct NameQuery {
 pub(in crate::http) struct RehearseQuery {
     pub(in crate::http) on: bool,
 }
+
+/// Parameters of `/api/v1/drills/cut`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::http) struct CutQuery {
+    pub(in crate::http) peer: Option<String>,
+}
