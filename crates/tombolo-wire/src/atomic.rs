@@ -1,8 +1,9 @@
 //! Encoding of atomic operations: leases, requests and replies.
 
-use crate::error::Problem;
 use crate::op::{Answered, read_answered, write_answered};
-use crate::parts::{LEAST_DOT, read_dot, read_name, read_option, write_dot, write_option};
+use crate::parts::{
+    LEAST_DOT, read_dot, read_name, read_option, write_dot, write_names, write_option,
+};
 use crate::read::{Read, Reader};
 use crate::route::{read_following, read_path, write_following, write_path};
 use crate::write;
@@ -100,17 +101,14 @@ fn read_relayable(reader: &mut Reader<'_>, what: u8) -> Read<AtomicMessage> {
         }
         // Rename the reader, so that errors name the request instead of the whole group of
         // messages.
-        REQUEST => {
-            reader.rename("request");
-            read_request(reader).map(AtomicMessage::Request)
-        }
+        REQUEST => read_request(reader.rename("request")).map(AtomicMessage::Request),
         REPLY => {
             reader.rename("reply");
             let id = read_id(reader)?;
-            let attempt = read_attempt(reader)?;
+            let attempt = reader.narrow("attempt")?;
             Ok(AtomicMessage::Reply { id, attempt, reply: read_reply(reader)? })
         }
-        other => Err(reader.error("what", Problem::Unknown(other.into()))),
+        other => Err(reader.unknown("what", other)),
     }
 }
 
@@ -122,11 +120,6 @@ fn write_id(out: &mut Vec<u8>, id: RequestId) {
 fn read_id(reader: &mut Reader<'_>) -> Read<RequestId> {
     let origin = Incarnation(reader.u64("asker")?);
     Ok(RequestId { origin, number: reader.varint("number")? })
-}
-
-fn read_attempt(reader: &mut Reader<'_>) -> Read<u32> {
-    let attempt = reader.varint("attempt")?;
-    u32::try_from(attempt).map_err(|_| reader.error("attempt", Problem::Unknown(attempt)))
 }
 
 fn write_request(out: &mut Vec<u8>, request: &Request) {
@@ -150,12 +143,12 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
 fn read_request(reader: &mut Reader<'_>) -> Read<Request> {
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
-    let attempt = read_attempt(reader)?;
+    let attempt = reader.narrow("attempt")?;
     let handover = match reader.u8("handover")? {
         FIRST_LEADER => Handover::None,
         REPEAT => Handover::Repeat(Incarnation(reader.u64("earlier leader")?)),
         RECALL => Handover::Recall,
-        other => return Err(reader.error("handover", Problem::Unknown(other.into()))),
+        other => return Err(reader.unknown("handover", other)),
     };
     let after = reader.varint("after")?;
     let call = reader.bytes("call")?.into();
@@ -164,26 +157,16 @@ fn read_request(reader: &mut Reader<'_>) -> Read<Request> {
     Ok(Request { id, floor, attempt, handover, after, call, copies, patience })
 }
 
-fn write_told(out: &mut Vec<u8>, told: Option<&Arc<[u8]>>) {
-    write_option(out, told, |out, told| write::bytes(out, told));
-}
-
-fn read_told(reader: &mut Reader<'_>) -> Read<Option<Arc<[u8]>>> {
-    read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))
-}
-
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     match reply {
         Reply::Done(Done { dot, read, told, lost, by, missing }) => {
             out.push(DONE);
             write_option(out, *dot, write_dot);
             write_option(out, *read, write_dot);
-            write_told(out, told.as_ref());
+            write_option(out, told.as_deref(), write::bytes);
             write::flag(out, *lost);
-            for names in [&by[..], &missing[..]] {
-                write::count(out, names.len());
-                names.iter().for_each(|name| write::string(out, name));
-            }
+            write_names(out, by);
+            write_names(out, missing);
         }
         Reply::Refused(refused) => write_refused(out, refused),
         Reply::Again => out.push(AGAIN),
@@ -211,7 +194,7 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
         DONE => Ok(Reply::Done(Done {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
             read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
-            told: read_told(reader)?,
+            told: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
             lost: reader.flag("lost")?,
             by: read_names(reader)?.into(),
             missing: read_names(reader)?,
@@ -224,7 +207,7 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
         FRAGMENTS => refused(Refused::Fragments),
         AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
-        other => Err(reader.error("answer", Problem::Unknown(other.into()))),
+        other => Err(reader.unknown("answer", other)),
     }
 }
 
@@ -233,15 +216,12 @@ fn read_names(reader: &mut Reader<'_>) -> Read<Vec<String>> {
 }
 
 pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[Remembered]) {
-    write::count(out, requests.len());
-    for known in requests {
+    write::list(out, requests, |out, known| {
         write_dot(out, known.dot);
-        let id = known.id;
-        let floor = known.floor;
-        let lost = known.lost;
+        let Remembered { id, floor, lost, .. } = *known;
         write_answered(out, &RequestRef { id, floor, told: known.told.as_deref(), lost });
         write::flag(out, known.old);
-    }
+    });
 }
 
 pub(crate) fn read_remembered(reader: &mut Reader<'_>) -> Read<Vec<Remembered>> {

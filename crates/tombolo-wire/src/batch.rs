@@ -83,7 +83,7 @@ pub(crate) fn decode_batch<'a>(
     let count = reader.u64("count")?;
     if count < 2 {
         // A single op must be sent without a batch, so that each message has one encoding.
-        return Err(reader.error("count", Problem::Unknown(count)));
+        return Err(reader.unknown("count", count));
     }
     replaces.clear();
     let mut table = None;
@@ -94,11 +94,11 @@ pub(crate) fn decode_batch<'a>(
         let op = reader.take("op", length)?;
         if op.first() != Some(&OP) {
             let kind = op.first().copied().unwrap_or_default();
-            return Err(reader.error("kind of an op", Problem::Unknown(kind.into())));
+            return Err(reader.unknown("kind of an op", kind));
         }
         let (of, op) = read_op(op, from, replaces)?;
         if of != *table.get_or_insert(of) {
-            return Err(reader.error("table of an op", Problem::Unknown(of.0)));
+            return Err(reader.unknown("table of an op", of.0));
         }
         // An origin numbers the writes of a batch without a gap.
         let expected = ops.last().map(|(last, _)| last.entry.dot.seq.saturating_add(1));

@@ -3,34 +3,27 @@
 use crate::error::Problem;
 use crate::parts::{read_option, read_table_name, write_option};
 use crate::read::{Read, Reader};
-use crate::write;
+use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
     Arguments, Consistency, Declaration, Epochs, Evict, Kind, Merge, Message, OwnerDown, Past,
     Policy, is_full_name,
 };
 
-const KIND_SET: u8 = 1;
-const KIND_ORDERED_SET: u8 = 2;
-const KIND_BAG: u8 = 3;
-
-const OWNER_DOWN_KEEP: u8 = 1;
-const OWNER_DOWN_HIDE: u8 = 2;
-
-const MERGE_AUTO: u8 = 1;
-const MERGE_HOLD: u8 = 2;
-
-const EVENTUAL: u8 = 0;
-const ORDERED: u8 = 1;
-
-const NO_EVICTION: u8 = 0;
-const EVICT_ALL_KEYS_LRU: u8 = 1;
-const EVICT_ALL_KEYS_LFU: u8 = 2;
-const EVICT_ALL_KEYS_RANDOM: u8 = 3;
-const EVICT_VOLATILE_LRU: u8 = 4;
-const EVICT_VOLATILE_LFU: u8 = 5;
-const EVICT_VOLATILE_RANDOM: u8 = 6;
-const EVICT_VOLATILE_TTL: u8 = 7;
+const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];
+const OWNER_DOWNS: Tags<OwnerDown> = &[(1, OwnerDown::Keep), (2, OwnerDown::Hide)];
+const MERGES: Tags<Merge> = &[(1, Merge::Auto), (2, Merge::Hold)];
+const CONSISTENCIES: Tags<Consistency> = &[(0, Consistency::Eventual), (1, Consistency::Ordered)];
+const EVICTS: Tags<Evict> = &[
+    (0, Evict::NoEviction),
+    (1, Evict::AllKeysLru),
+    (2, Evict::AllKeysLfu),
+    (3, Evict::AllKeysRandom),
+    (4, Evict::VolatileLru),
+    (5, Evict::VolatileLfu),
+    (6, Evict::VolatileRandom),
+    (7, Evict::VolatileTtl),
+];
 
 /// Encoded length of an earlier declaration, in bytes.
 const PAST: usize = 9;
@@ -45,51 +38,22 @@ pub(crate) fn write_declare(
     epochs: &Epochs,
 ) {
     write::string(out, name);
-    out.push(match declaration.kind {
-        Kind::Set => KIND_SET,
-        Kind::OrderedSet => KIND_ORDERED_SET,
-        Kind::Bag => KIND_BAG,
-    });
+    write::tag(out, KINDS, &declaration.kind);
     write_policy(out, &declaration.policy);
-    out.push(match declaration.owner_down {
-        OwnerDown::Keep => OWNER_DOWN_KEEP,
-        OwnerDown::Hide => OWNER_DOWN_HIDE,
-    });
-    out.push(match declaration.merge {
-        Merge::Auto => MERGE_AUTO,
-        Merge::Hold => MERGE_HOLD,
-    });
+    write::tag(out, OWNER_DOWNS, &declaration.owner_down);
+    write::tag(out, MERGES, &declaration.merge);
     // 0 encodes "no time to live". A time to live of 0 cannot be declared.
     write::varint(out, declaration.ttl_millis().unwrap_or(0));
     write::varint(out, declaration.fragments.into());
-    out.push(match declaration.consistency {
-        Consistency::Eventual => EVENTUAL,
-        Consistency::Ordered => ORDERED,
-    });
+    write::tag(out, CONSISTENCIES, &declaration.consistency);
     // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
     write::varint(out, declaration.max_memory.unwrap_or(0));
-    out.push(evict_code(declaration.evict));
-    write::count(out, epochs.past().len());
-    for past in epochs.past() {
+    write::tag(out, EVICTS, &declaration.evict);
+    write::list(out, epochs.past(), |out, past| {
         write::u64(out, past.declaration);
         write::flag(out, past.last_writer_wins);
-    }
+    });
     write::flag(out, epochs.is_settled());
-}
-
-#[deny(clippy::wildcard_enum_match_arm)]
-fn evict_code(evict: Evict) -> u8 {
-    match evict {
-        Evict::NoEviction => NO_EVICTION,
-        Evict::AllKeysLru => EVICT_ALL_KEYS_LRU,
-        Evict::AllKeysLfu => EVICT_ALL_KEYS_LFU,
-        Evict::AllKeysRandom => EVICT_ALL_KEYS_RANDOM,
-        Evict::VolatileLru => EVICT_VOLATILE_LRU,
-        Evict::VolatileLfu => EVICT_VOLATILE_LFU,
-        Evict::VolatileRandom => EVICT_VOLATILE_RANDOM,
-        Evict::VolatileTtl => EVICT_VOLATILE_TTL,
-        _ => unreachable!("clippy refuses an eviction policy without an arm"),
-    }
 }
 
 pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
@@ -98,60 +62,19 @@ pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
     Ok(Message::Declare {
         name: read_table_name(reader, is_full_name)?,
         declaration: Declaration {
-            kind: read_kind(reader)?,
+            kind: reader.tag("kind of table", KINDS)?,
             policy: read_policy(reader)?,
-            owner_down: match reader.u8("owner down")? {
-                OWNER_DOWN_KEEP => OwnerDown::Keep,
-                OWNER_DOWN_HIDE => OwnerDown::Hide,
-                other => return Err(reader.error("owner down", Problem::Unknown(other.into()))),
-            },
-            merge: match reader.u8("merge")? {
-                MERGE_AUTO => Merge::Auto,
-                MERGE_HOLD => Merge::Hold,
-                other => return Err(reader.error("merge", Problem::Unknown(other.into()))),
-            },
+            owner_down: reader.tag("owner down", OWNER_DOWNS)?,
+            merge: reader.tag("merge", MERGES)?,
             ttl: Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero()),
-            fragments: read_count(reader, "fragments")?,
-            consistency: match reader.u8("consistency")? {
-                EVENTUAL => Consistency::Eventual,
-                ORDERED => Consistency::Ordered,
-                other => return Err(reader.error("consistency", Problem::Unknown(other.into()))),
-            },
+            // The node checks the range later, and can then name the table in its error.
+            fragments: reader.narrow("fragments")?,
+            consistency: reader.tag("consistency", CONSISTENCIES)?,
             max_memory: Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0),
-            evict: read_evict(reader)?,
+            evict: reader.tag("evict", EVICTS)?,
         },
         epochs: read_epochs(reader)?,
     })
-}
-
-/// Reads a 16-bit count without checking its range. The node checks the range later, and can then
-/// name the table in its error.
-fn read_count(reader: &mut Reader<'_>, field: &'static str) -> Read<u16> {
-    let count = reader.varint(field)?;
-    u16::try_from(count).map_err(|_| reader.error(field, Problem::Unknown(count)))
-}
-
-fn read_kind(reader: &mut Reader<'_>) -> Read<Kind> {
-    match reader.u8("kind of table")? {
-        KIND_SET => Ok(Kind::Set),
-        KIND_ORDERED_SET => Ok(Kind::OrderedSet),
-        KIND_BAG => Ok(Kind::Bag),
-        other => Err(reader.error("kind of table", Problem::Unknown(other.into()))),
-    }
-}
-
-fn read_evict(reader: &mut Reader<'_>) -> Read<Evict> {
-    match reader.u8("evict")? {
-        NO_EVICTION => Ok(Evict::NoEviction),
-        EVICT_ALL_KEYS_LRU => Ok(Evict::AllKeysLru),
-        EVICT_ALL_KEYS_LFU => Ok(Evict::AllKeysLfu),
-        EVICT_ALL_KEYS_RANDOM => Ok(Evict::AllKeysRandom),
-        EVICT_VOLATILE_LRU => Ok(Evict::VolatileLru),
-        EVICT_VOLATILE_LFU => Ok(Evict::VolatileLfu),
-        EVICT_VOLATILE_RANDOM => Ok(Evict::VolatileRandom),
-        EVICT_VOLATILE_TTL => Ok(Evict::VolatileTtl),
-        other => Err(reader.error("evict", Problem::Unknown(other.into()))),
-    }
 }
 
 fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
@@ -170,7 +93,7 @@ fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
 fn read_policy(reader: &mut Reader<'_>) -> Read<Policy> {
     let number = reader.u8("policy")?;
     let Some(policy) = Policy::numbered(number) else {
-        return Err(reader.error("policy", Problem::Unknown(number.into())));
+        return Err(reader.unknown("policy", number));
     };
     let Arguments { mut first, mut per } = policy.arguments();
     if let Some(first) = &mut first {
@@ -198,4 +121,47 @@ fn read_epochs(reader: &mut Reader<'_>) -> Read<Epochs> {
     // An epoch number must fit into one byte.
     let many = || reader.error("epochs", Problem::Many { count, limit });
     Epochs::from_past(past, settled).ok_or_else(many)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // The matches have no wildcard that a new value could reach, so that it must get a tag.
+    #[test]
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn every_value_has_its_tag() {
+        fn check<T: Copy>(tags: Tags<T>, count: usize, tag: fn(T) -> u8) {
+            assert_eq!(tags.len(), count);
+            tags.iter().for_each(|(known, value)| assert_eq!(*known, tag(*value)));
+        }
+        check(KINDS, 3, |kind| match kind {
+            Kind::Set => 1,
+            Kind::OrderedSet => 2,
+            Kind::Bag => 3,
+        });
+        check(OWNER_DOWNS, 2, |choice| match choice {
+            OwnerDown::Keep => 1,
+            OwnerDown::Hide => 2,
+        });
+        check(MERGES, 2, |merge| match merge {
+            Merge::Auto => 1,
+            Merge::Hold => 2,
+        });
+        check(CONSISTENCIES, 2, |consistency| match consistency {
+            Consistency::Eventual => 0,
+            Consistency::Ordered => 1,
+        });
+        check(EVICTS, 8, |evict| match evict {
+            Evict::NoEviction => 0,
+            Evict::AllKeysLru => 1,
+            Evict::AllKeysLfu => 2,
+            Evict::AllKeysRandom => 3,
+            Evict::VolatileLru => 4,
+            Evict::VolatileLfu => 5,
+            Evict::VolatileRandom => 6,
+            Evict::VolatileTtl => 7,
+            _ => unreachable!("clippy refuses an eviction policy without an arm"),
+        });
+    }
 }

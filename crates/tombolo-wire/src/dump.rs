@@ -72,12 +72,11 @@ pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
             // The cursor is a position in the store, so the responding node keeps no state between
             // two parts.
             write::varint(out, page.next);
-            write::count(out, page.records.len());
-            for record in &page.records {
+            write::list(out, &page.records, |out, record| {
                 write::bytes(out, &record.key);
                 write::bytes(out, &record.value);
                 write_option(out, record.expires, |out, at| write::varint(out, at.0));
-            }
+            });
         });
     });
 }

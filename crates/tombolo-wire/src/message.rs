@@ -4,7 +4,6 @@ use crate::atomic::{read_atomic, write_atomic};
 use crate::batch::{BATCH, decode_batch};
 use crate::declaration::{read_declare, write_declare};
 use crate::dump::{self, DUMP_ASK, DUMP_PART, DumpAsk, DumpPart};
-use crate::error::Problem;
 use crate::frame::framed;
 use crate::op::{OP, decode_op};
 use crate::parts::{
@@ -15,6 +14,7 @@ use crate::read::{Read, Reader};
 use crate::route::RELAYED;
 use crate::sync::{read_body, write_body};
 use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers};
+use crate::write::Tags;
 use crate::{DecodeError, write};
 use tombolo_core::{
     Dot, Dropped, Incarnation, JoinState, Message, Millis, OpRef, TableId, is_table_name,
@@ -37,6 +37,9 @@ const CLOCK: u8 = 18;
 const JOIN: u8 = 19;
 const DROPPED: u8 = 22;
 const BUSY: u8 = 23;
+
+const JOIN_STATES: Tags<JoinState> =
+    &[(0, JoinState::Searching), (1, JoinState::Joining), (2, JoinState::Joined)];
 
 /// Shortest encoding of a dropped table: an empty name and a number.
 const LEAST_DROPPED: usize = 2;
@@ -123,66 +126,74 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
     let mut reader = Reader::new("unknown kind", frame);
     let kind = reader.u8("kind")?;
     let frame = match kind {
-        DECLARE => Frame::Message(read_declare(&mut reader)?),
-        ATTACH => {
-            reader.rename("attach");
-            let table = read_table(&mut reader)?;
-            let seq = read_seq(&mut reader, "seq")?;
-            Frame::Message(Message::Attach { table, seq })
-        }
-        ACK => {
-            reader.rename("ack");
-            let table = read_table(&mut reader)?;
-            let seq = read_seq(&mut reader, "seq")?;
-            Frame::Message(Message::Ack { table, seq })
-        }
-        SYNC => {
-            reader.rename("sync");
-            Frame::Message(Message::Sync {
-                table: read_table(&mut reader)?,
-                session: reader.varint("session")?,
-                body: read_body(&mut reader)?,
-            })
-        }
-        ATOMIC => {
-            reader.rename("serial");
-            let table = read_table(&mut reader)?;
-            let body = read_atomic(&mut reader)?;
-            Frame::Message(Message::Atomic { table, body })
-        }
-        REPORT => Frame::Message(read_report(&mut reader)?),
-        APART => Frame::Message(read_apart(&mut reader)?),
-        JOIN => Frame::Message(read_join(&mut reader)?),
-        DROPPED => Frame::Message(read_dropped(&mut reader)?),
-        MEMBERS => {
-            reader.rename("members");
-            Frame::Message(Message::Members(read_members(&mut reader)?))
-        }
-        ASK_CLOCK => {
-            let asked = Millis(read_number(&mut reader, "ask clock", "asked")?);
-            Frame::Message(Message::AskClock { asked })
-        }
-        CLOCK => Frame::Message(read_clock(&mut reader)?),
-        // The membership protocol validates the payload itself.
-        SWIM => Frame::Message(Message::Swim(reader.remainder().to_vec())),
-        PING => Frame::Ping { sent: read_number(&mut reader, "ping", "sent")? },
-        PONG => Frame::Pong { sent: read_number(&mut reader, "pong", "sent")? },
+        PING => Frame::Ping { sent: reader.rename("ping").u64("sent")? },
+        PONG => Frame::Pong { sent: reader.rename("pong").u64("sent")? },
         BUSY => Frame::Busy,
         RELAYED => {
             reader.rename("relayed");
             let origin = Incarnation(reader.u64("origin")?);
             Frame::Relayed { origin, frames: reader.varint("frames")? }
         }
-        TAKEN => Frame::Taken { bytes: read_number(&mut reader, "taken", "bytes")? },
+        TAKEN => Frame::Taken { bytes: reader.rename("taken").u64("bytes")? },
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,
         PUBLISHED => topics::read_published(&mut reader)?,
         SUBSCRIBERS => topics::read_subscribers(&mut reader)?,
-        other => return Err(reader.error("kind", Problem::Unknown(other.into()))),
+        _ => Frame::Message(read_message(&mut reader, kind)?),
     };
     // Bytes that are left over are an error, so that each message has one encoding.
     reader.end()?;
     Ok(frame)
+}
+
+/// Reads a message for the core. Fields are evaluated in source order, which is the encoding's.
+fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
+    Ok(match kind {
+        DECLARE => read_declare(reader)?,
+        ATTACH => Message::Attach {
+            table: read_table(reader.rename("attach"))?,
+            seq: read_seq(reader, "seq")?,
+        },
+        ACK => {
+            Message::Ack { table: read_table(reader.rename("ack"))?, seq: read_seq(reader, "seq")? }
+        }
+        SYNC => Message::Sync {
+            table: read_table(reader.rename("sync"))?,
+            session: reader.varint("session")?,
+            body: read_body(reader)?,
+        },
+        ATOMIC => Message::Atomic {
+            table: read_table(reader.rename("serial"))?,
+            body: read_atomic(reader)?,
+        },
+        REPORT => Message::Report {
+            table: read_table(reader.rename("report"))?,
+            about: Incarnation(reader.u64("about")?),
+            seen: read_vector(reader, "seen")?,
+            fingerprint: reader.u64("fingerprint")?,
+        },
+        APART => Message::Apart {
+            table: read_table(reader.rename("apart"))?,
+            members: reader.u32("members")?,
+            lowest: read_name(reader, "lowest name")?,
+            rehearsal: reader.flag("rehearsal")?,
+        },
+        JOIN => Message::Join(reader.rename("join").tag("state", JOIN_STATES)?),
+        DROPPED => Message::Dropped(reader.rename("dropped").list(
+            "tables",
+            LEAST_DROPPED,
+            read_dropped,
+        )?),
+        MEMBERS => Message::Members(read_members(reader.rename("members"))?),
+        ASK_CLOCK => Message::AskClock { asked: Millis(reader.rename("ask clock").u64("asked")?) },
+        CLOCK => Message::Clock {
+            asked: Millis(reader.rename("clock").u64("asked")?),
+            wall: Millis(reader.u64("wall")?),
+        },
+        // The membership protocol validates the payload itself.
+        SWIM => Message::Swim(reader.remainder().to_vec()),
+        other => return Err(reader.unknown("kind", other)),
+    })
 }
 
 /// Appends a frame with a message.
@@ -192,11 +203,10 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_declare(out, name, declaration, epochs);
         }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
-            write::count(out, tables.len());
-            for Dropped { name, generations } in tables {
+            write::list(out, tables, |out, Dropped { name, generations }| {
                 write::string(out, name);
                 write::varint(out, (*generations).into());
-            }
+            });
         }),
         Message::Attach { table, seq } => framed(out, ATTACH, |out| {
             write::u64(out, table.0);
@@ -227,13 +237,7 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write::u64(out, table.0);
             write_atomic(out, body);
         }),
-        Message::Join(state) => framed(out, JOIN, |out| {
-            out.push(match state {
-                JoinState::Searching => 0,
-                JoinState::Joining => 1,
-                JoinState::Joined => 2,
-            });
-        }),
+        Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Members(members) => framed(out, MEMBERS, |out| write_members(out, members)),
         Message::AskClock { asked } => framed(out, ASK_CLOCK, |out| write::u64(out, asked.0)),
         Message::Clock { asked, wall } => framed(out, CLOCK, |out| {
@@ -265,56 +269,7 @@ pub fn encode_taken(out: &mut Vec<u8>, bytes: u64) {
     framed(out, TAKEN, |out| write::u64(out, bytes));
 }
 
-/// Reads a frame that consists of a single number.
-fn read_number(reader: &mut Reader<'_>, frame: &'static str, field: &'static str) -> Read<u64> {
-    reader.rename(frame);
-    reader.u64(field)
-}
-
-fn read_clock(reader: &mut Reader<'_>) -> Read<Message> {
-    reader.rename("clock");
-    let asked = Millis(reader.u64("asked")?);
-    let wall = Millis(reader.u64("wall")?);
-    Ok(Message::Clock { asked, wall })
-}
-
-fn read_join(reader: &mut Reader<'_>) -> Read<Message> {
-    reader.rename("join");
-    Ok(Message::Join(match reader.u8("state")? {
-        0 => JoinState::Searching,
-        1 => JoinState::Joining,
-        2 => JoinState::Joined,
-        other => return Err(reader.error("state", Problem::Unknown(other.into()))),
-    }))
-}
-
-fn read_dropped(reader: &mut Reader<'_>) -> Read<Message> {
-    reader.rename("dropped");
-    let tables = reader.list("tables", LEAST_DROPPED, |reader| {
-        let name = read_table_name(reader, is_table_name)?;
-        let number = reader.varint("generations")?;
-        let unknown = |_| reader.error("generations", Problem::Unknown(number));
-        Ok(Dropped { name, generations: u32::try_from(number).map_err(unknown)? })
-    })?;
-    Ok(Message::Dropped(tables))
-}
-
-fn read_report(reader: &mut Reader<'_>) -> Read<Message> {
-    reader.rename("report");
-    Ok(Message::Report {
-        table: read_table(reader)?,
-        about: Incarnation(reader.u64("about")?),
-        seen: read_vector(reader, "seen")?,
-        fingerprint: reader.u64("fingerprint")?,
-    })
-}
-
-fn read_apart(reader: &mut Reader<'_>) -> Read<Message> {
-    reader.rename("apart");
-    Ok(Message::Apart {
-        table: read_table(reader)?,
-        members: reader.u32("members")?,
-        lowest: read_name(reader, "lowest name")?,
-        rehearsal: reader.flag("rehearsal")?,
-    })
+fn read_dropped(reader: &mut Reader<'_>) -> Read<Dropped> {
+    let name = read_table_name(reader, is_table_name)?;
+    Ok(Dropped { name, generations: reader.narrow("generations")? })
 }

@@ -183,11 +183,11 @@ pub(crate) fn read_op<'a>(
     let flags = head[1];
     let expires = u64_at(head, 34);
     if flags & !(HAS_VALUE | EXPIRES | OUTCOME | REQUEST | OWNER | ORIGINAL) != 0 {
-        return Err(reader.error("flags", Problem::Unknown(flags.into())));
+        return Err(reader.unknown("flags", flags));
     }
     // Unused fields must be zero, so that every op has a single encoding.
     if flags & EXPIRES == 0 && expires != 0 {
-        return Err(reader.error("expires", Problem::Unknown(expires)));
+        return Err(reader.unknown("expires", expires));
     }
     // On overflow the product saturates to an impossible length, which `take` rejects below.
     let dots = u32_at(head, 2).saturating_mul(DOT);

@@ -118,10 +118,7 @@ pub(crate) fn read_dot(reader: &mut Reader<'_>, field: &'static str) -> Read<Dot
 }
 
 pub(crate) fn write_dots(out: &mut Vec<u8>, dots: &[Dot]) {
-    write::count(out, dots.len());
-    for dot in dots {
-        write_dot(out, *dot);
-    }
+    write::list(out, dots, |out, dot| write_dot(out, *dot));
 }
 
 pub(crate) fn read_dots(reader: &mut Reader<'_>, field: &'static str) -> Read<Vec<Dot>> {
@@ -138,7 +135,7 @@ pub(crate) fn write_vector(out: &mut Vec<u8>, vector: &VersionVector) {
 pub(crate) fn read_vector(reader: &mut Reader<'_>, field: &'static str) -> Read<VersionVector> {
     // A vector leaves out origins without events, so a zero is never sent.
     let map = read_map(reader, field, LEAST_DOT, |reader| match read_seq(reader, field)? {
-        0 => Err(reader.error(field, Problem::Unknown(0))),
+        0 => Err(reader.unknown(field, 0_u8)),
         seq => Ok(seq),
     })?;
     Ok(map.into_iter().collect())
@@ -265,13 +262,13 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
     let flags = reader.u8("entry's flags")?;
     // An unknown flag may announce a field, and all that follows would be misread.
     if flags & !(HAS_VALUE | EXPIRES | OUTCOME | EPOCH | OWNER | ORIGINAL) != 0 {
-        return Err(reader.error("entry's flags", Problem::Unknown(flags.into())));
+        return Err(reader.unknown("entry's flags", flags));
     }
     let epoch = match flags & EPOCH {
         0 => 0,
         _ => match reader.u8("entry's epoch")? {
             // The flag is only set for epochs above 0, so that every entry has a single encoding.
-            0 => return Err(reader.error("entry's epoch", Problem::Unknown(0))),
+            0 => return Err(reader.unknown("entry's epoch", 0_u8)),
             epoch => epoch,
         },
     };
@@ -306,10 +303,7 @@ pub(crate) fn write_member(out: &mut Vec<u8>, member: &Member) {
         write::varint(out, member.forgotten.into());
     }
     write::varint(out, member.links_version);
-    write::count(out, member.linked_to.len());
-    for linked in &member.linked_to {
-        write::u64(out, linked.0);
-    }
+    write::list(out, &member.linked_to, |out, linked| write::u64(out, linked.0));
 }
 
 /// Reads a name or an address, which must have at most [`MAX_NAME`] bytes and no control
@@ -322,20 +316,24 @@ pub(crate) fn read_name(reader: &mut Reader<'_>, field: &'static str) -> Read<St
     Ok(name)
 }
 
+pub(crate) fn write_names(out: &mut Vec<u8>, names: &[String]) {
+    write::list(out, names, |out, name| write::string(out, name));
+}
+
 pub(crate) fn read_member(reader: &mut Reader<'_>) -> Read<Member> {
     let name = read_name(reader, "member's name")?;
     let id = NodeId { name, started: read_start(reader, "member's start")? };
     let address = read_name(reader, "member's address")?;
     let flags = reader.u8("member's flags")?;
     if flags & !(LEFT | FORGOTTEN) != 0 {
-        return Err(reader.error("member's flags", Problem::Unknown(flags.into())));
+        return Err(reader.unknown("member's flags", flags));
     }
     let forgotten = match flags & FORGOTTEN {
         0 => 0,
         // A count of 0 is encoded by omitting the flag, so an explicit 0 is invalid.
         _ => match reader.varint("member's forgotten")? {
             number @ 1..=MOST_FORGOTTEN => number as u32,
-            other => return Err(reader.error("member's forgotten", Problem::Unknown(other))),
+            other => return Err(reader.unknown("member's forgotten", other)),
         },
     };
     // Struct fields are evaluated in source order, and the encoding has the version before the
@@ -352,18 +350,12 @@ pub(crate) fn read_member(reader: &mut Reader<'_>) -> Read<Member> {
 }
 
 pub(crate) fn write_members(out: &mut Vec<u8>, members: &[Member]) {
-    write::count(out, members.len());
-    for member in members {
-        write_member(out, member);
-    }
+    write::list(out, members, write_member);
 }
 
 pub(crate) fn read_members(reader: &mut Reader<'_>) -> Read<Vec<Member>> {
     let members = reader.list("members", LEAST_MEMBER, read_member)?;
-    match members.len() {
-        ..=MAX_MEMBERS => Ok(members),
-        count => Err(reader.error("members", Problem::Many { count, limit: MAX_MEMBERS })),
-    }
+    reader.at_most("members", members.len(), MAX_MEMBERS).map(|()| members)
 }
 
 pub(crate) fn write_node(out: &mut Vec<u8>, node: &NodeId) {

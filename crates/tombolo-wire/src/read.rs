@@ -1,6 +1,7 @@
 //! Reading the fields of a frame.
 
 use crate::error::{DecodeError, Problem};
+use crate::write::Tags;
 
 /// The unread rest of a frame, and its name for errors.
 pub(crate) struct Reader<'a> {
@@ -16,12 +17,23 @@ impl<'a> Reader<'a> {
     }
 
     /// Sets a more precise name of the frame, for errors.
-    pub(crate) fn rename(&mut self, frame: &'static str) {
+    pub(crate) fn rename(&mut self, frame: &'static str) -> &mut Self {
         self.frame = frame;
+        self
     }
 
     pub(crate) fn error(&self, field: &'static str, problem: Problem) -> DecodeError {
         DecodeError { frame: self.frame, field, problem }
+    }
+
+    /// The error for a value that the protocol does not define for `field`.
+    pub(crate) fn unknown(&self, field: &'static str, value: impl Into<u64>) -> DecodeError {
+        self.error(field, Problem::Unknown(value.into()))
+    }
+
+    /// Refuses a list of `count` items if that is more than `limit`.
+    pub(crate) fn at_most(&self, field: &'static str, count: usize, limit: usize) -> Read<()> {
+        if count > limit { Err(self.error(field, Problem::Many { count, limit })) } else { Ok(()) }
     }
 
     pub(crate) fn take(&mut self, field: &'static str, length: usize) -> Read<&'a [u8]> {
@@ -80,6 +92,19 @@ impl<'a> Reader<'a> {
         Err(self.error(field, Problem::Varint))
     }
 
+    /// Reads a variable-length number that must fit into a smaller type.
+    pub(crate) fn narrow<T: TryFrom<u64>>(&mut self, field: &'static str) -> Read<T> {
+        let number = self.varint(field)?;
+        T::try_from(number).map_err(|_| self.unknown(field, number))
+    }
+
+    /// Reads a byte that stands for one of the values in `tags`.
+    pub(crate) fn tag<T: Clone>(&mut self, field: &'static str, tags: Tags<T>) -> Read<T> {
+        let tag = self.u8(field)?;
+        let found = tags.iter().find(|(known, _)| *known == tag);
+        found.map(|(_, value)| value.clone()).ok_or_else(|| self.unknown(field, tag))
+    }
+
     /// Reads a length and that number of bytes.
     pub(crate) fn bytes(&mut self, field: &'static str) -> Read<&'a [u8]> {
         let length = self.varint(field)?;
@@ -87,30 +112,19 @@ impl<'a> Reader<'a> {
         self.take(field, usize::try_from(length).unwrap_or(usize::MAX))
     }
 
-    pub(crate) fn string(&mut self, field: &'static str) -> Read<String> {
-        let bytes = self.bytes(field)?;
-        match core::str::from_utf8(bytes) {
-            Ok(string) => Ok(string.to_owned()),
-            Err(_) => Err(self.error(field, Problem::Utf8)),
-        }
-    }
-
     /// Reads a string of at most `limit` bytes. For strings that end up in logs.
     pub(crate) fn short_string(&mut self, field: &'static str, limit: usize) -> Read<String> {
-        let string = self.string(field)?;
+        let string =
+            str::from_utf8(self.bytes(field)?).map_err(|_| self.error(field, Problem::Utf8))?;
         let length = string.len();
         if length > limit {
             return Err(self.error(field, Problem::Length { length, limit }));
         }
-        Ok(string)
+        Ok(string.to_owned())
     }
 
     pub(crate) fn flag(&mut self, field: &'static str) -> Read<bool> {
-        match self.u8(field)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            other => Err(self.error(field, Problem::Unknown(other.into()))),
-        }
+        self.tag(field, &[(0, false), (1, true)])
     }
 
     /// Reads the number of the items that follow. Each takes at least `least` bytes.

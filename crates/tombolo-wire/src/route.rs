@@ -1,19 +1,17 @@
 //! Encoding of the routes to a leader, and of the ops that travel along them.
 
-use crate::error::Problem;
 use crate::frame::{framed, length_of};
 use crate::packet::packet;
 use crate::parts::{read_name, read_option, read_start, write_node, write_option};
 use crate::read::{Read, Reader};
-use crate::write;
+use crate::write::{self, Tags};
 use tombolo_core::{Following, Incarnation, NodeId, Route, Standing};
 
 /// Frame kind of the announcement of relayed ops.
 pub(crate) const RELAYED: u8 = 24;
 
-const PREFERRED: u8 = 1;
-const ORDINARY: u8 = 2;
-const LEAVING: u8 = 3;
+const STANDINGS: Tags<Standing> =
+    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
 
 /// Returns the packet that passes on ops of the leader `origin`. `frames` are as they arrived: single
 /// ops, or one batch.
@@ -46,11 +44,7 @@ pub(crate) fn read_following(reader: &mut Reader<'_>) -> Read<Following> {
 
 fn write_route(out: &mut Vec<u8>, route: &Route) {
     write_node(out, &route.leader);
-    out.push(match route.standing {
-        Standing::Preferred => PREFERRED,
-        Standing::Ordinary => ORDINARY,
-        Standing::Leaving => LEAVING,
-    });
+    write::tag(out, STANDINGS, &route.standing);
     write::varint(out, route.term);
     write_path(out, &route.path);
     write::u32(out, route.cost);
@@ -59,20 +53,14 @@ fn write_route(out: &mut Vec<u8>, route: &Route) {
 fn read_route(reader: &mut Reader<'_>) -> Read<Route> {
     let name = read_name(reader, "leader's name")?;
     let leader = NodeId { name, started: read_start(reader, "leader's start")? };
-    let standing = match reader.u8("standing")? {
-        PREFERRED => Standing::Preferred,
-        ORDINARY => Standing::Ordinary,
-        LEAVING => Standing::Leaving,
-        other => return Err(reader.error("standing", Problem::Unknown(other.into()))),
-    };
+    let standing = reader.tag("standing", STANDINGS)?;
     let term = reader.varint("term")?;
     let path = read_path(reader)?;
     Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
 }
 
 pub(crate) fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
-    write::count(out, path.len());
-    path.iter().for_each(|node| write::u64(out, node.0));
+    write::list(out, path, |out, node| write::u64(out, node.0));
 }
 
 pub(crate) fn read_path(reader: &mut Reader<'_>) -> Read<Vec<Incarnation>> {

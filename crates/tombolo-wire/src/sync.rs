@@ -1,7 +1,6 @@
 //! Encoding of the messages of a sync.
 
 use crate::atomic::{read_remembered, write_remembered};
-use crate::error::Problem;
 use crate::parts::{
     LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map, read_option,
     read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map, write_option,
@@ -56,11 +55,10 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
         }
         SyncBody::Done { live, removed_ahead } => {
             out.push(DONE);
-            write::count(out, live.len());
-            for set in live {
+            write::list(out, live, |out, set| {
                 write::u64(out, set.origin.0);
                 write_set(out, &set.live);
-            }
+            });
             write_dots(out, removed_ahead);
         }
     }
@@ -68,16 +66,9 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
 
 pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
     match reader.u8("step")? {
-        ASK => {
-            // Rename the reader, so that an error names the sync message and not only the frame
-            // kind.
-            reader.rename("sync ask");
-            read_ask(reader).map(SyncBody::Ask)
-        }
-        ASK_MORE => {
-            reader.rename("sync ask more");
-            Ok(SyncBody::AskMore { parts: read_parts(reader)? })
-        }
+        // Rename the reader, so that an error names the sync message and not only the frame kind.
+        ASK => read_ask(reader.rename("sync ask")).map(SyncBody::Ask),
+        ASK_MORE => Ok(SyncBody::AskMore { parts: read_parts(reader.rename("sync ask more"))? }),
         BEGIN => {
             reader.rename("sync begin");
             Ok(SyncBody::Begin(Begin {
@@ -87,10 +78,7 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
                 lacking: reader.varint("lacking")?,
             }))
         }
-        CHUNK => {
-            reader.rename("sync chunk");
-            read_chunk(reader).map(SyncBody::Chunk)
-        }
+        CHUNK => read_chunk(reader.rename("sync chunk")).map(SyncBody::Chunk),
         DONE => {
             reader.rename("sync done");
             Ok(SyncBody::Done {
@@ -98,7 +86,7 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
                 removed_ahead: read_dots(reader, "removed ahead")?,
             })
         }
-        other => Err(reader.error("step", Problem::Unknown(other.into()))),
+        other => Err(reader.unknown("step", other)),
     }
 }
 
@@ -134,11 +122,7 @@ fn read_rest(reader: &mut Reader<'_>) -> Read<Rest> {
 fn read_parts(reader: &mut Reader<'_>) -> Read<Vec<u8>> {
     let parts = reader.bytes("parts")?;
     // Each part is one byte, so a longer list must contain duplicates.
-    if parts.len() > DIGEST_PARTS {
-        let count = parts.len();
-        let limit = DIGEST_PARTS;
-        return Err(reader.error("parts", Problem::Many { count, limit }));
-    }
+    reader.at_most("parts", parts.len(), DIGEST_PARTS)?;
     Ok(parts.to_vec())
 }
 
@@ -162,38 +146,32 @@ fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
             let of = reader.u32("parts")?;
             match (index, of) {
                 // Reject zero parts: keys are assigned to parts by their hash modulo this number.
-                (_, 0) => Err(reader.error("parts", Problem::Unknown(0))),
-                _ if index >= of => Err(reader.error("part", Problem::Unknown(index.into()))),
+                (_, 0) => Err(reader.unknown("parts", 0u8)),
+                _ if index >= of => Err(reader.unknown("part", index)),
                 _ => Ok(Purpose::Fill { index, of }),
             }
         }
         LOOK => Ok(Purpose::Look),
-        other => Err(reader.error("purpose", Problem::Unknown(other.into()))),
+        other => Err(reader.unknown("purpose", other)),
     }
 }
 
 fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_vector(out, &chunk.seen_since);
     // The keys come before the batches, which refer to keys by their index.
-    write::count(out, chunk.keys.len());
-    for key in &chunk.keys {
+    write::list(out, &chunk.keys, |out, key| {
         write::bytes(out, &key.key);
         write_dots(out, &key.others);
-        write::count(out, key.entries.len());
-        for entry in &key.entries {
-            write_entry(out, entry);
-        }
-    }
-    write::count(out, chunk.batches.len());
-    for batch in &chunk.batches {
+        write::list(out, &key.entries, write_entry);
+    });
+    write::list(out, &chunk.batches, |out, batch| {
         write_dot(out, batch.first);
         write::varint(out, batch.count);
-        write::count(out, batch.keys.len());
-        for (number, replaces) in &batch.keys {
+        write::list(out, &batch.keys, |out, (number, replaces)| {
             write::varint(out, u64::from(*number));
             write_dots(out, replaces);
-        }
-    }
+        });
+    });
     write_remembered(out, &chunk.requests);
 }
 
@@ -226,7 +204,7 @@ fn read_number(reader: &mut Reader<'_>, count: usize) -> Read<u32> {
     let number = reader.varint("keys of a batch")?;
     match u32::try_from(number) {
         Ok(known) if (known as usize) < count => Ok(known),
-        _ => Err(reader.error("keys of a batch", Problem::Unknown(number))),
+        _ => Err(reader.unknown("keys of a batch", number)),
     }
 }
 

@@ -1,5 +1,8 @@
 //! Writing the fields of a frame. The counterpart of the reader.
 
+/// The bytes that stand for the values of an enum.
+pub(crate) type Tags<T> = &'static [(u8, T)];
+
 /// Writes a variable-length number: groups of seven bits, lowest first (LEB128).
 pub(crate) fn varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
@@ -34,6 +37,18 @@ pub(crate) fn bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 
 pub(crate) fn string(out: &mut Vec<u8>, string: &str) {
     bytes(out, string.as_bytes());
+}
+
+/// Writes the number of items, and each of them.
+pub(crate) fn list<T>(out: &mut Vec<u8>, items: &[T], item: impl Fn(&mut Vec<u8>, &T)) {
+    count(out, items.len());
+    items.iter().for_each(|each| item(out, each));
+}
+
+/// Writes the byte that stands for `value` in `tags`.
+pub(crate) fn tag<T: PartialEq>(out: &mut Vec<u8>, tags: Tags<T>, value: &T) {
+    let (tag, _) = tags.iter().find(|(_, known)| known == value).expect("every value has a tag");
+    out.push(*tag);
 }
 
 pub(crate) fn flag(out: &mut Vec<u8>, flag: bool) {

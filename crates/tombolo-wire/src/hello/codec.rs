@@ -4,13 +4,11 @@
 //! can tell each other why they do not link: the magic bytes, the version after the kind of a hello
 //! and a welcome, and the refusal because of the version.
 
-use super::proof::lane_number;
 use super::{Handshake, Hello, Lane, MAGIC, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
-use crate::error::Problem;
 use crate::frame::{MAX_HELLO_FRAME, framed, split};
-use crate::parts::{read_members, read_name, read_start, write_members, write_node};
+use crate::parts::{read_members, read_name, read_start, write_members, write_names, write_node};
 use crate::read::{Read, Reader};
-use crate::write;
+use crate::write::{self, Tags};
 use tombolo_core::{Millis, NodeId};
 
 // Kinds of frames.
@@ -40,6 +38,8 @@ const CLEANING_UP: u8 = 14;
 const NO_CERTIFICATE: u8 = 15;
 const BARRED: u8 = 16;
 
+const LANES: Tags<Lane> = &[(1, Lane::Data), (2, Lane::Control), (3, Lane::Topics)];
+
 /// Appends the first message on a connection: the magic bytes and a frame.
 pub fn encode_opening(out: &mut Vec<u8>, message: &Handshake) {
     out.extend_from_slice(&MAGIC);
@@ -53,15 +53,10 @@ pub fn encode_handshake(out: &mut Vec<u8>, message: &Handshake) {
         Handshake::Welcome(welcome) => framed(out, WELCOME, |out| write_welcome(out, welcome)),
         // Proofs have a fixed length, so only their count is written.
         Handshake::Prove { proofs } => framed(out, PROVE, |out| {
-            write::count(out, proofs.len());
-            proofs.iter().for_each(|proof| out.extend_from_slice(proof));
+            write::list(out, proofs, |out, proof| out.extend_from_slice(proof));
         }),
-        Handshake::Accepted { members } => framed(out, ACCEPTED, |out| {
-            write_members(out, members);
-        }),
-        Handshake::Confirm { members } => framed(out, CONFIRM, |out| {
-            write_members(out, members);
-        }),
+        Handshake::Accepted { members } => framed(out, ACCEPTED, |out| write_members(out, members)),
+        Handshake::Confirm { members } => framed(out, CONFIRM, |out| write_members(out, members)),
         Handshake::Refuse(refusal) => framed(out, REFUSE, |out| write_refusal(out, refusal)),
         Handshake::Sealed { records } => framed(out, SEALED, |out| out.extend_from_slice(records)),
     }
@@ -86,50 +81,26 @@ pub fn split_opening(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, Refusal> {
 pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
     let mut reader = Reader::new("unknown handshake", frame);
     let message = match reader.u8("kind")? {
-        HELLO => {
-            reader.rename("hello");
-            // Check the version first: the remaining fields may differ in another version.
-            check_protocol(&mut reader)?;
-            Handshake::Hello(read_hello(&mut reader)?)
-        }
-        WELCOME => {
-            reader.rename("welcome");
-            check_protocol(&mut reader)?;
-            Handshake::Welcome(read_welcome(&mut reader)?)
-        }
-        PROVE => {
-            reader.rename("prove");
-            let proofs = read_few(&mut reader, "proofs", |reader| reader.array("proof"))?;
-            Handshake::Prove { proofs }
-        }
-        ACCEPTED => {
-            reader.rename("accepted");
-            let members = read_members(&mut reader)?;
-            Handshake::Accepted { members }
-        }
-        CONFIRM => {
-            reader.rename("confirm");
-            let members = read_members(&mut reader)?;
-            Handshake::Confirm { members }
-        }
-        REFUSE => {
-            reader.rename("refuse");
-            Handshake::Refuse(read_refusal(&mut reader)?)
-        }
-        SEALED => {
-            // The caller has the key, and decrypts the records.
-            reader.rename("sealed");
-            Handshake::Sealed { records: reader.remainder().to_vec() }
-        }
-        other => return Err(reader.error("kind", Problem::Unknown(other.into())).into()),
+        HELLO => Handshake::Hello(read_hello(reader.rename("hello"))?),
+        WELCOME => Handshake::Welcome(read_welcome(reader.rename("welcome"))?),
+        PROVE => Handshake::Prove {
+            proofs: read_few(reader.rename("prove"), "proofs", |reader| reader.array("proof"))?,
+        },
+        ACCEPTED => Handshake::Accepted { members: read_members(reader.rename("accepted"))? },
+        CONFIRM => Handshake::Confirm { members: read_members(reader.rename("confirm"))? },
+        REFUSE => Handshake::Refuse(read_refusal(reader.rename("refuse"))?),
+        // The caller has the key, and decrypts the records.
+        SEALED => Handshake::Sealed { records: reader.rename("sealed").remainder().to_vec() },
+        other => return Err(reader.unknown("kind", other).into()),
     };
     reader.end()?;
     Ok(message)
 }
 
-fn check_protocol(reader: &mut Reader<'_>) -> Result<(), Refusal> {
+/// Reads the version, which comes first: the remaining fields may differ in another version.
+fn read_protocol(reader: &mut Reader<'_>) -> Result<u16, Refusal> {
     match reader.u16("protocol")? {
-        PROTOCOL => Ok(()),
+        PROTOCOL => Ok(PROTOCOL),
         theirs => Err(Refusal::Protocol { ours: PROTOCOL, theirs }),
     }
 }
@@ -139,26 +110,20 @@ pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
     write_names(out, &hello.clusters);
     write_node(out, &hello.id);
     write::string(out, &hello.address);
-    out.push(lane_number(hello.lane));
+    write::tag(out, LANES, &hello.lane);
     write::u64(out, hello.link);
     out.extend_from_slice(&hello.key);
     write::flag(out, hello.encrypts);
     write::u64(out, hello.clock.0);
 }
 
-fn read_hello(reader: &mut Reader<'_>) -> Read<Hello> {
+fn read_hello(reader: &mut Reader<'_>) -> Result<Hello, Refusal> {
     Ok(Hello {
-        // `check_protocol` has already read and verified the version.
-        protocol: PROTOCOL,
+        protocol: read_protocol(reader)?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
         address: read_name(reader, "address")?,
-        lane: match reader.u8("lane")? {
-            1 => Lane::Data,
-            2 => Lane::Control,
-            3 => Lane::Topics,
-            other => return Err(reader.error("lane", Problem::Unknown(other.into()))),
-        },
+        lane: reader.tag("lane", LANES)?,
         link: reader.u64("link")?,
         key: reader.array("key")?,
         encrypts: reader.flag("encrypts")?,
@@ -176,10 +141,9 @@ pub(super) fn write_welcome(out: &mut Vec<u8>, welcome: &Welcome) {
     write::u64(out, welcome.clock.0);
 }
 
-fn read_welcome(reader: &mut Reader<'_>) -> Read<Welcome> {
+fn read_welcome(reader: &mut Reader<'_>) -> Result<Welcome, Refusal> {
     Ok(Welcome {
-        // `check_protocol` has already read and verified the version.
-        protocol: PROTOCOL,
+        protocol: read_protocol(reader)?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
         address: read_name(reader, "address")?,
@@ -193,11 +157,6 @@ fn read_id(reader: &mut Reader<'_>) -> Read<NodeId> {
     Ok(NodeId { name: read_name(reader, "name")?, started: read_start(reader, "start")? })
 }
 
-fn write_names(out: &mut Vec<u8>, names: &[String]) {
-    write::count(out, names.len());
-    names.iter().for_each(|name| write::string(out, name));
-}
-
 fn read_names(reader: &mut Reader<'_>, field: &'static str) -> Read<Vec<String>> {
     read_few(reader, field, |reader| read_name(reader, field))
 }
@@ -209,10 +168,7 @@ fn read_few<'a, T>(
     item: impl FnMut(&mut Reader<'a>) -> Read<T>,
 ) -> Read<Vec<T>> {
     let items = reader.list(field, 1, item)?;
-    if items.len() > MAX_ACCEPTED {
-        return Err(reader.error(field, Problem::Many { count: items.len(), limit: MAX_ACCEPTED }));
-    }
-    Ok(items)
+    reader.at_most(field, items.len(), MAX_ACCEPTED).map(|()| items)
 }
 
 fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
@@ -305,6 +261,6 @@ fn read_refusal(reader: &mut Reader<'_>) -> Read<Refusal> {
         }
         DAMAGED => Refusal::Damaged,
         GARBLED => Refusal::Garbled { what: read_name(reader, "what")? },
-        other => return Err(reader.error("reason", Problem::Unknown(other.into()))),
+        other => return Err(reader.unknown("reason", other)),
     })
 }

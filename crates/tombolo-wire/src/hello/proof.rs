@@ -1,7 +1,7 @@
 //! Proofs that a node knows the secret, without sending the secret.
 
 use super::codec::{write_hello, write_welcome};
-use super::{Hello, Lane, Refusal, Welcome};
+use super::{Hello, Refusal, Welcome};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use std::fmt;
@@ -132,13 +132,4 @@ fn transcript(role: Role, hello: &Hello, welcome: &Welcome) -> Vec<u8> {
     write_hello(&mut out, hello);
     write_welcome(&mut out, welcome);
     out
-}
-
-/// Encoding of a lane.
-pub(super) fn lane_number(lane: Lane) -> u8 {
-    match lane {
-        Lane::Data => 1,
-        Lane::Control => 2,
-        Lane::Topics => 3,
-    }
 }

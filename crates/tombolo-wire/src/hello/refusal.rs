@@ -147,34 +147,6 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
-    /// True if another attempt can only succeed after an operator has changed something. Such a
-    /// refusal is reported at once, and the address is dialled again only rarely.
-    pub fn is_final(&self) -> bool {
-        // No wildcard arm, so that the compiler forces a decision for each new refusal.
-        match self {
-            Refusal::NotTombolo
-            | Refusal::Protocol { .. }
-            | Refusal::Cluster { .. }
-            | Refusal::Secret
-            | Refusal::Certificate
-            | Refusal::NameTaken { .. }
-            | Refusal::Superseded { .. }
-            | Refusal::OneSelf
-            | Refusal::TooLarge { .. }
-            | Refusal::Garbled { .. } => true,
-            // These refusals may clear up by themselves: NTP corrects clocks, and corruption in
-            // transit is rare.
-            Refusal::ClockDrift { .. }
-            | Refusal::Cut
-            | Refusal::CleaningUp
-            | Refusal::Barred
-            | Refusal::AlreadyLinked
-            | Refusal::Damaged => false,
-        }
-    }
-}
-
 impl From<FrameError> for Refusal {
     fn from(error: FrameError) -> Refusal {
         match error {

@@ -1,11 +1,10 @@
-//! Texts of the refusals, and the test for final ones.
+//! Texts of the refusals.
 
 use super::*;
 
 #[track_caller]
-fn says(refusal: Refusal, text: &str, is_final: bool) {
+fn says(refusal: Refusal, text: &str) {
     assert_eq!(refusal.to_string(), text);
-    assert_eq!(refusal.is_final(), is_final, "{refusal:?}");
 }
 
 #[test]
@@ -14,7 +13,6 @@ fn not_tombolo() {
         Refusal::NotTombolo,
         "the other side does not speak Tombolo's node protocol: use the address given as \
          --listen of a Tombolo node (Redis clients use --resp)",
-        true,
     );
 }
 
@@ -24,7 +22,6 @@ fn another_protocol() {
         Refusal::Protocol { ours: 1, theirs: 2 },
         "the protocol versions differ: the refusing node speaks 1, the refused node 2; run \
          releases of Tombolo with the same protocol on both",
-        true,
     );
 }
 
@@ -36,7 +33,6 @@ fn another_cluster_without_control_characters_in_the_log() {
         "no cluster name in common: the refusing node belongs to \"shop\", \"prod\", the refused \
          node to \"test\\n\"; start both with the same --cluster-name, or take the address out of \
          --join and --discovery",
-        true,
     );
 }
 
@@ -46,7 +42,6 @@ fn another_secret() {
         Refusal::Secret,
         "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); while \
          the secret of a running cluster is changed, every node accepts the old one too",
-        true,
     );
 }
 
@@ -56,7 +51,6 @@ fn no_certificate() {
         Refusal::Certificate,
         "the refusing node takes certificates and no secret: start the refused node with \
          --link-cert, --link-key and --link-ca",
-        true,
     );
 }
 
@@ -73,7 +67,6 @@ fn a_name_that_is_taken() {
         "the name \"n1\" is taken by a node at \"10.0.0.7:7381\" that started at 2000-02-28 \
          23:59:59 UTC and was heard 120 ms ago: give the refused node another --name, or \
          stop the other node",
-        true,
     );
 }
 
@@ -83,7 +76,6 @@ fn superseded() {
         Refusal::Superseded { name: "n1".to_owned(), by: 1_796_083_200_000_000 },
         "a newer process of the name \"n1\" is known, started at 2026-12-01 00:00:00 UTC: \
          the refused node must stop; start it again if it is the one to stay",
-        true,
     );
 }
 
@@ -93,13 +85,11 @@ fn a_clock_behind_or_ahead() {
         Refusal::ClockDrift { millis: 5_000, ahead: false, max: 1_000 },
         "the refused node's clock is 5000 ms behind the refusing node's, and at most 1000 ms \
          are allowed: set the clocks of both machines (run NTP)",
-        false,
     );
     says(
         Refusal::ClockDrift { millis: 5_000, ahead: true, max: 1_000 },
         "the refused node's clock is 5000 ms ahead of the refusing node's, and at most 1000 ms \
          are allowed: set the clocks of both machines (run NTP)",
-        false,
     );
 }
 
@@ -109,7 +99,6 @@ fn oneself() {
         Refusal::OneSelf,
         "the address leads back to the node that dialled it: nothing to do, the node leaves \
          its own address out from here on",
-        true,
     );
 }
 
@@ -119,18 +108,15 @@ fn a_cut_and_a_second_link() {
         Refusal::Cut,
         "a drill has cut these two nodes from each other: end it with POST \
          /api/v1/drills/heal on the refusing node",
-        false,
     );
     says(
         Refusal::CleaningUp,
         "the program on the refusing node still cleans up after the refused node went down: \
          nothing to do, the two link when that is done",
-        false,
     );
     says(
         Refusal::AlreadyLinked,
         "the two nodes are linked by another connection already: nothing to do",
-        false,
     );
 }
 
@@ -140,13 +126,11 @@ fn frames_that_are_too_large_or_cannot_be_read() {
         Refusal::TooLarge { length: 2_000_000, limit: 1_048_576 },
         "a frame of the handshake has 2000000 bytes and at most 1048576 are allowed: run the \
          same release of Tombolo on both nodes",
-        true,
     );
     says(
         Refusal::Garbled { what: "hello: lane".to_owned() },
         "the handshake could not be read (hello: lane): run the same release of Tombolo on \
          both nodes",
-        true,
     );
 }
 
