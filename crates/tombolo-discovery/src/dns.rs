@@ -1,3 +1,4 @@
+use std::io;
 use std::net::ToSocketAddrs;
 
 use tokio::runtime::Handle;
@@ -27,38 +28,13 @@ impl Dns {
         Self { name: name.to_owned() }
     }
 
-    fn addresses(&self, found: &mut Found) -> Result<(), DiscoveryError> {
-        let addresses = self.name.to_socket_addrs().map_err(|error| self.failed(error))?;
-        let mut addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
-        // Sort, because DNS servers rotate their answers, which must not look like a change.
-        addresses.sort_unstable();
-        for address in addresses {
-            self.add(&address, found);
-        }
-        Ok(())
+    fn addresses(&self) -> io::Result<Vec<String>> {
+        Ok(self.name.to_socket_addrs()?.map(|address| address.to_string()).collect())
     }
 
-    fn services(&self, found: &mut Found) -> Result<(), DiscoveryError> {
-        let lookup = srv::lookup(self.name.trim_end_matches('.'));
-        let services = Handle::current().block_on(lookup).map_err(|error| self.failed(error))?;
-        if services.is_empty() {
-            let text = format!("{} has no SRV record yet. It is looked up again", self.name);
-            found.problems.push(Problem::Other(text));
-        }
-        let mut nodes: Vec<String> =
-            services.into_iter().map(|(host, port)| format!("{host}:{port}")).collect();
-        // Sort, because DNS servers rotate their answers, which must not look like a change.
-        nodes.sort_unstable();
-        for node in nodes {
-            self.add(&node, found);
-        }
-        Ok(())
-    }
-
-    fn add(&self, address: &str, found: &mut Found) {
-        if let Err(error) = found.add(address) {
-            found.problems.push(Problem::Other(format!("{}: {error}", self.name)));
-        }
+    fn services(&self) -> io::Result<Vec<String>> {
+        let services = Handle::current().block_on(srv::lookup(self.name.trim_end_matches('.')))?;
+        Ok(services.into_iter().map(|(host, port)| format!("{host}:{port}")).collect())
     }
 
     fn failed(&self, error: impl std::fmt::Display) -> DiscoveryError {
@@ -72,12 +48,21 @@ impl Discovery for Dns {
     }
 
     fn nodes(&mut self) -> Result<Found, DiscoveryError> {
-        let mut found = Found::default();
         // Only a name without a port is a service: SRV records have the ports.
-        if self.name.contains(':') {
-            self.addresses(&mut found)?;
-        } else {
-            self.services(&mut found)?;
+        let is_service = !self.name.contains(':');
+        let nodes = if is_service { self.services() } else { self.addresses() };
+        let mut nodes = nodes.map_err(|error| self.failed(error))?;
+        // Sort, because DNS servers rotate their answers, which must not look like a change.
+        nodes.sort_unstable();
+        let mut found = Found::default();
+        if is_service && nodes.is_empty() {
+            let text = format!("{} has no SRV record yet. It is looked up again", self.name);
+            found.problems.push(Problem::Other(text));
+        }
+        for node in nodes {
+            if let Err(error) = found.add(&node) {
+                found.problems.push(Problem::Other(format!("{}: {error}", self.name)));
+            }
         }
         Ok(found)
     }

@@ -1,4 +1,3 @@
-use std::fmt;
 use std::path::PathBuf;
 
 use crate::AddressError;
@@ -41,15 +40,17 @@ pub struct Registration {
 }
 
 /// A problem with a part of a source. The rest of the answer is valid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Problem {
     /// The file does not exist. This is not an error: every call looks for it again.
+    #[error("{} is not there yet. It is read as soon as it is", path.display())]
     NotThereYet {
         /// Path of the file.
         path: PathBuf,
     },
     /// A line of the file is not an address, and was skipped.
+    #[error("{}:{line}: {error}. The line is skipped", path.display())]
     WrongLine {
         /// Path of the file.
         path: PathBuf,
@@ -59,25 +60,8 @@ pub enum Problem {
         error: AddressError,
     },
     /// Any other problem, as text.
+    #[error("{0}")]
     Other(String),
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotThereYet { path } => {
-                write!(
-                    formatter,
-                    "{} is not there yet. It is read as soon as it is",
-                    path.display()
-                )
-            }
-            Self::WrongLine { path, line, error } => {
-                write!(formatter, "{}:{line}: {error}. The line is skipped", path.display())
-            }
-            Self::Other(words) => formatter.write_str(words),
-        }
-    }
 }
 
 #[cfg(test)]

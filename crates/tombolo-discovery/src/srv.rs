@@ -34,11 +34,9 @@ pub(crate) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     for server in system.get_nameservers_or_local().iter().take(MOST) {
         let server = SocketAddr::new(IpAddr::from(server), 53);
         let answer = timeout(PATIENCE, ask(server, id, &question)).await;
-        match answer.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
-            Ok(answer) => match services(&answer) {
-                Ok(services) => return Ok(services),
-                Err(error) => failure = io::Error::other(format!("{server}: {error}")),
-            },
+        let answer = answer.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
+        match answer.and_then(|answer| services(&answer).map_err(io::Error::other)) {
+            Ok(services) => return Ok(services),
             Err(error) => failure = io::Error::new(error.kind(), format!("{server}: {error}")),
         }
     }

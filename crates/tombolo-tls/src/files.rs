@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -74,13 +74,32 @@ pub(crate) struct Content {
     pub(crate) authority: Vec<CertificateDer<'static>>,
 }
 
-/// A certificate from files, and the configuration `C` that is made of it.
+/// A certificate from files, and the configuration `C` that is made of it. All clones are the
+/// same.
+#[derive(Clone)]
 pub struct Certificate<C> {
-    file: PathBuf,
+    files: Arc<Files>,
+    configure: Configure<C>,
+    current: Arc<Mutex<Current<C>>>,
+}
+
+type Configure<C> = fn(Content) -> Result<C, rustls::Error>;
+
+struct Files {
+    certificate: PathBuf,
     key: PathBuf,
     authority: Option<PathBuf>,
-    configure: fn(Content) -> Result<C, rustls::Error>,
-    current: Mutex<Current<C>>,
+}
+
+impl Files {
+    /// Reads the files in the order of the fields.
+    fn read(&self) -> Result<Vec<Vec<u8>>, TlsError> {
+        [&self.certificate, &self.key]
+            .into_iter()
+            .chain(&self.authority)
+            .map(|it| read(it))
+            .collect()
+    }
 }
 
 struct Current<C> {
@@ -94,27 +113,22 @@ struct Current<C> {
 
 impl<C> fmt::Debug for Certificate<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Certificate({})", self.file.display())
+        write!(f, "Certificate({})", self.files.certificate.display())
     }
 }
 
 impl<C: Clone> Certificate<C> {
-    pub(crate) fn open(
-        file: &Path,
+    pub(crate) fn load(
+        certificate: &Path,
         key: &Path,
         authority: Option<&Path>,
-        configure: fn(Content) -> Result<C, rustls::Error>,
-    ) -> Result<Certificate<C>, TlsError> {
-        let bytes = read_all(file, key, authority)?;
+        configure: Configure<C>,
+    ) -> Result<Self, TlsError> {
+        let authority = authority.map(Path::to_owned);
+        let files = Files { certificate: certificate.to_owned(), key: key.to_owned(), authority };
         // The node must not start with a certificate that cannot be used.
-        let current = Current::new((file, key, authority), bytes, configure)?;
-        Ok(Certificate {
-            file: file.to_owned(),
-            key: key.to_owned(),
-            authority: authority.map(Path::to_owned),
-            configure,
-            current: Mutex::new(current),
-        })
+        let current = Current::new(&files, files.read()?, configure)?;
+        Ok(Certificate { files: Arc::new(files), configure, current: Arc::new(current.into()) })
     }
 
     /// Returns the end of the certificate, and that of the authority if one was named.
@@ -163,16 +177,16 @@ impl<C: Clone> Certificate<C> {
     }
 
     fn read_again(&self, distrust: impl Fn()) -> Result<(), TlsError> {
-        let files = (&*self.file, &*self.key, self.authority.as_deref());
-        let bytes = read_all(files.0, files.1, files.2)?;
+        let bytes = self.files.read()?;
         if self.current().bytes == bytes {
             return Ok(());
         }
         // An error returns before the assignment, so the last good certificate stays.
-        let new = Current::new(files, bytes, self.configure)?;
+        let new = Current::new(&self.files, bytes, self.configure)?;
         let trusts_less = self.current().trusted.iter().any(|old| !new.trusted.contains(old));
         *self.current() = new;
-        tracing::info!("new connections get the new certificate in {}", self.file.display());
+        let file = self.files.certificate.display();
+        tracing::info!("new connections get the new certificate in {file}");
         if trusts_less {
             tracing::info!("an authority is no longer trusted, so all peers are checked again");
             distrust();
@@ -187,12 +201,9 @@ impl<C: Clone> Certificate<C> {
 }
 
 impl<C> Current<C> {
-    fn new(
-        (file, key, authority): (&Path, &Path, Option<&Path>),
-        bytes: Vec<Vec<u8>>,
-        configure: fn(Content) -> Result<C, rustls::Error>,
-    ) -> Result<Current<C>, TlsError> {
-        // `read_all` returns the certificate first, then the key, and the authority last.
+    fn new(files: &Files, bytes: Vec<Vec<u8>>, configure: Configure<C>) -> Result<Self, TlsError> {
+        let Files { certificate: file, key, authority } = files;
+        // `Files::read` returns the certificate first, then the key, and the authority last.
         let chain = certificates(file, &bytes[0])?;
         let private = PrivateKeyDer::from_pem_slice(&bytes[1]);
         let wrong = |error| TlsError::Pem { file: key.to_owned(), what: "private key", error };
@@ -204,7 +215,8 @@ impl<C> Current<C> {
                 None => Vec::new(),
             },
         };
-        let of_authority = authority.and_then(|file| End::of(file, &content.authority, true));
+        let of_authority =
+            authority.as_ref().and_then(|file| End::of(file, &content.authority, true));
         let ends = End::of(file, &content.chain, false).into_iter().chain(of_authority).collect();
         let trusted = content.authority.clone();
         let configuration = configure(content).map_err(|error| TlsError::Unfit {
@@ -214,11 +226,6 @@ impl<C> Current<C> {
         })?;
         Ok(Current { bytes, configuration, ends, trusted })
     }
-}
-
-/// Reads the files in the order of the arguments.
-fn read_all(file: &Path, key: &Path, authority: Option<&Path>) -> Result<Vec<Vec<u8>>, TlsError> {
-    [Some(file), Some(key), authority].into_iter().flatten().map(read).collect()
 }
 
 pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {

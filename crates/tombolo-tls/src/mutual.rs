@@ -1,7 +1,6 @@
 //! TLS between nodes: each shows a certificate of their common authority.
 
 use std::io;
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -29,8 +28,7 @@ use crate::{Certificate, TlsError, provider};
 ///
 /// Every holder of a certificate of that authority counts as a node, under whatever name and
 /// address. Nodes come and go with their addresses, so certificates could not keep up with these.
-#[derive(Clone, Debug)]
-pub struct MutualTls(Arc<Certificate<Both>>);
+pub type MutualTls = Certificate<Both>;
 
 /// Both roles of a node.
 #[derive(Clone)]
@@ -47,8 +45,7 @@ impl MutualTls {
     ///
     /// If a file cannot be read, or the files do not fit together.
     pub fn open(certificate: &Path, key: &Path, authority: &Path) -> Result<MutualTls, TlsError> {
-        let opened = Certificate::open(certificate, key, Some(authority), configure)?;
-        Ok(MutualTls(Arc::new(opened)))
+        MutualTls::load(certificate, key, Some(authority), configure)
     }
 
     /// Does the TLS handshake of a connection that another node opened.
@@ -57,7 +54,7 @@ impl MutualTls {
     ///
     /// If the connection breaks, or a certificate is refused. [`describe`] says what to do.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        self.0.configuration().acceptor.accept(stream).await.map(TlsStream::from)
+        self.configuration().acceptor.accept(stream).await.map(TlsStream::from)
     }
 
     /// Does the TLS handshake of a connection that this node opened. The other side checks this
@@ -69,15 +66,7 @@ impl MutualTls {
     pub async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         // The name is neither sent nor checked.
         let name = ServerName::try_from("node").expect("it is a valid name");
-        self.0.configuration().connector.connect(name, stream).await.map(TlsStream::from)
-    }
-}
-
-impl Deref for MutualTls {
-    type Target = Certificate<Both>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
+        self.configuration().connector.connect(name, stream).await.map(TlsStream::from)
     }
 }
 

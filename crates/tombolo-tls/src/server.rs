@@ -1,7 +1,6 @@
 //! TLS of a node towards its clients.
 
 use std::io;
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,8 +13,7 @@ use crate::files::Content;
 use crate::{Certificate, TlsError, provider};
 
 /// The certificate that a node shows to clients. All clones are the same.
-#[derive(Clone, Debug)]
-pub struct Tls(Arc<Certificate<TlsAcceptor>>);
+pub type Tls = Certificate<TlsAcceptor>;
 
 impl Tls {
     /// Reads a certificate, with those of its issuers after it, and its private key.
@@ -24,7 +22,7 @@ impl Tls {
     ///
     /// If a file cannot be read, or the two do not fit together.
     pub fn open(certificate: &Path, key: &Path) -> Result<Tls, TlsError> {
-        Certificate::open(certificate, key, None, configure).map(|opened| Tls(Arc::new(opened)))
+        Tls::load(certificate, key, None, configure)
     }
 
     /// Does the TLS handshake of a connection that a client opened.
@@ -33,15 +31,7 @@ impl Tls {
     ///
     /// If the connection breaks, or the client does not trust the certificate.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        self.0.configuration().accept(stream).await
-    }
-}
-
-impl Deref for Tls {
-    type Target = Certificate<TlsAcceptor>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
+        self.configuration().accept(stream).await
     }
 }
 
