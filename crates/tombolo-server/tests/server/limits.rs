@@ -107,8 +107,8 @@ fn the_limit_of_a_reply_holds_when_another_node_leads() {
 
 #[test]
 fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
-    let server = Server::start(Settings::default());
-    expect_nothing_lost(&mut server.connect(), 9 << 20, |client, pop| {
+    let server = Server::start(Settings { max_reply: 1_000, ..Settings::default() });
+    expect_nothing_lost(&mut server.connect(), 400, |client, pop| {
         client.ask("multi", "+OK|");
         client.ask(pop, "+QUEUED|");
         client.refused("exec", &["ERR the "]);

@@ -257,7 +257,7 @@ fn pipelined_atomic_operations_are_as_if_alone() {
         client.expect(":1\r\n+OK\r\n:0\r\n:2\r\n");
         client.expect("-ERR value is not an integer or out of range\r\n$2\r\n1x\r\n");
         client.send("incr n\r\nincr \"\\xff\\x54\\xff\"\r\n");
-        client.expect(":9223372036854775806\r\n-ERR no key can begin with the bytes FF 54 FF");
+        client.expect(":9223372036854775806\r\n-ERR keys that begin with the bytes FF 54 FF");
         client.line();
     }
 }
@@ -493,6 +493,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     let mut client = server.connect();
     let refusal = "-NOACK applied here, but acknowledged only by [] within 1000 ms, missing []; \
                    3 nodes are wanted and 1 is there, counting this one; replication continues\r\n";
+    // After its first write the node leads. Before, a pipeline would be one request, with one answer.
+    client.ask("set a 0", refusal);
     client.send("set a 1\r\nget a\r\nset b 2\r\ndel nothing\r\nmset c 3 d 4\r\nget d\r\n");
     client.expect(refusal);
     client.expect("$1\r\n1\r\n");
