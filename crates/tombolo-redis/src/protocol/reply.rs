@@ -162,6 +162,36 @@ impl Reply {
         }
     }
 
+    /// The name of a field of a map. Its value has to follow.
+    pub fn field(&mut self, name: &str) -> &mut Reply {
+        self.text(name);
+        self
+    }
+
+    /// An unsigned number as an integer reply. One that does not fit is shown as the greatest.
+    pub fn unsigned(&mut self, value: u64) {
+        self.integer(i64::try_from(value).unwrap_or(i64::MAX));
+    }
+
+    /// An array of `items`, each written by `write`.
+    pub fn each<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
+        mut write: impl FnMut(&mut Reply, T),
+    ) {
+        let items = items.into_iter();
+        self.array(items.len());
+        items.for_each(|item| write(self, item));
+    }
+
+    /// The output of `write` for an item, or the null reply without one.
+    pub fn or_null<T>(&mut self, item: Option<T>, write: impl FnOnce(&mut Reply, T)) {
+        match item {
+            Some(item) => write(self, item),
+            None => self.null(),
+        }
+    }
+
     /// The null reply, for a missing value.
     pub fn null(&mut self) {
         self.bytes.extend_from_slice(match self.protocol {

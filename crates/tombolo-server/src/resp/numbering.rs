@@ -48,7 +48,7 @@ impl Shared {
         let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
         let key = database.to_string().into_bytes();
         // Atomic, so that two clients on different nodes cannot both take the number.
-        let op = AtomicOp { key, expect: Expect::Absent, edit: put, tell_previous: false };
+        let op = AtomicOp { expect: Expect::Absent, ..AtomicOp::new(key, put) };
         let settings = &self.settings;
         let answer = numbers.execute(op, settings.ack, settings.ack_timeout).await;
         match answer.map_err(|error| self.failure_of(error))? {

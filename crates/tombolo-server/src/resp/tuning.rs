@@ -2,7 +2,9 @@
 //! here, but tools and test suites set them and read them back.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use crate::lock::lock;
 
 /// The settings with Redis's defaults.
 const DEFAULTS: &[(&str, &str)] = &[
@@ -44,13 +46,13 @@ impl Tuning {
 
     /// Returns the settings whose names are wanted, with their values.
     pub(crate) fn find(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(&'static str, String)> {
-        let set = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let set = lock(&self.0);
         let wanted = DEFAULTS.iter().filter(|(name, _)| is_wanted(name));
         let value = |name, default: &str| set.get(name).cloned().unwrap_or(default.to_owned());
         wanted.map(|(name, default)| (*name, value(*name, default))).collect()
     }
 
     pub(crate) fn set(&self, name: &'static str, value: String) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name, value);
+        lock(&self.0).insert(name, value);
     }
 }

@@ -2,12 +2,14 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tombolo_redis::protocol::quoted;
+
+use crate::lock::lock;
 
 /// Default of the maximum number of entries in the log.
 const ENTRIES: usize = 128;
@@ -82,7 +84,7 @@ impl Log {
     /// Logs a warning about a wrong password. Attempts in quick succession share one warning.
     pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
         // A count and a time are valid even if another thread has panicked.
-        let mut wrong = self.wrong_passwords.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wrong = lock(&self.wrong_passwords);
         wrong.count += 1;
         if wrong.logged.is_none_or(|at| at.elapsed() >= QUIET) {
             let count = wrong.count;
@@ -91,15 +93,11 @@ impl Log {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn add(&self, mut new: Entry) {
         new.object.truncate(OBJECT_BYTES);
         // A client that fails to authenticate can give any name.
         new.user = quoted(new.user.as_bytes(), OBJECT_BYTES);
-        let mut entries = self.lock();
+        let mut entries = lock(&self.entries);
         let is_same = |old: &Entry| {
             old.reason == new.reason
                 && old.context == new.context
@@ -118,11 +116,11 @@ impl Log {
 
     /// The latest entries, at most `most`, the newest first.
     pub(crate) fn latest(&self, most: usize) -> Vec<Entry> {
-        self.lock().iter().take(most).cloned().collect()
+        lock(&self.entries).iter().take(most).cloned().collect()
     }
 
     pub(crate) fn clear(&self) {
-        self.lock().clear();
+        lock(&self.entries).clear();
     }
 }
 

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use tombolo::raw::{RawTable, cluster_time};
@@ -26,6 +26,7 @@ use tombolo_redis::protocol::Failure;
 
 use super::file::{AclFile, DEFAULT_USER, UserMap};
 use crate::databases::{DEFAULT_TABLE, USERS};
+use crate::lock::lock;
 use crate::resp::failure;
 use crate::resp::own_tables::own_table;
 
@@ -101,14 +102,9 @@ impl Users {
             generation,
             has_joined,
         };
-        users.lock().users = Arc::new(users.with_default(users.initial()));
+        lock(&users.known).users = Arc::new(users.with_default(users.initial()));
         users.refresh();
         users
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        // A panic leaves at worst the users of an earlier moment.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the users of the ACL file, which apply until the first change of a user.
@@ -137,7 +133,7 @@ impl Users {
 
     /// Reads the users again if their table has changed. Returns the new generation.
     pub(crate) fn refresh(&self) -> u64 {
-        let known = &mut *self.lock();
+        let known = &mut *lock(&self.known);
         if known.table.as_ref().is_none_or(RawTable::is_withdrawn) {
             known.table = self.node.raw_table(USERS);
         }
@@ -198,12 +194,12 @@ impl Users {
     /// All users, by name.
     pub(crate) fn all(&self) -> Arc<UserMap> {
         self.refresh();
-        Arc::clone(&self.lock().users)
+        Arc::clone(&lock(&self.known).users)
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<User>> {
         self.refresh();
-        self.lock().users.get(name).cloned()
+        lock(&self.known).users.get(name).cloned()
     }
 
     /// Returns the user that clients act as before they authenticate.
@@ -240,7 +236,7 @@ impl Users {
         self.refresh();
         // Hold the lock until the changes are written, so that a concurrent local change cannot
         // undo them.
-        let known = self.lock();
+        let known = lock(&self.known);
         let mut users = self.stored(&known);
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         let before = users.clone();
@@ -332,7 +328,7 @@ impl Users {
     /// Writes the users to the ACL file, without the password from the configuration.
     pub(crate) fn save(&self, file: &AclFile) -> std::io::Result<()> {
         self.refresh();
-        let mut users = self.stored(&self.lock());
+        let mut users = self.stored(&lock(&self.known));
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         file.write(&users)
     }

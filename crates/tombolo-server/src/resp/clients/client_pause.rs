@@ -1,12 +1,14 @@
 //! CLIENT PAUSE and UNPAUSE: the commands of all clients of this node wait.
 
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+
+use crate::lock::lock;
 
 #[derive(Default)]
 pub(crate) struct ClientPause {
@@ -36,12 +38,12 @@ impl ClientPause {
             until: until.max(before.until),
             only_writes: only_writes && before.only_writes,
         });
-        *self.lock() = Some(pause);
+        *lock(&self.current) = Some(pause);
         self.may_be.store(true, Relaxed);
     }
 
     pub(crate) fn end(&self) {
-        *self.lock() = None;
+        *lock(&self.current) = None;
         self.ended.notify_waiters();
     }
 
@@ -56,13 +58,9 @@ impl ClientPause {
     }
 
     fn current(&self) -> Option<Pause> {
-        let mut current = self.lock();
+        let mut current = lock(&self.current);
         *current = current.filter(|pause| Instant::now() < pause.until);
         self.may_be.store(current.is_some(), Relaxed);
         *current
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Pause>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

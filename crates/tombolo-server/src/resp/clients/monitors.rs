@@ -4,13 +4,14 @@ use std::fmt::{Display, Write as _};
 use std::io;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::sync::mpsc;
 use tombolo_redis::protocol::Reply;
 
+use crate::lock::lock;
 use crate::resp::statistics::Words;
 
 /// Maximum number of lines queued for one monitor. A client that falls further behind is
@@ -37,10 +38,10 @@ impl Monitors {
 
     pub(crate) fn join(&self) -> Monitoring {
         let (client, lines) = mpsc::channel(MOST);
-        let mut clients = self.lock();
+        let mut clients = lock(&self.clients);
         clients.push(client);
         self.count.store(clients.len(), Relaxed);
-        Monitoring { lines, next: None }
+        Monitoring(lines)
     }
 
     /// Number of commands that are shown of a script that begins now.
@@ -51,39 +52,33 @@ impl Monitors {
     /// Shows a command that `client` has sent in a database.
     pub(crate) fn show(&self, database: Option<u8>, client: &dyn Display, Words(words): &Words) {
         let line: Line = line(database, client, words).into();
-        let mut clients = self.lock();
+        let mut clients = lock(&self.clients);
         // Commands never wait for a monitor: a client whose queue is full is dropped instead.
         clients.retain(|client| client.try_send(Arc::clone(&line)).is_ok());
         self.count.store(clients.len(), Relaxed);
     }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<Line>>> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Queue of MONITOR lines for one client.
-pub(crate) struct Monitoring {
-    lines: mpsc::Receiver<Line>,
-    /// Line that was received and is still to be written.
-    next: Option<Line>,
-}
+pub(crate) struct Monitoring(mpsc::Receiver<Line>);
 
 impl Monitoring {
-    /// Resolves when a line has come, which [`Monitoring::write`] then writes.
-    pub(crate) fn poll_arrived(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.next.is_none() {
-            self.next = ready!(self.lines.poll_recv(context));
-        }
-        let is_open = self.next.is_some();
+    /// Resolves when a line has come, and writes it.
+    pub(crate) fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) -> Poll<io::Result<()>> {
         let unread = || io::Error::other("the client does not read the commands that it monitors");
-        Poll::Ready(if is_open { Ok(()) } else { Err(unread()) })
+        self.0
+            .poll_recv(context)
+            .map(|line| line.map(|line| reply.simple(&line)).ok_or_else(unread))
     }
 
     /// Writes the lines that have come, until the reply has more than `limit` bytes.
     pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
         while reply.len() <= limit
-            && let Some(line) = self.next.take().or_else(|| self.lines.try_recv().ok())
+            && let Ok(line) = self.0.try_recv()
         {
             reply.simple(&line);
         }

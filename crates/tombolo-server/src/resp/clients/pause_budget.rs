@@ -1,12 +1,14 @@
 //! The limit of the time for which clients can keep tables paused. Each pause is limited too, but a
 //! client could renew it without end.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
+
+use crate::lock::lock;
 
 /// Longest pause in milliseconds. A pause holds up the writers of all nodes, so a hung client must
 /// not keep it for ever.
@@ -64,17 +66,13 @@ pub(crate) struct Charge(PauseBudget);
 impl PauseBudget {
     /// Begins a pause that lasts for `time` at most. The error is the time that is left.
     pub(crate) fn charge(&self, time: Duration) -> Result<Charge, Duration> {
-        self.lock().begin(Instant::now(), time).map(|()| Charge(self.clone()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Bucket> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).begin(Instant::now(), time).map(|()| Charge(self.clone()))
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.0.lock().end(Instant::now());
+        lock(&self.0.0).end(Instant::now());
     }
 }
 

@@ -1,10 +1,12 @@
 //! Queue of the invalidations that have yet to be sent to a tracking client.
 
 use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use tombolo_redis::protocol::{Protocol, Reply};
+
+use crate::lock::lock;
 
 /// Maximum bytes of queued keys. Beyond this limit, the client's whole cache is invalidated
 /// instead.
@@ -38,10 +40,6 @@ impl Waiting {
 }
 
 impl Stale {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues one invalidation message for these keys.
     pub(crate) fn add(&self, keys: Vec<Arc<[u8]>>) {
         self.change(|waiting| {
@@ -67,7 +65,7 @@ impl Stale {
     }
 
     fn change(&self, change: impl FnOnce(&mut Waiting)) {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.0);
         change(&mut waiting);
         if waiting.all {
             // One message now says that everything has changed, so single keys are not needed.
@@ -82,7 +80,7 @@ impl Stale {
 
     /// Resolves when a message is waiting to be sent.
     pub(crate) fn poll_any(&self, context: &Context<'_>) -> Poll<()> {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.0);
         if !waiting.is_empty() {
             return Poll::Ready(());
         }
@@ -95,7 +93,7 @@ impl Stale {
     /// Writes the queued messages. A RESP2 client gets them only while it `listens` to channels,
     /// because it would mistake them for replies.
     pub(crate) fn write(&self, listens: bool, reply: &mut Reply) {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.0);
         if waiting.is_empty() {
             return;
         }

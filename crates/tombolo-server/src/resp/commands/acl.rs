@@ -48,15 +48,13 @@ fn whoami(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 fn users(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let users = session.shared.users.all();
-    reply.array(users.len());
-    users.keys().for_each(|name| reply.text(name));
+    reply.each(users.keys(), |reply, name| reply.text(name));
     Ok(())
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let users = session.shared.users.all();
-    reply.array(users.len());
-    users.iter().for_each(|(name, user)| reply.bulk(&line(name, user)));
+    reply.each(users.iter(), |reply, (name, user)| reply.bulk(&line(name, user)));
     Ok(())
 }
 
@@ -77,8 +75,7 @@ fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(passwords.len());
     passwords.for_each(|hash| reply.text(&hash));
     describe(user.root(), reply);
-    reply.text("selectors");
-    reply.array(user.others().len());
+    reply.field("selectors").array(user.others().len());
     for selector in user.others() {
         reply.map(3 + usize::from(!selector.describe_databases().is_empty()));
         describe(selector, reply);
@@ -89,16 +86,12 @@ fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 /// Writes the fields of a selector. `databases` is not a Redis field, and is omitted unless
 /// databases are restricted.
 fn describe(selector: &Selector, reply: &mut Reply) {
-    reply.text("commands");
-    reply.text(&selector.describe_commands());
-    reply.text("keys");
-    reply.bulk(&selector.describe_keys());
-    reply.text("channels");
-    reply.bulk(&selector.describe_channels());
+    reply.field("commands").text(&selector.describe_commands());
+    reply.field("keys").bulk(&selector.describe_keys());
+    reply.field("channels").bulk(&selector.describe_channels());
     let databases = selector.describe_databases();
     if !databases.is_empty() {
-        reply.text("databases");
-        reply.bulk(&databases);
+        reply.field("databases").bulk(&databases);
     }
 }
 
@@ -119,8 +112,7 @@ fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         .ok_or_else(|| Failure::Other(format!("ERR Unknown category '{}'", quoted(name, 128))))?;
     let all = session.shared.commands.all().iter();
     let commands: Vec<_> = all.filter(|spec| spec.is_in(category)).collect();
-    reply.array(commands.len());
-    commands.iter().for_each(|spec| reply.text(spec.name));
+    reply.each(commands.iter(), |reply, spec| reply.text(spec.name));
     Ok(())
 }
 
@@ -157,20 +149,13 @@ fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(entries.len());
     for entry in entries {
         reply.map(7);
-        reply.text("count");
-        reply.integer(entry.count as i64);
-        reply.text("reason");
-        reply.text(entry.reason);
-        reply.text("context");
-        reply.text(entry.context.name());
-        reply.text("object");
-        reply.bulk(&entry.object);
-        reply.text("username");
-        reply.text(&entry.user);
-        reply.text("age-seconds");
-        reply.double(entry.latest.elapsed().as_millis() as f64 / 1000.0);
-        reply.text("client-info");
-        reply.text(&entry.client);
+        reply.field("count").integer(entry.count as i64);
+        reply.field("reason").text(entry.reason);
+        reply.field("context").text(entry.context.name());
+        reply.field("object").bulk(&entry.object);
+        reply.field("username").text(&entry.user);
+        reply.field("age-seconds").double(entry.latest.elapsed().as_millis() as f64 / 1000.0);
+        reply.field("client-info").text(&entry.client);
     }
     Ok(())
 }

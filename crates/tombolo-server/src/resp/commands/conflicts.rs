@@ -5,7 +5,6 @@ use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_nam
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
 
 use super::row::{Row, boxed, later, now};
-use super::tables::{number_field, text_field};
 use crate::operate;
 use crate::operate::{LISTED, MOST_LISTED};
 use crate::resp::session::Session;
@@ -37,14 +36,10 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let tables = operate::tables_in_conflict(&session.shared.node, name, is_unrestricted)?;
     let listing = operate::conflicts(&tables, wanted.limit);
     reply.map(4);
-    reply.text("conflicts");
-    reply.array(listing.conflicts.len());
-    listing.conflicts.iter().for_each(|one| conflict(one, reply));
-    reply.text("undecided");
-    reply.array(listing.undecided.len());
-    listing.undecided.iter().for_each(|one| undecided(one, reply));
-    number_field("conflicts_left_out", listing.conflicts_left_out as u64, reply);
-    number_field("undecided_left_out", listing.undecided_left_out as u64, reply);
+    reply.field("conflicts").each(&listing.conflicts, conflict);
+    reply.field("undecided").each(&listing.undecided, undecided);
+    reply.field("conflicts_left_out").unsigned(listing.conflicts_left_out as u64);
+    reply.field("undecided_left_out").unsigned(listing.undecided_left_out as u64);
     Ok(())
 }
 
@@ -77,70 +72,42 @@ impl Wanted {
     }
 }
 
-fn conflict(conflict: &Conflict, reply: &mut Reply) {
+fn conflict(reply: &mut Reply, conflict: &Conflict) {
     reply.map(10);
-    text_field("id", &conflict.id, reply);
-    number_field("at", millis(conflict.at), reply);
-    text_field("table", &conflict.table, reply);
+    reply.field("id").text(&conflict.id);
+    reply.field("at").unsigned(millis(conflict.at));
+    reply.field("table").text(&conflict.table);
     // RESOLVE needs the exact key, and `key_text` may have lost bytes that are not UTF-8.
-    reply.text("key");
-    reply.bulk(&conflict.key);
-    text_field("key_text", &conflict.key_text, reply);
-    text_field("policy", &conflict.policy, reply);
-    text_field("outcome", &conflict.outcome.to_string(), reply);
-    reply.text("kept");
-    match &conflict.kept {
-        Some(kept) => event(kept, reply),
-        None => reply.null(),
-    }
-    reply.text("lost");
-    events(&conflict.lost, reply);
-    optional_field("settled", conflict.settled.map(millis), reply);
+    reply.field("key").bulk(&conflict.key);
+    reply.field("key_text").text(&conflict.key_text);
+    reply.field("policy").text(&conflict.policy);
+    reply.field("outcome").text(&conflict.outcome.to_string());
+    reply.field("kept").or_null(conflict.kept.as_ref(), event);
+    reply.field("lost").each(&conflict.lost, event);
+    reply.field("settled").or_null(conflict.settled.map(millis), Reply::unsigned);
 }
 
-fn undecided(undecided: &Undecided, reply: &mut Reply) {
+fn undecided(reply: &mut Reply, undecided: &Undecided) {
     reply.map(6);
-    text_field("table", &undecided.table, reply);
-    reply.text("key");
-    reply.bulk(&undecided.key);
-    text_field("key_text", &undecided.key_text, reply);
-    number_field("since", millis(undecided.since), reply);
-    text_field("cause", &undecided.cause, reply);
-    reply.text("siblings");
-    events(&undecided.siblings, reply);
+    reply.field("table").text(&undecided.table);
+    reply.field("key").bulk(&undecided.key);
+    reply.field("key_text").text(&undecided.key_text);
+    reply.field("since").unsigned(millis(undecided.since));
+    reply.field("cause").text(&undecided.cause);
+    reply.field("siblings").each(&undecided.siblings, event);
 }
 
-fn events(events: &[KeyEvent], reply: &mut Reply) {
-    reply.array(events.len());
-    events.iter().for_each(|one| event(one, reply));
-}
-
-fn event(event: &KeyEvent, reply: &mut Reply) {
+fn event(reply: &mut Reply, event: &KeyEvent) {
     reply.map(5);
-    text_field("dot", &event.dot, reply);
-    number_field("written", millis(event.written), reply);
-    reply.text("value");
-    match &event.value {
-        Some(value) => reply.bulk(value),
-        None => reply.null(),
-    }
-    optional_field("expires", event.expires.map(millis), reply);
-    reply.text("outcome");
-    reply.boolean(event.outcome);
-}
-
-fn optional_field(name: &str, value: Option<u64>, reply: &mut Reply) {
-    match value {
-        Some(value) => number_field(name, value, reply),
-        None => {
-            reply.text(name);
-            reply.null();
-        }
-    }
+    reply.field("dot").text(&event.dot);
+    reply.field("written").unsigned(millis(event.written));
+    reply.field("value").bulk_or_null(event.value.as_deref());
+    reply.field("expires").or_null(event.expires.map(millis), Reply::unsigned);
+    reply.field("outcome").boolean(event.outcome);
 }
 
 fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    events(&session.table.siblings(args.at(2)), reply);
+    reply.each(&session.table.siblings(args.at(2)), event);
     Ok(())
 }
 

@@ -52,9 +52,8 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(entries.len());
     for Entry { number, at, micros, words, address, client } in entries {
         reply.array(6);
-        [number, at, micros].iter().for_each(|value| reply.integer(*value as i64));
-        reply.array(words.0.len());
-        words.0.iter().for_each(|word| reply.bulk(word));
+        [number, at, micros].into_iter().for_each(|value| reply.unsigned(value));
+        reply.each(words.0.iter(), |reply, word| reply.bulk(word));
         reply.text(&address);
         reply.text(&client);
     }
@@ -79,7 +78,7 @@ fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
         let (second, millis) = samples.seconds.back().copied().unwrap_or_default();
         reply.array(4);
         reply.text(name);
-        [second, millis, samples.most].iter().for_each(|value| reply.integer(*value as i64));
+        [second, millis, samples.most].into_iter().for_each(|value| reply.unsigned(value));
     }
     Ok(())
 }
@@ -93,8 +92,8 @@ fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(seconds.len());
     for (second, millis) in seconds {
         reply.array(2);
-        reply.integer(second as i64);
-        reply.integer(millis as i64);
+        reply.unsigned(second);
+        reply.unsigned(millis);
     }
     Ok(())
 }
@@ -146,14 +145,13 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     for (name, figures, durations) in found {
         reply.text(name);
         reply.map(2);
-        reply.text("calls");
-        reply.integer(figures.calls.load(Ordering::Relaxed) as i64);
+        reply.field("calls").unsigned(figures.calls.load(Ordering::Relaxed));
         reply.text("histogram_usec");
         let powers = durations.by_powers();
         reply.map(powers.len());
         for (limit, calls) in powers {
-            reply.integer(limit as i64);
-            reply.integer(calls as i64);
+            reply.unsigned(limit);
+            reply.unsigned(calls);
         }
     }
     Ok(())

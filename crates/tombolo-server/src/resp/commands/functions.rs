@@ -188,32 +188,21 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(found.len());
     for Loaded { library, source } in found {
         reply.map(if with_code { 4 } else { 3 });
-        reply.text("library_name");
-        reply.text(&library.name);
-        reply.text("engine");
-        reply.text("LUA");
-        reply.text("functions");
-        reply.array(library.functions.len());
-        library.functions.iter().for_each(|function| describe(function, reply));
+        reply.field("library_name").text(&library.name);
+        reply.field("engine").text("LUA");
+        reply.field("functions").each(&library.functions, describe);
         if with_code {
-            reply.text("library_code");
-            reply.bulk(&source);
+            reply.field("library_code").bulk(&source);
         }
     }
     Ok(())
 }
 
-fn describe(function: &LibraryFunction, reply: &mut Reply) {
+fn describe(reply: &mut Reply, function: &LibraryFunction) {
     reply.map(3);
-    reply.text("name");
-    reply.text(&function.name);
-    reply.text("description");
-    match &function.description {
-        Some(text) => reply.text(text),
-        None => reply.null(),
-    }
-    reply.text("flags");
-    reply.set(function.flags.len());
+    reply.field("name").text(&function.name);
+    reply.field("description").or_null(function.description.as_deref(), Reply::text);
+    reply.field("flags").set(function.flags.len());
     function.flags.iter().for_each(|flag| reply.simple(flag));
 }
 
@@ -227,15 +216,10 @@ fn stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let (libraries, functions) = Libraries(&session.shared.node).counts();
     reply.map(2);
     // Report no running script, because functions may run on another node, the leader.
-    reply.text("running_script");
-    reply.null();
-    reply.text("engines");
-    reply.map(1);
-    reply.text("LUA");
-    reply.map(2);
-    reply.text("libraries_count");
-    reply.count(libraries);
-    reply.text("functions_count");
-    reply.count(functions);
+    reply.field("running_script").null();
+    reply.field("engines").map(1);
+    reply.field("LUA").map(2);
+    reply.field("libraries_count").count(libraries);
+    reply.field("functions_count").count(functions);
     Ok(())
 }

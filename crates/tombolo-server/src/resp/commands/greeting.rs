@@ -183,21 +183,15 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 /// and version.
 fn welcome(session: &Session, reply: &mut Reply) {
     reply.map(7);
-    reply.text("server");
-    reply.text("redis");
-    reply.text("version");
-    reply.text(REDIS_VERSION);
-    reply.text("proto");
-    reply.integer(reply.protocol.number().into());
-    reply.text("id");
-    reply.integer(session.client.id as i64);
-    reply.text("mode");
+    reply.field("server").text("redis");
+    reply.field("version").text(REDIS_VERSION);
+    let version = reply.protocol.number();
+    reply.field("proto").integer(version.into());
+    reply.field("id").integer(session.client.id as i64);
     // In cluster mode, clients would ask for slots and for the addresses of other nodes.
-    reply.text("standalone");
-    reply.text("role");
-    reply.text("master");
-    reply.text("modules");
-    reply.array(0);
+    reply.field("mode").text("standalone");
+    reply.field("role").text("master");
+    reply.field("modules").array(0);
 }
 
 /// Selects a table by its name, or by its number. A numbered table is created if it is missing.

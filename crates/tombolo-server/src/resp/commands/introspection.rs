@@ -95,8 +95,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     };
     let value = args.get(4).unwrap_or_default();
     let names: Vec<_> = table.all().iter().filter(|spec| filter(spec, value)).collect();
-    reply.array(names.len());
-    names.iter().for_each(|spec| reply.text(spec.name));
+    reply.each(names.iter(), |reply, spec| reply.text(spec.name));
     Ok(())
 }
 
@@ -116,8 +115,7 @@ fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         return Err(Failure::other("ERR Invalid number of arguments specified for command"));
     }
     let keys: Vec<usize> = spec.key_positions(args).collect();
-    reply.array(keys.len());
-    keys.iter().for_each(|at| reply.bulk(args.at(*at)));
+    reply.each(keys.iter(), |reply, at| reply.bulk(args.at(*at)));
     Ok(())
 }
 
@@ -144,15 +142,11 @@ fn describe(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
 fn document(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
     reply.text(spec.name);
     reply.map(if table.subcommands(spec).is_empty() { 3 } else { 4 });
-    reply.text("summary");
-    reply.text(spec.summary);
-    reply.text("since");
-    reply.text(SINCE);
-    reply.text("group");
-    reply.text(spec.group.name());
+    reply.field("summary").text(spec.summary);
+    reply.field("since").text(SINCE);
+    reply.field("group").text(spec.group.name());
     if !table.subcommands(spec).is_empty() {
-        reply.text("subcommands");
-        reply.map(table.subcommands(spec).len());
+        reply.field("subcommands").map(table.subcommands(spec).len());
         table.subcommands(spec).iter().for_each(|sub| document(table, sub, reply));
     }
 }

@@ -13,32 +13,42 @@ use crate::resp::session::listening::Listens;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    now(subscribe, Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-        "channel [channel ...]", "Listens to channels.").channels(Channels::All)),
-    now(psubscribe, Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-        "pattern [pattern ...]", "Listens to all channels that match patterns.")
-        .channels(Channels::Patterns)),
-    now(ssubscribe, Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-        "shardchannel [shardchannel ...]", "Listens to shard channels.").keys(Keys(1, -1, 1))
-        .channels(Channels::All)),
-    now(unsubscribe, Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-        "[channel [channel ...]]", "Ends subscriptions to channels.")),
-    now(punsubscribe, Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-        "[pattern [pattern ...]]", "Ends subscriptions to patterns.")),
-    now(sunsubscribe, Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-        "[shardchannel [shardchannel ...]]", "Ends subscriptions to shard channels.")
-        .keys(Keys(1, -1, 1))),
+    now(|session, args, reply| listen(Listens::Channel, session, args, reply),
+        Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+            "channel [channel ...]", "Listens to channels.").channels(Channels::All)),
+    now(|session, args, reply| listen(Listens::Pattern, session, args, reply),
+        Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+            "pattern [pattern ...]", "Listens to all channels that match patterns.")
+            .channels(Channels::Patterns)),
+    now(|session, args, reply| listen(Listens::Shard, session, args, reply),
+        Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+            "shardchannel [shardchannel ...]", "Listens to shard channels.").keys(Keys(1, -1, 1))
+            .channels(Channels::All)),
+    now(|session, args, reply| stop_listening(Listens::Channel, session, args, reply),
+        Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+            "[channel [channel ...]]", "Ends subscriptions to channels.")),
+    now(|session, args, reply| stop_listening(Listens::Pattern, session, args, reply),
+        Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+            "[pattern [pattern ...]]", "Ends subscriptions to patterns.")),
+    now(|session, args, reply| stop_listening(Listens::Shard, session, args, reply),
+        Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+            "[shardchannel [shardchannel ...]]", "Ends subscriptions to shard channels.")
+            .keys(Keys(1, -1, 1))),
     help(Spec::container("pubsub", Group::Pubsub, "Channels with subscribers on any linked node.")),
-    now(channels, Spec::server("pubsub|channels", -2, 0, Group::Pubsub, "[pattern]",
-        "The channels that have subscribers.")),
-    now(numsub, Spec::server("pubsub|numsub", -2, 0, Group::Pubsub, "[channel [channel ...]]",
-        "The number of subscribers of channels.")),
+    now(|session, args, reply| list(Listens::Channel, session, args, reply),
+        Spec::server("pubsub|channels", -2, 0, Group::Pubsub, "[pattern]",
+            "The channels that have subscribers.")),
+    now(|session, args, reply| count_each(Listens::Channel, session, args, reply),
+        Spec::server("pubsub|numsub", -2, 0, Group::Pubsub, "[channel [channel ...]]",
+            "The number of subscribers of channels.")),
     now(numpat, Spec::server("pubsub|numpat", 2, 0, Group::Pubsub, "",
         "The number of patterns that have subscribers.")),
-    now(shard_channels, Spec::server("pubsub|shardchannels", -2, 0, Group::Pubsub, "[pattern]",
-        "The shard channels that have subscribers.")),
-    now(shard_numsub, Spec::server("pubsub|shardnumsub", -2, 0, Group::Pubsub,
-        "[shardchannel [shardchannel ...]]", "The number of subscribers of shard channels.")),
+    now(|session, args, reply| list(Listens::Shard, session, args, reply),
+        Spec::server("pubsub|shardchannels", -2, 0, Group::Pubsub, "[pattern]",
+            "The shard channels that have subscribers.")),
+    now(|session, args, reply| count_each(Listens::Shard, session, args, reply),
+        Spec::server("pubsub|shardnumsub", -2, 0, Group::Pubsub,
+            "[shardchannel [shardchannel ...]]", "The number of subscribers of shard channels.")),
     help(Spec::help("pubsub|help", Group::Pubsub).listed_in(&[])),
 ];
 
@@ -48,18 +58,6 @@ pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     let receivers = session.publish(is_shard, args.at(1), args.at(2));
     reply.count(receivers.map_err(|error| Failure::Other(format!("ERR {error}")))?);
     Ok(())
-}
-
-fn subscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    listen(Listens::Channel, session, args, reply)
-}
-
-fn psubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    listen(Listens::Pattern, session, args, reply)
-}
-
-fn ssubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    listen(Listens::Shard, session, args, reply)
 }
 
 fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -83,18 +81,6 @@ fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Repl
     }
     session.note_subscriptions();
     Ok(())
-}
-
-fn unsubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    stop_listening(Listens::Channel, session, args, reply)
-}
-
-fn punsubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    stop_listening(Listens::Pattern, session, args, reply)
-}
-
-fn sunsubscribe(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    stop_listening(Listens::Shard, session, args, reply)
 }
 
 fn stop_listening(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -136,19 +122,8 @@ fn confirm(kind: Listens, what: &str, name: Option<&[u8]>, count: usize, reply: 
     };
     reply.push(3);
     reply.text(&format!("{letter}{what}"));
-    match name {
-        Some(name) => reply.bulk(name),
-        None => reply.null(),
-    }
+    reply.bulk_or_null(name);
     reply.count(count);
-}
-
-fn channels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    list(Listens::Channel, session, args, reply)
-}
-
-fn shard_channels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    list(Listens::Shard, session, args, reply)
 }
 
 /// Lists the channels that have subscribers on any linked node.
@@ -165,17 +140,8 @@ fn list(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply)
         .filter_map(|topic| kind.channel(topic))
         .filter(|name| is_wanted(name))
         .collect();
-    reply.array(found.len());
-    found.iter().for_each(|name| reply.bulk(name));
+    reply.each(found.iter(), |reply, name| reply.bulk(name));
     Ok(())
-}
-
-fn numsub(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    count_each(Listens::Channel, session, args, reply)
-}
-
-fn shard_numsub(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    count_each(Listens::Shard, session, args, reply)
 }
 
 fn count_each(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -23,14 +23,11 @@ pub(super) const ROWS: &[Row] = &[
 /// Replies with the receipt of the latest write: the process that made it, as 16 hexadecimal digits
 /// like in `/api/v1/digest`, and its sequence number.
 fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    match session.writes.latest() {
-        None => reply.null(),
-        Some((_, receipt)) => {
-            reply.array(2);
-            reply.text(&format!("{:016x}", receipt.origin()));
-            reply.integer(i64::try_from(receipt.sequence()).unwrap_or(i64::MAX));
-        }
-    }
+    reply.or_null(session.writes.latest(), |reply, (_, receipt)| {
+        reply.array(2);
+        reply.text(&format!("{:016x}", receipt.origin()));
+        reply.unsigned(receipt.sequence());
+    });
     Ok(())
 }
 
@@ -62,8 +59,7 @@ async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
     };
     let asked = table.acknowledged(receipt, ack, timeout).await;
     let acked = asked.map_err(|lacking| failure::unacknowledged(&lacking, timeout))?;
-    reply.array(acked.by.len());
-    acked.by.iter().for_each(|peer| reply.text(peer));
+    reply.each(acked.by.iter(), |reply, peer| reply.text(peer));
     Ok(())
 }
 

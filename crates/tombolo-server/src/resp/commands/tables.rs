@@ -9,6 +9,7 @@ use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINI
 use super::config::parse_memory;
 use super::row::{Row, boxed, help, later, now};
 use crate::declare::{DeclarationChanges, Field, PATIENCE};
+use crate::operate::OperationError;
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::time::millis;
@@ -54,89 +55,77 @@ pub(super) const ROWS: &[Row] = &[
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let status = session.shared.node.status();
     reply.map(10);
-    text_field("name", &status.name, reply);
-    text_field("cluster", &status.cluster, reply);
-    text_field("version", &status.version, reply);
-    text_field("address", &status.address, reply);
-    text_field("summary", &status.verdict_line, reply);
-    text_field("leader", &status.leader, reply);
-    reply.text("rehearsing");
-    reply.boolean(status.rehearsing);
-    array_field("members", &status.members, member, reply);
-    array_field("links", &status.links, link, reply);
-    array_field("tables", &status.tables, table, reply);
+    reply.field("name").text(&status.name);
+    reply.field("cluster").text(&status.cluster);
+    reply.field("version").text(&status.version);
+    reply.field("address").text(&status.address);
+    reply.field("summary").text(&status.verdict_line);
+    reply.field("leader").text(&status.leader);
+    reply.field("rehearsing").boolean(status.rehearsing);
+    reply.field("members").each(&status.members, member);
+    reply.field("links").each(&status.links, link);
+    reply.field("tables").each(&status.tables, table);
     Ok(())
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let tables = session.shared.node.status().tables;
-    reply.array(tables.len());
-    tables.iter().for_each(|one| table(one, reply));
+    reply.each(&session.shared.node.status().tables, table);
     Ok(())
 }
 
-fn member(member: &MemberStatus, reply: &mut Reply) {
+fn member(reply: &mut Reply, member: &MemberStatus) {
     reply.map(5);
-    text_field("name", &member.name, reply);
-    text_field("address", &member.address, reply);
-    text_field("state", &member.state.to_string(), reply);
-    number_field("since", millis(member.since), reply);
-    reply.text("self");
-    reply.boolean(member.is_self);
+    reply.field("name").text(&member.name);
+    reply.field("address").text(&member.address);
+    reply.field("state").text(&member.state.to_string());
+    reply.field("since").unsigned(millis(member.since));
+    reply.field("self").boolean(member.is_self);
 }
 
-fn link(link: &LinkStatus, reply: &mut Reply) {
+fn link(reply: &mut Reply, link: &LinkStatus) {
     reply.map(4);
-    text_field("peer", &link.peer, reply);
-    number_field("lag_ops", link.lag_ops, reply);
-    number_field("lag_bytes", link.lag_bytes, reply);
-    reply.text("round_trip_ms");
-    reply.double(link.round_trip.as_secs_f64() * 1000.0);
+    reply.field("peer").text(&link.peer);
+    reply.field("lag_ops").unsigned(link.lag_ops);
+    reply.field("lag_bytes").unsigned(link.lag_bytes);
+    reply.field("round_trip_ms").double(link.round_trip.as_secs_f64() * 1000.0);
 }
 
-fn table(table: &TableStatus, reply: &mut Reply) {
+fn table(reply: &mut Reply, table: &TableStatus) {
     reply.map(14);
-    text_field("name", &table.name, reply);
-    text_field("declaration", &table.declaration.to_string(), reply);
-    number_field("epoch", table.epoch.into(), reply);
-    number_field("records", table.records as u64, reply);
-    number_field("tombstones", table.tombstones as u64, reply);
-    number_field("hidden", table.hidden, reply);
-    number_field("siblings", table.siblings as u64, reply);
-    number_field("undecided", table.ledger.undecided as u64, reply);
-    number_field("conflicts", table.ledger.kept as u64, reply);
-    text_field("fingerprint", &format!("{:016x}", table.fingerprint), reply);
-    reply.text("writable");
-    reply.boolean(table.writable);
-    reply.text("complete");
-    reply.boolean(table.complete);
-    array_field("held", &table.held, held, reply);
-    number_field("guards", table.paused.as_ref().map_or(0, |it| it.guards as u64), reply);
+    reply.field("name").text(&table.name);
+    reply.field("declaration").text(&table.declaration.to_string());
+    reply.field("epoch").unsigned(table.epoch.into());
+    reply.field("records").unsigned(table.records as u64);
+    reply.field("tombstones").unsigned(table.tombstones as u64);
+    reply.field("hidden").unsigned(table.hidden);
+    reply.field("siblings").unsigned(table.siblings as u64);
+    reply.field("undecided").unsigned(table.ledger.undecided as u64);
+    reply.field("conflicts").unsigned(table.ledger.kept as u64);
+    reply.field("fingerprint").text(&format!("{:016x}", table.fingerprint));
+    reply.field("writable").boolean(table.writable);
+    reply.field("complete").boolean(table.complete);
+    reply.field("held").each(&table.held, held);
+    reply.field("guards").unsigned(table.paused.as_ref().map_or(0, |it| it.guards as u64));
 }
 
-fn held(held: &HeldStatus, reply: &mut Reply) {
+fn held(reply: &mut Reply, held: &HeldStatus) {
     reply.map(4);
-    text_field("peer", &held.peer, reply);
-    number_field("since", millis(held.since), reply);
-    reply.text("apart");
-    reply.boolean(held.apart);
-    reply.text("preview");
-    match &held.preview {
-        Some(found) => preview(found, reply),
-        None => reply.null(),
-    }
+    reply.field("peer").text(&held.peer);
+    reply.field("since").unsigned(millis(held.since));
+    reply.field("apart").boolean(held.apart);
+    reply.field("preview").or_null(held.preview.as_ref(), preview);
 }
 
-fn preview(preview: &PreviewStatus, reply: &mut Reply) {
+fn preview(reply: &mut Reply, preview: &PreviewStatus) {
     reply.map(8);
-    number_field("looked", millis(preview.looked), reply);
-    number_field("adds", preview.adds, reply);
-    number_field("updates", preview.updates, reply);
-    number_field("deletes", preview.deletes, reply);
-    number_field("conflicts", preview.conflicts, reply);
+    reply.field("looked").unsigned(millis(preview.looked));
+    reply.field("adds").unsigned(preview.adds);
+    reply.field("updates").unsigned(preview.updates);
+    reply.field("deletes").unsigned(preview.deletes);
+    reply.field("conflicts").unsigned(preview.conflicts);
     // `PreviewStatus` has its lists of keys in this order.
     for (name, keys) in ["added", "deleted", "conflicting"].into_iter().zip(&preview.keys) {
-        array_field(name, keys, |key, reply| reply.bulk(key), reply);
+        reply.field(name).each(keys, |reply, key| reply.bulk(key));
     }
 }
 
@@ -149,17 +138,14 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     for table in open {
         let progress = table.progress.as_ref();
         reply.map(6);
-        text_field("table", &table.name, reply);
-        number_field("expected", progress.map_or(0, |it| it.expected), reply);
-        number_field("received", progress.map_or(0, |it| it.received), reply);
-        reply.text("remaining_ms");
-        match progress.and_then(|it| it.remaining) {
-            Some(rest) => reply.integer(i64::try_from(rest.as_millis()).unwrap_or(i64::MAX)),
-            None => reply.null(),
-        }
+        reply.field("table").text(&table.name);
+        reply.field("expected").unsigned(progress.map_or(0, |it| it.expected));
+        reply.field("received").unsigned(progress.map_or(0, |it| it.received));
+        let remaining = progress.and_then(|it| it.remaining).map(|rest| rest.as_millis() as u64);
+        reply.field("remaining_ms").or_null(remaining, Reply::unsigned);
         let from = progress.map_or(&[][..], |it| &it.from);
-        array_field("from", from, |peer, reply| reply.text(peer), reply);
-        array_field("missing", &table.missing, |peer, reply| reply.text(peer), reply);
+        reply.field("from").each(from, |reply, peer| reply.text(peer));
+        reply.field("missing").each(&table.missing, |reply, peer| reply.text(peer));
     }
     Ok(())
 }
@@ -172,68 +158,39 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         let found = table.converged();
         reply.text(table.name());
         reply.map(2);
-        reply.text("converged");
-        reply.boolean(found.converged);
-        reply.text("members");
-        reply.array(found.members.len());
+        reply.field("converged").boolean(found.converged);
+        reply.field("members").array(found.members.len());
         for member in found.members {
             reply.map(5);
-            text_field("node", &member.node, reply);
-            reply.text("known");
-            reply.boolean(member.known);
-            number_field("lacks", member.lacks, reply);
-            number_field("ahead", member.ahead, reply);
-            reply.text("differs");
-            reply.boolean(member.differs);
+            reply.field("node").text(&member.node);
+            reply.field("known").boolean(member.known);
+            reply.field("lacks").unsigned(member.lacks);
+            reply.field("ahead").unsigned(member.ahead);
+            reply.field("differs").boolean(member.differs);
         }
     }
     Ok(())
 }
 
 fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    session
-        .shared
-        .node
-        .admin()
-        .approve(&whole_name(args.at(2)))
-        .map_err(operate::OperationError::from)?;
+    let name = whole_name(args.at(2));
+    session.shared.node.admin().approve(&name).map_err(OperationError::from)?;
     reply.ok();
     Ok(())
 }
 
 fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.shared.node.admin().forget(&name).map_err(operate::OperationError::from)?;
+    session.shared.node.admin().forget(&name).map_err(OperationError::from)?;
     reply.ok();
     Ok(())
 }
 
 fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    session
-        .shared
-        .node
-        .admin()
-        .choose_side(&whole_name(args.at(2)))
-        .map_err(operate::OperationError::from)?;
+    let name = whole_name(args.at(2));
+    session.shared.node.admin().choose_side(&name).map_err(OperationError::from)?;
     reply.ok();
     Ok(())
-}
-
-pub(super) fn text_field(name: &str, value: &str, reply: &mut Reply) {
-    reply.text(name);
-    reply.text(value);
-}
-
-pub(super) fn number_field(name: &str, value: u64, reply: &mut Reply) {
-    reply.text(name);
-    // RESP integers are signed. A greater number is shown as the greatest that fits.
-    reply.integer(i64::try_from(value).unwrap_or(i64::MAX));
-}
-
-fn array_field<T>(name: &str, items: &[T], write: fn(&T, &mut Reply), reply: &mut Reply) {
-    reply.text(name);
-    reply.array(items.len());
-    items.iter().for_each(|item| write(item, reply));
 }
 
 fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -297,31 +254,24 @@ fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Fai
     let mut index = None;
     let mut words = args.from(3);
     while let Some(word) = words.next() {
-        // Options with a word as value are fields of the declaration. The others take numbers.
-        let field = match word.to_ascii_lowercase().as_slice() {
-            b"kind" => Some(Field::Kind),
-            b"policy" => Some(Field::Policy),
-            b"owner_down" => Some(Field::OwnerDown),
-            b"merge" => Some(Field::Merge),
-            b"consistency" => Some(Field::Consistency),
-            b"evict" => Some(Field::Evict),
-            b"ttl" | b"fragments" | b"max_memory" | b"index" => None,
-            _ => return Err(Failure::option(word, OPTIONS)),
+        let wrong = || Failure::option(word, OPTIONS);
+        let value = words.next().ok_or_else(wrong)?;
+        let mut set = |field| {
+            let set = changes.set(field, &String::from_utf8_lossy(value));
+            set.map_err(|error| Failure::Other(format!("ERR {error}")))
         };
-        let value = words.next().ok_or_else(|| Failure::option(word, OPTIONS))?;
-        match field {
-            None if word.eq_ignore_ascii_case(b"ttl") => changes.ttl = Some(parse_ttl(value)?),
-            None if word.eq_ignore_ascii_case(b"max_memory") => {
-                changes.max_memory = Some(parse_size(value)?);
-            }
-            None if word.eq_ignore_ascii_case(b"index") => index = Some(parse_index(value)?),
-            None => changes.fragments = Some(parse_count(value, "FRAGMENTS", "fragments")?),
-            Some(field) => {
-                let value = String::from_utf8_lossy(value);
-                changes
-                    .set(field, &value)
-                    .map_err(|error| Failure::Other(format!("ERR {error}")))?;
-            }
+        match word.to_ascii_lowercase().as_slice() {
+            b"kind" => set(Field::Kind)?,
+            b"policy" => set(Field::Policy)?,
+            b"owner_down" => set(Field::OwnerDown)?,
+            b"merge" => set(Field::Merge)?,
+            b"consistency" => set(Field::Consistency)?,
+            b"evict" => set(Field::Evict)?,
+            b"ttl" => changes.ttl = Some(parse_ttl(value)?),
+            b"fragments" => changes.fragments = Some(parse_fragments(value)?),
+            b"max_memory" => changes.max_memory = Some(parse_size(value)?),
+            b"index" => index = Some(parse_index(value)?),
+            _ => return Err(wrong()),
         }
     }
     Ok((changes, index))
@@ -347,11 +297,11 @@ fn parse_size(value: &[u8]) -> Result<u64, Failure> {
     parse_memory(value).ok_or_else(|| Failure::Other(refused()))
 }
 
-/// Parses a number. The node checks later that it is in the range allowed for the option.
-fn parse_count(value: &[u8], option: &str, what: &str) -> Result<u16, Failure> {
+/// Parses a number of fragments. The node checks its range later.
+fn parse_fragments(value: &[u8]) -> Result<u16, Failure> {
     let count = parse_i64(value).and_then(|count| u16::try_from(count).ok());
-    let value = quoted(value, 128);
-    count.ok_or_else(|| Failure::Other(format!("ERR {option} '{value}' is not a number of {what}")))
+    let refused = || format!("ERR FRAGMENTS '{}' is not a number of fragments", quoted(value, 128));
+    count.ok_or_else(|| Failure::Other(refused()))
 }
 
 #[cfg(test)]

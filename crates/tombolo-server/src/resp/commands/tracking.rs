@@ -101,13 +101,9 @@ pub(super) fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Don
         }
     }
     reply.map(3);
-    reply.text("flags");
-    reply.set(flags.len());
+    reply.field("flags").set(flags.len());
     flags.iter().for_each(|flag| reply.text(flag));
-    reply.text("redirect");
-    reply.integer(redirect(session));
-    reply.text("prefixes");
-    reply.array(prefixes.len());
-    prefixes.iter().for_each(|prefix| reply.bulk(prefix));
+    reply.field("redirect").integer(redirect(session));
+    reply.field("prefixes").each(prefixes.iter(), |reply, prefix| reply.bulk(prefix));
     Ok(())
 }

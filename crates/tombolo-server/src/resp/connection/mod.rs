@@ -50,7 +50,6 @@ pub(crate) struct Connection {
     parser: Parser,
     session: Session,
     reply: Reply,
-
     /// Deadline for the rest of a partly received request.
     unfinished: Stall,
     /// Deadline for the authentication.
@@ -67,13 +66,6 @@ enum Event {
     /// A push message has arrived, such as a published message or an invalidation.
     Message,
     /// The input has ended, or a time limit is over.
-    End,
-}
-
-/// Next step after a batch of commands.
-#[derive(PartialEq, Eq)]
-enum Next {
-    Read,
     End,
 }
 
@@ -105,7 +97,6 @@ impl Connection {
             parser: Parser::new(limits),
             session: Session::new(shared, client),
             reply: Reply::default(),
-
             unfinished: Stall::default(),
             login: None,
             singly: 0,
@@ -126,7 +117,7 @@ impl Connection {
             match event {
                 Event::End => return Ok(()),
                 Event::Message => self.send().await?,
-                Event::Input if self.answer().await? == Next::End => return self.hang_up().await,
+                Event::Input if !self.answer().await? => return self.hang_up().await,
                 Event::Input => {}
             }
         }
@@ -157,11 +148,11 @@ impl Connection {
             return Poll::Ready(Ok(Event::Message));
         }
         if let Some(monitoring) = &mut self.session.monitoring
-            && let Poll::Ready(arrived) = monitoring.poll_arrived(context)
+            && let Poll::Ready(arrived) = monitoring.poll_write(context, &mut self.reply)
         {
             return Poll::Ready(arrived.map(|()| Event::Message));
         }
-        self.session.listening.poll_arrived(context).map_ok(|()| Event::Message)
+        self.session.listening.poll_write(context, &mut self.reply).map_ok(|()| Event::Message)
     }
 
     /// The time at which the connection is closed unless input arrives.
@@ -197,8 +188,9 @@ impl Connection {
         received
     }
 
-    /// Executes every complete command that has arrived, and sends the replies.
-    async fn answer(&mut self) -> io::Result<Next> {
+    /// Executes every complete command that has arrived, and sends the replies. Returns false if the
+    /// connection has to close.
+    async fn answer(&mut self) -> io::Result<bool> {
         if self.session.tracking.is_some() {
             // Send pending invalidations first, so that the reply to a PING follows all earlier
             // ones.
@@ -226,8 +218,8 @@ impl Connection {
             }
             self.send().await?;
             match end {
-                BatchEnd::Drained => return Ok(Next::Read),
-                BatchEnd::Close => return Ok(Next::End),
+                BatchEnd::Drained => return Ok(true),
+                BatchEnd::Close => return Ok(false),
                 _ => {}
             }
         }

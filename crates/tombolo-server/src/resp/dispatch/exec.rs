@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tombolo::{AtomicError, Refused};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, each_command};
-use tombolo_redis::spec::{Done, LONG, READ};
+use tombolo_redis::spec::{Done, FLUSHES, LONG, READ};
 use tombolo_redis::{Call, Ended, Header, spec};
 
 use super::checks::check;
@@ -43,9 +43,9 @@ pub(super) async fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) 
     for (spec, command) in queue.order {
         session.command = Some(spec);
         session.meter.count(spec);
-        match (command, &mut replies) {
-            (Some(command), _) => execute_own(session, command.args(), start, reply).await,
-            (None, replies) => match replies.next() {
+        match command {
+            Some(command) => execute_own(session, command.args(), start, reply).await,
+            None => match replies.next() {
                 Some(Ended::Replied(replied)) => pass_on(session, spec, replied, reply),
                 Some(Ended::Nothing) | None => reply.null(),
             },
@@ -105,6 +105,9 @@ fn prepare(session: &Session, queue: &Queue) -> (Vec<Stored>, bool) {
     let Ok(()) = each_command::<Infallible>(queue.on_data.bytes(), |args| {
         let spec = specs.next().expect("each queued command has a row");
         let is_script = matches!(spec.run, spec::Run::Script(_));
+        if spec.has(FLUSHES) {
+            session.shared.notifier.flushes(&session.table);
+        }
         // A script may read the keys that it names.
         if let Some(tracking) = session.tracking.as_ref().filter(|_| is_script || spec.has(READ)) {
             tracking.reads(spec.keys_of(args));

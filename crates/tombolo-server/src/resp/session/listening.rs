@@ -48,8 +48,7 @@ impl Listens {
 #[derive(Default)]
 pub(crate) struct Listening {
     subscriber: Option<Box<Subscriber>>,
-    /// Message that was taken from the subscriber and is still to be written.
-    next: Option<Published>,
+
     shards: usize,
     /// True if other nodes may not know the latest subscriptions yet.
     is_new: bool,
@@ -128,15 +127,15 @@ impl Listening {
         }
     }
 
-    /// Resolves when a message has come, which [`Listening::write`] then writes.
-    pub(crate) fn poll_arrived(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Resolves when a message has come, and writes it.
+    pub(crate) fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
-        if self.next.is_none() {
-            self.next = ready!(pin!(subscriber.next()).poll(context));
-            if self.next.is_none() {
-                return Poll::Ready(Err(unread()));
-            }
-        }
+        let message = ready!(pin!(subscriber.next()).poll(context)).ok_or_else(unread)?;
+        render(&message, reply);
         Poll::Ready(Ok(()))
     }
 
@@ -144,7 +143,7 @@ impl Listening {
     pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
         let Some(subscriber) = &mut self.subscriber else { return };
         while reply.len() <= limit
-            && let Some(message) = self.next.take().or_else(|| subscriber.try_next())
+            && let Some(message) = subscriber.try_next()
         {
             render(&message, reply);
         }
