@@ -111,7 +111,10 @@ fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
     expect_nothing_lost(&mut server.connect(), 400, |client, pop| {
         client.ask("multi", "+OK|");
         client.ask(pop, "+QUEUED|");
-        client.refused("exec", &["ERR the "]);
+        client.ask(
+            "exec",
+            "*1|-ERR the reply is over the limit of 1000 bytes; ask for less at a time|",
+        );
     });
 }
 
