@@ -12,7 +12,7 @@ usage: cargo xtask COMMAND
 
   tidy       check sizes, wording, dependencies between crates, and the order of modules
   simulate   run the core through random faults, or replay one seed with its trace
-  mutants    break the core's rules one at a time, and check that the simulator notices";
+  mutants    break the rules one at a time, and check that the simulator notices";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -1,11 +1,11 @@
 //! `cargo xtask mutants`: shows that the simulator and the core's tests catch mistakes.
 //!
-//! Each mutant is the core with one rule in a wrong wording. Most of these wordings were tried in
-//! early models of the rules. The crates that the simulator needs are copied to a workspace of
+//! Each mutant is the core or the data types with one rule in a wrong wording. Many of them were
+//! real mistakes. The crates that the simulator needs are copied to a workspace of
 //! their own under `target/mutants`, where each mutant is built in turn and simulated, or tested
 //! where the simulator sees nothing or needs a rare schedule. One that breaks no invariant within
 //! its number of seeds, or passes the core's tests, fails the command. So does one whose text is
-//! not found exactly once, because the core has changed under it.
+//! not found exactly once, because the code has changed under it.
 
 mod list;
 
@@ -17,7 +17,14 @@ use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 /// The crates that the simulator consists of.
-const CRATES: [&str; 4] = ["tombolo-core", "tombolo-wire", "tombolo-store", "tombolo-sim"];
+const CRATES: [&str; 6] = [
+    "tombolo-core",
+    "tombolo-wire",
+    "tombolo-data",
+    "tombolo-store",
+    "tombolo-redis",
+    "tombolo-sim",
+];
 
 /// Runs all mutants, or those whose names contain one of `names`.
 pub fn run(names: &[String]) -> Result<ExitCode> {
@@ -27,9 +34,11 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     let copy = root.join("target/mutants");
     prepare(root, &copy)?;
     // A core that is broken already would seem to catch every mutant.
-    ensure!(simulate(&copy, 100)?.is_none(), "the core breaks an invariant without any mutant");
-    ensure!(test(&copy)?.is_none(), "a test of the core fails without any mutant");
-    println!("{:<46} {:>6}  {:>8}  caught by", "mutant", "seeds", "at seed");
+    ensure!(simulate(&copy, 100, 1)?.is_none(), "an invariant is broken without any mutant");
+    if chosen.iter().any(|mutant| mutant.seeds == 0) {
+        ensure!(test(&copy)?.is_none(), "a test of the core fails without any mutant");
+    }
+    println!("{:<62} {:>6}  {:>8}  caught by", "mutant", "seeds", "at seed");
     let mut survivors = 0;
     for mutant in chosen {
         let begun = Instant::now();
@@ -38,9 +47,9 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
         let seconds = begun.elapsed().as_secs();
         match caught {
             Some((seed, by)) => {
-                println!("{:<46} {:>6}  {seed:>8}  {by} ({seconds} s)", mutant.name, mutant.seeds);
+                println!("{:<62} {:>6}  {seed:>8}  {by} ({seconds} s)", mutant.name, mutant.seeds);
             }
-            None => println!("{:<46} {:>6}  NOT CAUGHT ({seconds} s)", mutant.name, mutant.seeds),
+            None => println!("{:<62} {:>6}  NOT CAUGHT ({seconds} s)", mutant.name, mutant.seeds),
         }
     }
     if survivors > 0 {
@@ -119,11 +128,12 @@ fn write_if_changed(path: &Path, content: &[u8]) -> Result<()> {
 /// the invariant that caught the mutant.
 fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, String)>> {
     let original = original(root, mutant)?;
-    let file = copy.join(in_core(mutant));
+    let file = copy.join(path_of(mutant));
     fs::write(&file, original.replace(mutant.right, mutant.wrong))?;
     let caught = match mutant.seeds {
         0 => test(copy),
-        seeds => simulate(copy, seeds),
+        // Every fourth seed has a database.
+        seeds => simulate(copy, seeds, if mutant.is_of_data() { 4 } else { 1 }),
     };
     // An error is passed on only after the file is restored.
     let caught = caught.with_context(|| mutant.name.to_string());
@@ -131,18 +141,19 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
     caught
 }
 
-fn in_core(mutant: &Mutant) -> PathBuf {
-    PathBuf::from("crates/tombolo-core/src").join(mutant.file)
+fn path_of(mutant: &Mutant) -> PathBuf {
+    let name = if mutant.is_of_data() { "tombolo-data" } else { "tombolo-core" };
+    Path::new("crates").join(name).join("src").join(mutant.file)
 }
 
 /// The content of a mutant's file. Fails unless it contains the text to replace exactly once.
 fn original(root: &Path, mutant: &Mutant) -> Result<String> {
-    let file = in_core(mutant);
+    let file = path_of(mutant);
     let original = fs::read_to_string(root.join(&file))?;
     let found = original.matches(mutant.right).count();
     ensure!(
         found == 1,
-        "mutant {:?}: its text is {found} times in {}; write it anew for what the core says now",
+        "mutant {:?}: its text is {found} times in {}; write it anew for what the code says now",
         mutant.name,
         file.display()
     );
@@ -179,7 +190,8 @@ fn cargo(copy: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-fn simulate(copy: &Path, seeds: u64) -> Result<Option<(u64, String)>> {
+/// Plays `seeds` schedules, with the multiples of `every` as their seeds.
+fn simulate(copy: &Path, seeds: u64, every: u64) -> Result<Option<(u64, String)>> {
     let build =
         ["build", "--quiet", "--offline", "--profile", "simulate", "--package", "tombolo-sim"];
     let built = cargo(copy, &build).output()?;
@@ -188,6 +200,7 @@ fn simulate(copy: &Path, seeds: u64) -> Result<Option<(u64, String)>> {
     }
     let run = Command::new(copy.join("target/simulate/tombolo-sim"))
         .args(["--seeds", &seeds.to_string()])
+        .args(["--first", &every.to_string(), "--every", &every.to_string()])
         .output()?;
     let said = String::from_utf8_lossy(&run.stdout);
     if run.status.success() {
@@ -206,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_every_mutant_occurs_once_in_the_core() {
+    fn the_text_of_every_mutant_occurs_once() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let missing: Vec<String> = mutants()
             .filter_map(|mutant| original(root, mutant).err())

@@ -75,7 +75,7 @@ impl<'a> Call<'a> {
                 Kind::Delete => Proposed::Delete { record },
             }
         });
-        *argument = encode(&writes.collect::<Vec<_>>());
+        *argument = encode(&(draft.start.now.0, writes.collect::<Vec<_>>()));
         let condition = draft.reads.expect("a proposal notes its reads");
         Call { procedure: PROPOSAL, condition, argument, ..Call::default() }
     }
@@ -131,7 +131,10 @@ fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result
 }
 
 fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
-    let writes: Vec<Proposed<'_>> = postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
+    let (began, writes): (u64, Vec<Proposed<'_>>) =
+        postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
+    // The writes were decided at the asker's time. A deadline among them may have passed since.
+    transaction.start.now = Millis(began);
     for write in writes {
         let done = match write {
             Proposed::Put { record, value, expires, owner } => transaction.write(

@@ -121,6 +121,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if !draft.holds(self.records) {
             return Err(Refusal::Changed);
         }
+        assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
         self.reserve(&draft);
         let Draft { start, mut writes, .. } = draft;
         let written = self.write_draft(&writes, start.now, request);
@@ -143,6 +144,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if writes.is_empty() {
             return Ok(None);
         }
+        debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
         // The asker owns the records, which matters in tables with `owner_down=hide`.
         let owner = request.map(|(request, _)| request.id.origin);
         let changes = writes.iter().map(|(record, write)| (record, write.change(owner)));
@@ -249,6 +251,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         is_batch: bool,
         request: Option<Answered<'_>>,
     ) -> Option<u64> {
+        assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
         let first = Dot { origin: self.table.me(), seq: self.table.last_written() + 1 };
         // Only the first op carries the request: receivers take in a batch as a whole.
         let mut carried = request.map(carried);
@@ -274,6 +277,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
                 table.write(now, record, change).inspect(|written| wrote(record, change, written));
             }
         }
+        debug_assert!(
+            is_batch || request.is_none() || table.last_written() <= first.seq,
+            "the op that carries a request stands for all its writes"
+        );
         let last = Some(table.last_written()).filter(|last| *last >= first.seq)?;
         if let Some((request, answer)) = request {
             table.note_executed(first, request, Arc::clone(answer));

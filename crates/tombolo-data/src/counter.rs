@@ -88,11 +88,13 @@ impl Transaction<'_> {
         let found = self.collection(key);
         let found = found.as_deref();
         let sums = found.filter(|found| found.of() == Some(CollectionType::Counter));
-        // The first increment must expire with the string that it is added to, and not with an
-        // earlier collection.
-        let has_lifetime = found.is_some_and(|found| found.lifetime().is_some());
-        if sums.is_none() && (expires.is_some() || has_lifetime) {
-            self.put_lifetime(key, found, expires.map(millis_at))?;
+        // Increments must expire with the string that they are added to. The first one must not
+        // expire with an earlier collection, even if another island renews that.
+        let deadline = expires.map(millis_at);
+        let lifetime = found.and_then(|found| found.lifetime());
+        let covered = lifetime.and_then(|it| it.expires()).filter(|at| self.start.now < *at);
+        if covered != deadline || sums.is_none() && lifetime.is_some() {
+            self.put_lifetime(key, found, deadline)?;
         }
         let counter = PartKey::member(CollectionType::Counter, key, &[]);
         let total = self.add_to_sums(counter, sums, by, None)?;

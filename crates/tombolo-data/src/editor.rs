@@ -157,6 +157,10 @@ impl<'t, 'a> Editor<'t, 'a> {
         each_sum(&*found, name, |name, sum| {
             transaction.put_part(PartKey::increments(of, key, name), &sum.to_bytes(), expires)
         })?;
+        // The record of a member without a base value may be left from an earlier collection.
+        if found.base(name).is_none() {
+            return Ok(());
+        }
         let base = PartKey::member(of, key, name);
         transaction.with_record(base, |this, record| this.renew(record, expires))
     }
@@ -208,6 +212,7 @@ impl Transaction<'_> {
         if let Some(found) = found {
             found.sums(number.name, &mut |name, entry| {
                 let mut sum = entry.value.and_then(Sum::parse).unwrap_or_default();
+                debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
                 if own.is_none() && Sum::is_of(writer, name) {
                     sum = sum.increased(by, self.unique_above(sum.version()));
                     own = Some((name, sum));

@@ -8,7 +8,6 @@ use crate::encoding::{Lifetime, PartKey};
 use crate::error::TransactionError;
 use crate::records::Records;
 use crate::transaction::Transaction;
-use crate::upkeep::STEP;
 use std::collections::VecDeque;
 use tombolo_core::Millis;
 
@@ -42,6 +41,7 @@ impl Emptied {
     pub(crate) fn note(&mut self, records: &dyn Records, key: &[u8], now: Millis, seq: u64) {
         let lifetime = bare_lifetime(records, key, now);
         if let Some(lifetime) = lifetime.filter(|_| self.waiting.len() < MOST) {
+            debug_assert!(self.waiting.back().is_none_or(|last| last.seq <= seq), "oldest first");
             self.bytes += RECORD + key.len();
             self.waiting.push_back(Leftover { key: key.into(), lifetime, seq });
         }
@@ -53,13 +53,14 @@ impl Emptied {
         self.waiting.front().is_some_and(|first| first.seq <= stable())
     }
 
-    /// Deletes some lifetimes that are no longer needed in `transaction`.
+    /// Deletes at most `most` lifetimes that are no longer needed in `transaction`.
     pub(crate) fn step(
         &mut self,
         transaction: &mut Transaction<'_>,
         stable: u64,
+        most: usize,
     ) -> Result<(), TransactionError> {
-        let due = self.waiting.iter().take(STEP).take_while(|it| it.seq <= stable).count();
+        let due = self.waiting.iter().take(most).take_while(|it| it.seq <= stable).count();
         for Leftover { key, lifetime, .. } in self.waiting.drain(..due) {
             self.bytes -= RECORD + key.len();
             if bare_lifetime(transaction.records, &key, transaction.start.now) == Some(lifetime) {
@@ -68,6 +69,10 @@ impl Emptied {
         }
         // A burst of deletes must not keep the memory of the queue.
         if self.waiting.is_empty() {
+            assert_eq!(
+                self.bytes, 0,
+                "every leftover gives back the bytes that it was counted with"
+            );
             *self = Emptied::default();
         }
         Ok(())

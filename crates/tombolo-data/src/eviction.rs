@@ -88,6 +88,7 @@ impl Evictor {
             let is_eligible = !policy.only_expiring()
                 || transaction.value(&victim.key, |value| value.expires().is_some());
             if is_eligible && !is_spared(&victim.key) && evict_key(transaction, &victim.key)? {
+                debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
                 evicted += 1;
                 freed += victim.size;
             }

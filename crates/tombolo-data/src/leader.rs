@@ -90,7 +90,8 @@ impl<S: Store> Writer<'_, '_, S> {
             && self.keyspace.emptied.is_due(|| self.table.stable(me))
         {
             let mut transaction = self.begin();
-            let done = self.keyspace.emptied.step(&mut transaction, self.table.stable(me));
+            let most = self.table.limits().step;
+            let done = self.keyspace.emptied.step(&mut transaction, self.table.stable(me), most);
             let has_more = done.is_ok() && self.commit(transaction.finish(), Order::Table).is_ok();
             return Upkeep { has_more, ..Upkeep::default() };
         }
@@ -117,12 +118,17 @@ impl<S: Store> Writer<'_, '_, S> {
             });
             all
         };
-        let knowledge = Knowledge { max_drift, is_stable: &is_stable };
+        let knowledge = Knowledge { max_drift, step: table.limits().step, is_stable: &is_stable };
         let Ok(losers) = self.keyspace.cleaner.step(&mut transaction, &knowledge) else {
             return Vec::new();
         };
+        let has_writes = !transaction.writes.is_empty();
         let done = self.commit(transaction.finish(), Order::Leader);
         debug_assert!(done.is_ok(), "upkeep needs no room, and the node leads");
+        // No delete reaches a field whose own expiry has passed. Wait until the core removes it.
+        if has_writes && done == Ok(None) {
+            self.keyspace.cleaner.give_up();
+        }
         let mut keys: Vec<Box<[u8]>> = Vec::new();
         for (record, entry) in losers {
             let key = Subject::of(&record).key;

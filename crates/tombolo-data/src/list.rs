@@ -83,8 +83,13 @@ impl ListMut<'_, '_> {
         let mut around = list.range(previous..list.len().min(rank + 1)).map(Member::name);
         let before = around.next().unwrap_or_default();
         let transaction = &mut self.0.transaction;
-        let unique = transaction.unique_above(Place::latest_behind(before, around.next()));
+        let after = around.next();
+        let unique = transaction.unique_above(Place::latest_behind(before, after));
         let name = Place::behind(before, transaction.start.writer, unique);
+        debug_assert!(
+            before < &name[..] && after.is_none_or(|after| &name[..] < after),
+            "places have the order of the list"
+        );
         self.0.put(&name, value, None)
     }
 }

@@ -21,6 +21,7 @@ impl Recent {
     /// Notes an arrival under `key` by the write `seq`.
     #[inline]
     pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
+        debug_assert!(self.arrivals.back().is_none_or(|(last, _)| *last < seq), "in order");
         let hash = xxh3_64(key);
         // A later arrival under the same key stands for the earlier one.
         if let Some(last) = self.arrivals.back_mut().filter(|(_, known)| *known == hash) {

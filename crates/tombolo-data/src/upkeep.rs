@@ -12,7 +12,7 @@ use crate::value::shown_type;
 use std::collections::BTreeSet;
 use tombolo_core::{Entry, Millis};
 
-/// Time between two rounds, in milliseconds.
+/// Longest time between two rounds, in milliseconds. It is shorter if clocks differ by less.
 const ROUND: u64 = 1_000;
 
 /// Maximum number of expired keys that one round takes on.
@@ -20,9 +20,6 @@ const MOST_DUE: usize = 1_024;
 
 /// Number of collections that a round searches for other leftovers.
 const SEARCHED: usize = 4_096;
-
-/// Number of records after which a step ends.
-pub(crate) const STEP: usize = 256;
 
 /// The result of a step of [`Writer::upkeep`](crate::Writer::upkeep).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,6 +37,8 @@ pub struct Upkeep {
 pub(crate) struct Knowledge<'k> {
     /// Assumed largest difference between two clocks, in milliseconds.
     pub(crate) max_drift: u64,
+    /// Number of records after which a step ends.
+    pub(crate) step: usize,
     /// Returns true if every member of the cluster has what a record holds here.
     pub(crate) is_stable: &'k dyn Fn(&[u8]) -> bool,
 }
@@ -63,7 +62,8 @@ impl Cleaner {
     /// Begins a round if one is due. Returns true if the present round has keys left.
     pub(crate) fn has_work(&mut self, records: &dyn Records, now: Millis, max_drift: u64) -> bool {
         // If more keys have expired than one round takes on, the next one begins at once.
-        let is_due = now.0.abs_diff(self.last_round.0) >= ROUND || self.changed >= MOST_DUE;
+        let is_due =
+            now.0.abs_diff(self.last_round.0) >= ROUND.min(max_drift) || self.changed >= MOST_DUE;
         if self.keys.is_empty() && is_due {
             self.last_round = now;
             self.changed = 0;
@@ -92,7 +92,7 @@ impl Cleaner {
         knowledge: &Knowledge<'_>,
     ) -> Result<Losers, TransactionError> {
         let mut losers = Losers::new();
-        for _ in 0..STEP {
+        for _ in 0..knowledge.step {
             let Some(key) = self.keys.pop_first() else { break };
             let Some(found) = transaction.collection(&key) else { continue };
             let before = transaction.writes.iter().len();
@@ -104,7 +104,7 @@ impl Cleaner {
                 break;
             }
             self.changed += usize::from(after > before);
-            if after >= STEP {
+            if after >= knowledge.step {
                 break;
             }
         }
@@ -129,13 +129,13 @@ fn drop_remains(
         }
         return Ok(false);
     }
-    let remains: Vec<PartKey<'_>> = found.remains().take(STEP).collect();
+    let remains: Vec<PartKey<'_>> = found.remains().take(knowledge.step).collect();
     if !remains.iter().chain([&record]).all(|part| (knowledge.is_stable)(&part.to_bytes())) {
         return Ok(false);
     }
     remains.iter().try_for_each(|part| transaction.delete_part(*part))?;
     // The lifetime hides the remains, so it goes with the last of them.
-    let is_last = remains.len() < STEP;
+    let is_last = remains.len() < knowledge.step;
     if is_last && lifetime.is_some_and(|lifetime| lifetime.expires().is_none()) {
         transaction.delete_part(record)?;
     }

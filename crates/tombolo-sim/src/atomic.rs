@@ -76,6 +76,7 @@ impl World {
             process,
             table,
             operation: None,
+            work: None,
             answers: BTreeMap::new(),
             carried: Vec::new(),
             reply: None,

@@ -1,30 +1,23 @@
 //! The execution of calls. A short one runs under the table's lock. A long one runs without it, and
 //! other steps of the schedule come between its reads and its commit.
 
+use crate::database::{self, Ending};
 use crate::oracle::Cause;
-use crate::requests::ReceivedRequest;
+use crate::requests::{ReceivedRequest, Running};
 use crate::sight::Sight;
+use crate::tables::SimWriter;
 use crate::violation::Violation;
 use crate::world::World;
 use std::cell::RefCell;
-use tombolo_core::{Dot, Entry, Millis, Refused, Reply, Request, Served, TableId};
+use tombolo_core::{Done, Entry, Millis, Refused, Reply, Request, Served, TableId};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Call, Draft, Transaction};
+use tombolo_data::{Call, Transaction};
 
 /// Name of the procedure of the simulated programs. Each byte of its argument is a key.
 const PROCEDURE: &str = "rewrite";
 
 /// Number of keys that a call may use.
 const KEYS: usize = 3;
-
-/// The transaction of a long call, between its run and its commit.
-pub(crate) struct Running {
-    draft: Draft,
-    answer: Result<Vec<u8>, Refused>,
-    time: Millis,
-    /// The keys that the procedure read, each with the entry that the core showed at that moment.
-    reads: Vec<(u8, Option<Entry>)>,
-}
 
 impl World {
     /// Calls the procedure as a client of `process`, with random keys of one table.
@@ -51,8 +44,8 @@ impl World {
             return Some(Served::Reply(Reply::Again));
         }
         if !call.is_long {
-            let procedure = call.built_in().expect("the other procedure is long");
-            return self.commit(process, table, request, |writer| {
+            let procedure = call.built_in().unwrap_or(&serve_commands);
+            return self.commit(process, (request, &call), None, |writer| {
                 Some(writer.serve(request, &call, procedure))
             });
         }
@@ -66,8 +59,9 @@ impl World {
         let is_stale = |(key, read): &_| *read != self.shown(process, table, *key, time);
         let stale = reads.into_iter().find(is_stale);
         let before = self.requests[&request.id].carried.len();
-        let served = self
-            .commit(process, table, request, |writer| writer.answer(request, &call, draft, answer));
+        let served = self.commit(process, (request, &call), Some(time), |writer| {
+            writer.answer(request, &call, draft, answer)
+        });
         let has_written = self.requests[&request.id].carried.len() > before;
         if let Some(stale) = stale.filter(|_| has_written) {
             let slots = vec![self.procs[process].slot];
@@ -79,22 +73,37 @@ impl World {
         served
     }
 
-    /// Lets `work` execute a request under the table's lock, and records the writes.
+    /// Lets `execute` finish a request under the table's lock, and records the writes. `time` is
+    /// that of a transaction which has run already.
     fn commit(
         &mut self,
         process: usize,
-        table: TableId,
-        request: &Request,
-        work: impl FnOnce(&mut crate::tables::SimWriter<'_>) -> Option<Served>,
+        (request, call): (&Request, &Call<'_>),
+        time: Option<Millis>,
+        execute: impl FnOnce(&mut SimWriter<'_>) -> Option<Served>,
     ) -> Option<Served> {
+        let table = self.requests[&request.id].table;
+        let work = self.requests[&request.id].work.clone();
+        let watched = work.map(|work| (work, self.before_commit(process, time)));
         let by = (Cause::Client, Some(request.id.origin));
-        let (served, packets) = self.with_writer(process, table, by, work)?;
-        if let Some(Served::Done { dot, told: Some(told), .. }) = &served
-            && let Some(dots) = packets.last().filter(|dots: &&Vec<Dot>| dots.contains(dot))
-        {
-            self.note_executed(process, request.id, dots);
-            let asked = self.requests.get_mut(&request.id).expect("a client has asked");
-            asked.answers.insert(*dot, told.clone());
+        let (served, packets) = self.with_writer(process, table, by, execute)?;
+        let ending = match &served {
+            Some(Served::Done { dot, told: Some(answer), .. }) if !packets.is_empty() => {
+                self.note_executed(process, request.id, &packets[packets.len() - 1]);
+                let asked = self.requests.get_mut(&request.id).expect("a client has asked");
+                asked.answers.insert(*dot, answer.clone());
+                Ending::Executed { answer, has_written: true }
+            }
+            Some(Served::Reply(Reply::Done(Done { told: Some(answer), .. }))) => {
+                Ending::Executed { answer, has_written: false }
+            }
+            Some(Served::Reply(Reply::Refused(Refused::Changed))) => Ending::Changed,
+            Some(Served::Reply(Reply::Refused(Refused::Memory))) => Ending::Full,
+            _ => Ending::Nothing,
+        };
+        if let Some((work, mut before)) = watched {
+            before.pressure = before.pressure.max(call.pressure);
+            self.judge_work(process, &work, before, ending, packets);
         }
         served
     }
@@ -117,6 +126,10 @@ impl World {
         let reader = tables.reader(table).expect("the process has the table");
         let mut transaction = Transaction::optimistic(&reader, start);
         let time = millis_at(transaction.now());
+        if call.procedure != PROCEDURE {
+            let answer = call.run(&mut transaction, &serve_commands);
+            return Ok(Running { draft: transaction.finish(), answer, time, reads: Vec::new() });
+        }
         let state = RefCell::new((self, Vec::new()));
         let answer = call.run(&mut transaction, &|transaction, keys| {
             let (world, reads) = &mut *state.borrow_mut();
@@ -137,6 +150,10 @@ impl World {
     fn shown(&self, process: usize, table: TableId, key: u8, time: Millis) -> Option<Entry> {
         self.procs[process].look(table, |t| t.visible(&[key], time).pop()).flatten()
     }
+}
+
+fn serve_commands(transaction: &mut Transaction<'_>, call: &[u8]) -> Result<Vec<u8>, Refused> {
+    Ok(database::serve(transaction, call))
 }
 
 /// Deletes the first key if it holds something, and writes the others. Returns the written value.

@@ -12,9 +12,9 @@ use std::time::Instant;
 
 /// Usage text of the command.
 pub const USAGE: &str = "\
-simulate [--seeds N] [--first SEED] [--steps K] [--threads T] [--keep-going yes|no]
-    plays N schedules (default 2000) from seed SEED (default 1) on; stops at a violation unless
-    told to keep going
+simulate [--seeds N] [--first SEED] [--every E] [--steps K] [--threads T] [--keep-going yes|no]
+    plays N schedules (default 2000) from seed SEED (default 1) on, E seeds apart (default 1);
+    stops at a violation unless told to keep going. The multiples of 4 have a database
 simulate --seed S [--steps K]
     plays one schedule and prints everything that happened in it";
 
@@ -33,6 +33,7 @@ const ENOUGH: u64 = 1500;
 struct Arguments {
     seeds: u64,
     first: u64,
+    every: u64,
     one: Option<u64>,
     steps: usize,
     threads: usize,
@@ -67,6 +68,7 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
     let mut parsed = Arguments {
         seeds: 2000,
         first: 1,
+        every: 1,
         one: None,
         steps: STEPS,
         threads: cores,
@@ -79,6 +81,7 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
         match flag.as_str() {
             "--seeds" => parsed.seeds = number()?,
             "--first" => parsed.first = number()?,
+            "--every" => parsed.every = number()?.max(1),
             "--seed" => parsed.one = Some(number()?),
             "--steps" => parsed.steps = number()? as usize,
             "--threads" => parsed.threads = (number()? as usize).max(1),
@@ -95,7 +98,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let begun = Instant::now();
     // Threads take single seeds, because schedules differ much in length.
     let next = AtomicU64::new(arguments.first);
-    let end = arguments.first.saturating_add(arguments.seeds);
+    let end = arguments.first.saturating_add(arguments.seeds.saturating_mul(arguments.every));
     let stop = AtomicBool::new(false);
     let found: Mutex<Totals> = Mutex::default();
     // A panic of the core is reported below as a violation. The default hook would print it, too.
@@ -104,7 +107,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
         for _ in 0..arguments.threads {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    let seed = next.fetch_add(arguments.every, Ordering::Relaxed);
                     if seed >= end {
                         break;
                     }
@@ -134,13 +137,14 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     }
     // A run proves nothing about a fault that never occurred. Short runs are exempt, because they
     // may miss rare faults.
+    let is_enough = counts.schedules >= ENOUGH && arguments.every == 1;
     let missing = counts.faults.missing();
-    if counts.schedules >= ENOUGH && !missing.is_empty() {
+    if is_enough && !missing.is_empty() {
         println!("FAILED: these faults never fired: {missing:?}");
         return ExitCode::FAILURE;
     }
     let unseen = counts.sights.missing();
-    if counts.schedules >= ENOUGH && !unseen.is_empty() {
+    if is_enough && !unseen.is_empty() {
         println!("FAILED: this was never seen: {unseen:?}");
         return ExitCode::FAILURE;
     }

@@ -7,6 +7,18 @@ use tombolo_core::{
     Settings, Versioned,
 };
 
+/// All eviction policies.
+const EVICTIONS: [Evict; 8] = [
+    Evict::NoEviction,
+    Evict::AllKeysLru,
+    Evict::AllKeysLfu,
+    Evict::AllKeysRandom,
+    Evict::VolatileLru,
+    Evict::VolatileLfu,
+    Evict::VolatileRandom,
+    Evict::VolatileTtl,
+];
+
 /// Parameters of a schedule.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -59,6 +71,12 @@ pub struct Config {
     pub dropping: bool,
     /// Makes syncs and snapshots walk the shipping store, which takes one step for a small table.
     pub shipped_walks: bool,
+    /// Makes the only table a database, whose clients send the commands of Redis.
+    pub database: bool,
+    /// Keeps the cluster whole: messages are delayed and clocks differ, but nothing breaks.
+    pub calm: bool,
+    /// Enables shortages of the nodes' memory.
+    pub short_of_memory: bool,
 }
 
 impl Config {
@@ -94,6 +112,38 @@ impl Config {
             // same.
             dropping: rng.clone().chance(12),
             shipped_walks: rng.chance(8),
+            database: false,
+            calm: false,
+            short_of_memory: false,
+        }
+    }
+
+    /// Draws the parameters of a random schedule with a database.
+    pub fn with_database(rng: &mut Rng, steps: usize) -> Config {
+        let is_ordered = rng.chance(60);
+        let consistency = if is_ordered { Consistency::Ordered } else { Consistency::Eventual };
+        let mut declaration = Declaration::database(consistency);
+        let short_of_memory = rng.chance(25);
+        if short_of_memory {
+            declaration.evict = EVICTIONS[rng.below(EVICTIONS.len())];
+            declaration.max_memory = rng.chance(70).then(|| 600 + rng.below(2_000) as u64);
+        }
+        let calm = rng.chance(if is_ordered { 40 } else { 15 });
+        let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
+        Config {
+            nodes: [2, 2, 3, 3, 3, 4][rng.below(6)],
+            keys: 2 + rng.below(4),
+            tables: vec![declaration],
+            // The cluster forms before the first step, so fewer steps write more.
+            steps: steps * 2 / 3,
+            expiry: rng.chance(60),
+            altering: false,
+            disagree: false,
+            dropping: false,
+            database: true,
+            calm,
+            short_of_memory,
+            ..faults
         }
     }
 
@@ -140,6 +190,9 @@ impl Config {
             disagree: false,
             dropping: true,
             shipped_walks: false,
+            database: false,
+            calm: false,
+            short_of_memory: false,
         }
     }
 

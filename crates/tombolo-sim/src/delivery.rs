@@ -106,6 +106,9 @@ impl World {
             Frame::Message(message) => {
                 let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
                 self.trace.say(self.now, &slots, || format!("gets {message:?}"));
+                if matches!(message, Message::Sync { .. }) {
+                    self.clients.synced_at.insert(channel.to, self.clients.history.len());
+                }
                 self.event(channel.to, Event::Received { from, message });
                 Delivered::Message
             }
@@ -230,6 +233,9 @@ impl World {
         for id in tables.ids() {
             let step = || tables.look(id, |table| table.upkeep(now, time, may_sweep));
             (0..steps).take_while(|_| step() == Some(true)).for_each(drop);
+        }
+        if self.config.database {
+            self.keep_up_database(process, steps);
         }
         self.dirty.insert(process);
     }

@@ -53,6 +53,7 @@ impl World {
             to_serve: Vec::new(),
             serving: Vec::new(),
         });
+        self.clients.synced_at.insert(process, self.clients.history.len());
         self.by_incarnation.insert(incarnation, process);
         // The address of a node leads to its latest process.
         self.current[slot] = Some(process);

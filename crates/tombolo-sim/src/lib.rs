@@ -12,8 +12,10 @@
 mod atomic;
 mod calls;
 mod check;
+mod clients;
 pub mod command;
 mod config;
+mod database;
 mod delivery;
 mod disk;
 mod driver;
@@ -26,6 +28,7 @@ mod leading;
 mod links;
 mod listed;
 mod mishaps;
+mod model;
 mod network;
 mod oracle;
 mod process;
@@ -43,6 +46,7 @@ mod trace;
 mod violation;
 mod watcher;
 mod watching;
+mod workload;
 mod world;
 mod writing;
 

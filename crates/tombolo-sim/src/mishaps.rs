@@ -31,11 +31,7 @@ impl World {
                 self.clocks[slot].offset = self.rng.between(-bound, bound);
                 self.fault(Fault::ClockJump, &[slot]);
             }
-            7..9 => {
-                if let Some(peer) = peer {
-                    self.delay(process, peer);
-                }
-            }
+            7..9 => self.some_delay(process),
             9..11 => {
                 if self.procs[process].discovered {
                     self.some_pause(process);
@@ -117,7 +113,9 @@ impl World {
         }
     }
 
-    fn delay(&mut self, process: usize, peer: usize) {
+    /// Blocks a lane to a random peer for a while.
+    pub(crate) fn some_delay(&mut self, process: usize) {
+        let Some(peer) = self.rng.pick(&self.network.peers(process)) else { return };
         let lane = LANES[self.rng.below(3)];
         let until = self.now + self.rng.below(60) as u64;
         let channel = Channel { from: process, to: peer, lane };

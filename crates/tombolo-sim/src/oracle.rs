@@ -17,6 +17,8 @@ pub enum Cause {
     Override,
     /// A renewal is deleted, because its value was deleted concurrently.
     Overtaken,
+    /// The upkeep of collections frees what readers do not see any more.
+    Upkeep,
 }
 
 /// A write or delete.

@@ -1,10 +1,10 @@
 //! Records of the requests for atomic operations.
 
-use crate::calls::Running;
+use crate::clients::Work;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tombolo_core::{Dot, Incarnation, Reply, Request, RequestId, TableId};
-use tombolo_data::AtomicOp;
+use tombolo_core::{Dot, Entry, Incarnation, Millis, Refused, Reply, Request, RequestId, TableId};
+use tombolo_data::{AtomicOp, Draft};
 
 /// A request that a process has received, and not executed yet.
 pub(crate) struct ReceivedRequest {
@@ -14,6 +14,15 @@ pub(crate) struct ReceivedRequest {
     pub(crate) request: Request,
     /// The transaction of a long call that has run, and waits for its commit.
     pub(crate) running: Option<Running>,
+}
+
+/// The transaction of a long call, between its run and its commit.
+pub(crate) struct Running {
+    pub(crate) draft: Draft,
+    pub(crate) answer: Result<Vec<u8>, Refused>,
+    pub(crate) time: Millis,
+    /// The keys that the procedure read, each with the entry that the core showed at that moment.
+    pub(crate) reads: Vec<(u8, Option<Entry>)>,
 }
 
 impl ReceivedRequest {
@@ -42,6 +51,8 @@ pub struct RequestState {
     pub(crate) table: TableId,
     /// The operation, if the request has only one.
     pub(crate) operation: Option<AtomicOp>,
+    /// The commands, if the request is that of a database's client.
+    pub(crate) work: Option<Work>,
     /// The answer of each execution, by its last write.
     pub(crate) answers: BTreeMap<Dot, Arc<[u8]>>,
     /// The writes that executed the request, each with the process that made it.

@@ -26,10 +26,11 @@ pub struct Outcome {
     pub failure: Option<Failure>,
 }
 
-/// Plays the schedule of a seed. A panic in the core counts as a violation.
+/// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database.
 pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let config = Config::of(&mut rng, steps);
+    let draw = if seed.is_multiple_of(4) { Config::with_database } else { Config::of };
+    let config = draw(&mut rng, steps);
     run_in(World::new(config, rng, traced), seed)
 }
 

@@ -2,17 +2,23 @@
 
 use crate::config::some_alteration;
 use crate::fault::Fault;
-use crate::invariant::check;
+use crate::invariant::{check, is_settled};
 use crate::network::Channel;
 use crate::tables::WantedWrite;
 use crate::violation::Checked;
 use crate::world::World;
 use tombolo_core::{Consistency, Declaration, Event, Kind, fragment_of};
 
+/// Number of rounds in which a cluster without faults must form.
+const WARM_UP: usize = 40;
+
 impl World {
     /// Starts the nodes, and plays the random steps.
     pub fn play(&mut self) -> Checked {
         self.set_up();
+        if self.config.database {
+            self.warm_up()?;
+        }
         for _ in 0..self.config.steps {
             self.step();
             self.settle_step()?;
@@ -36,8 +42,23 @@ impl World {
         self.watch_some();
         match self.found.take() {
             Some(violation) => Err(violation),
+            None if self.config.database => check(self).and_then(|()| self.check_database()),
             None => check(self),
         }
+    }
+
+    /// Lets the nodes that have started form a cluster, so that clients can write from the first
+    /// step on.
+    fn warm_up(&mut self) -> Checked {
+        self.alive().into_iter().for_each(|process| self.discover(process));
+        for _ in 0..WARM_UP {
+            self.round()?;
+            if is_settled(self) && self.procs[0].writable.contains(&self.database()) {
+                return Ok(());
+            }
+        }
+        assert!(!self.config.calm, "a cluster without faults does not form");
+        Ok(())
     }
 
     fn set_up(&mut self) {
@@ -52,7 +73,7 @@ impl World {
                 self.fault(Fault::ClockDrift, &[slot]);
             }
             // Two nodes always start, because one alone would test nothing.
-            if slot < 2 || self.config.is_crowd() || self.rng.chance(60) {
+            if slot < 2 || self.config.is_crowd() || self.config.calm || self.rng.chance(60) {
                 self.bring_up(slot);
             }
         }
@@ -112,7 +133,7 @@ impl World {
         let Some(process) = self.rng.pick(&alive) else {
             return self.restart_somebody();
         };
-        if self.rng.below(400) == 0 {
+        if self.rng.below(400) == 0 && !self.config.calm {
             return self.wild_clock();
         }
         if self.config.dropping && self.rng.below(200) == 0 {
@@ -122,6 +143,7 @@ impl World {
             return self.some_snapshot(process);
         }
         match self.rng.below(1000) {
+            0..190 if self.config.database => self.some_client(process),
             0..90 if self.config.serial => self.some_request(process),
             0..190 => self.some_write(process),
             190..570 => self.some_delivery(),
@@ -131,6 +153,7 @@ impl World {
             760..870 => self.some_tick(process),
             870..930 => self.some_dial(),
             930..945 => self.some_resume(),
+            945.. if self.config.calm => self.some_delay(process),
             945.. if self.config.short_losses && self.rng.chance(30) => self.some_loss(),
             945.. if self.rng.below(50) < flapping => self.some_network_fault(),
             _ => self.some_other_fault(process),
@@ -204,7 +227,8 @@ impl World {
     }
 
     fn some_tick(&mut self, process: usize) {
-        let between = self.rng.chance(20).then(|| (self.rng.below(6), self.wanted(process)));
+        let is_disturbed = self.rng.chance(20) && !self.config.database;
+        let between = is_disturbed.then(|| (self.rng.below(6), self.wanted(process)));
         self.tick(process, between);
     }
 

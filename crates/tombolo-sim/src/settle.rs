@@ -72,7 +72,8 @@ impl World {
             if round % PATIENCE == 0 {
                 self.decide_all();
             }
-            quiet = if self.now > earliest && is_settled(self) { quiet + 1 } else { 0 };
+            let is_quiet = self.now > earliest && is_settled(self) && self.is_database_settled();
+            quiet = if is_quiet { quiet + 1 } else { 0 };
             // Require two settled rounds: a single one may fall between two messages.
             if quiet == 2 {
                 break;
@@ -80,7 +81,12 @@ impl World {
         }
         self.note_ledgers();
         self.pull_all();
-        check_end(self)
+        check_end(self)?;
+        if self.config.database { self.check_database_at_end() } else { Ok(()) }
+    }
+
+    fn is_database_settled(&self) -> bool {
+        !self.config.database || self.check_leftovers().is_ok()
     }
 
     fn note_ledgers(&mut self) {

@@ -104,6 +104,28 @@ listed! {
     DropHeard,
     /// A table was created again after a drop.
     Anew,
+    /// A client wrote a key of the database that had concurrent writes.
+    Merged,
+    /// A client increased a number that had concurrent writes.
+    AddedUp,
+    /// A collection outgrew its page.
+    LargeCollection,
+    /// A Lua script was executed.
+    Script,
+    /// A leader made the writes of a program's transaction.
+    Proposal,
+    /// `EXEC` ran, because its watched key was unchanged.
+    WatchHeld,
+    /// `EXEC` did not run, because its watched key had changed.
+    WatchAborted,
+    /// A key was evicted.
+    Evicted,
+    /// A write was refused for lack of memory.
+    MemoryFull,
+    /// The upkeep of collections wrote something.
+    Cleaned,
+    /// The upkeep dropped members, because their key had another type.
+    TypeLost,
 }
 
 /// Number of times that each situation occurred, and number of schedules in which it did.

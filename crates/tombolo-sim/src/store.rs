@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use tombolo_core::{BTreeStore, Dot, EntryRef, Incarnation, Store};
+use tombolo_data::Arrivals;
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
 /// A store that writes to both the shipping store and the reference store.
@@ -24,6 +25,12 @@ impl SimStore {
     /// Calls `see` with every entry of the reference store.
     pub fn each(&self, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
         self.reference.walk_all(see);
+    }
+}
+
+impl AsMut<Arrivals> for SimStore {
+    fn as_mut(&mut self) -> &mut Arrivals {
+        self.shipped.as_mut()
     }
 }
 

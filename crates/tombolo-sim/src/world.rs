@@ -1,5 +1,6 @@
 //! The world of a schedule: processes, clocks and links.
 
+use crate::clients::Clients;
 use crate::config::Config;
 use crate::disk::Disks;
 use crate::fault::{Fault, FaultCounts};
@@ -13,6 +14,7 @@ use crate::sight::{Sight, SightCounts};
 use crate::trace::Trace;
 use crate::violation::Violation;
 use crate::watcher::Watcher;
+use crate::workload::Workload;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Incarnation, Millis, TableId};
 
@@ -104,6 +106,8 @@ pub struct World {
     pub resolver: Option<Judge>,
     /// All requests for atomic operations.
     pub requests: Requests,
+    /// The clients of the database, if the schedule has one.
+    pub(crate) clients: Clients,
     /// The simulated watchers of all nodes.
     pub watchers: Vec<Watcher>,
     /// Separate random generator for the watchers, so that they do not change the schedule's random
@@ -126,6 +130,7 @@ impl World {
                 trace.name(format!("{id:?}"), format!("{name}/{fragment}"));
             }
         }
+        let workload = Workload::new(&mut rng.clone(), config.keys, config.expiry);
         World {
             now: 0,
             procs: Vec::new(),
@@ -142,6 +147,7 @@ impl World {
             ending: false,
             resolver: None,
             requests: Requests::new(),
+            clients: Clients { workload, ..Clients::default() },
             watchers: Vec::new(),
             // Draw the seed from a clone, so that `rng` itself does not advance.
             watch_rng: Rng::new(rng.clone().bits()),
@@ -182,6 +188,7 @@ impl World {
         let node = &self.procs[process].node;
         let time = node.clock().time(self.steady());
         node.tables().set_wall(time);
+        self.clients.latest = self.clients.latest.max(time.0);
         let right = self.steady().plus(self.config.max_drift / 2);
         // A node's time may be wrong if the node knows no other member, or if all clocks are wrong.
         let free =

@@ -143,6 +143,9 @@ impl World {
         for done in ops {
             self.note_written(process, DoneWrite { cause, asker, ..done }, linked.clone());
         }
+        if self.config.database && cause != Cause::Client {
+            self.note_freed(&dots);
+        }
         dots
     }
 

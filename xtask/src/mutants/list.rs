@@ -1,16 +1,18 @@
 //! The list of mutants.
 
+mod data;
 mod records;
 mod tables;
 
-/// A change of the core that breaks one rule.
+/// A change of the core or of the data types that breaks one rule.
 pub(super) struct Mutant {
     /// Description of the change, with the number of the rule.
     pub(super) name: &'static str,
     /// Number of seeds within which the simulator must catch the mutant. 0 if the core's tests have
     /// to catch it, because the simulator's schedules do not show the mistake, or too seldom.
     pub(super) seeds: u64,
-    /// File to change, in the source of the core.
+    /// File to change, in the source of the core. That of a mutant whose name begins with `data:` is
+    /// in the source of `tombolo-data`.
     pub(super) file: &'static str,
     /// The text to replace, which must occur exactly once.
     pub(super) right: &'static str,
@@ -18,7 +20,14 @@ pub(super) struct Mutant {
     pub(super) wrong: &'static str,
 }
 
+impl Mutant {
+    /// Tests if the mutant changes the data types, which only schedules with a database test fully.
+    pub(super) fn is_of_data(&self) -> bool {
+        self.name.starts_with("data:")
+    }
+}
+
 /// Every mutant. The numbers are those of the rules in `docs/replication.md`.
 pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
-    records::MUTANTS.iter().chain(tables::MUTANTS)
+    records::MUTANTS.iter().chain(tables::MUTANTS).chain(data::MUTANTS)
 }

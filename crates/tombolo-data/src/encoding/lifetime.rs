@@ -76,6 +76,7 @@ impl Lifetime {
     /// The lifetime after its deadline has passed. The version is kept, so that a renewal made on
     /// another island before the deadline still wins.
     pub fn ended(self) -> Lifetime {
+        debug_assert!(self.expires().is_some(), "only a deadline ends a collection");
         let floor = self.floor.max(self.deadline);
         Lifetime { deadline: Lifetime::NEVER, floor, ..self }
     }

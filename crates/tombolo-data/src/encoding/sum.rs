@@ -162,6 +162,7 @@ impl Sum {
     /// The sum after another increment by its own writer. `version` is higher than any before.
     #[must_use]
     pub fn increased(self, by: Total, version: u64) -> Sum {
+        debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
         let total = self.latest.total + by;
         Sum { latest: Versioned { version, total }, ..self }
     }

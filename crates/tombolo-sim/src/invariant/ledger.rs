@@ -49,8 +49,9 @@ fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
 
 fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
     let replacers = || log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
-    // A client that replaced the value had seen it, so the value was not lost.
-    if replacers().any(|by| by.cause == Cause::Client) {
+    // A client that replaced the value had seen it, so the value was not lost. The
+    // database has its own check of what its upkeep frees.
+    if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::Upkeep)) {
         return false;
     }
     if log.ever_hid() && world.is_superseded(op.owner) {

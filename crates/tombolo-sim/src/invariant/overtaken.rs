@@ -10,7 +10,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     }
     let log = view.log;
     let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
-    let by_clients = deletes.filter(|op| op.cause == Cause::Client);
+    let by_clients = deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::Upkeep));
     let deleted: Vec<Option<(Stamp, Dot)>> =
         by_clients.flat_map(|op| &op.replaces).map(|dot| written(log, *dot)).collect();
     match op.replaces.iter().find(|renewal| !deleted.contains(&written(log, **renewal))) {

@@ -29,12 +29,17 @@
 //! | `put N KEY VALUE [MS]`, `del N KEY` | a client of N writes (expiring after MS) or deletes |
 //! | `renew N KEY MS` | a client of N changes only the expiry of a value |
 //! | `claim N KEY VALUE` | sends an atomic insert of a new key as a client of N |
+//! | `database TEXT` | makes the table a database with the keys `k0` to `k3` |
+//! | `send N COMMAND ; …` | a client of N sends commands of Redis; `+MS` is a time from now |
+//! | `exec`, `eval`, `propose` | as `send`: in `MULTI`, in Lua, as a program's transaction |
+//! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |
 //! | `tick N` | passes the time to N |
 //! | `deliver A B LANE COUNT` | delivers the next frames |
 //! | `answer A B COUNT`, `finish N` | steps of a sync response; the last step of a sync |
 //! | `resume A B` | sends ops again after an overflow, although older messages are on their way |
 //! | `come N M STEP` | plays events until the sync of N with M is at a `Checkpoint` |
 //! | `rest` | delivers everything that is on its way, without letting time pass |
+//! | `pass MS` | lets time pass, while nothing else happens |
 //! | `wait MS` | lets time pass, with all ticks, dials and deliveries |
 //! | `expect N KEY VALUE` | tests the visible value on N; `-` means none |
 //! | `siblings N KEY VALUE…` | tests the visible values of a key on N, in byte order |
@@ -58,6 +63,7 @@
 //! | `fails COMMAND` | tests that a command is refused, or that its test fails |
 //! | `whole` | repairs all faults, lets the cluster settle, and checks the final invariants |
 
+mod database;
 mod see;
 
 use crate::config::Config;
@@ -133,6 +139,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
         }
         "wait" => return wait(world, number(1)),
         "led" => return world.check_leaders(),
+        "pass" => world.now += count(words[1]),
         "whole" => return world.settle(),
         "link" if words[1] == "all" => {
             let alive = world.alive();
@@ -140,6 +147,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
                 alive[..at].iter().for_each(|b| world.replace_link(*b, *a));
             }
         }
+        word if database::WORDS.contains(&word) => return database::run(world, words),
         word if see::WORDS.contains(&word) => return see::see(world, words),
         _ => return on_processes(world, words),
     }

@@ -4,6 +4,7 @@ mod basics;
 mod checkpoints;
 mod clocks;
 mod cuts;
+mod database;
 mod dropping;
 mod faults;
 mod islands;

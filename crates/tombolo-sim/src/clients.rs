@@ -1,0 +1,68 @@
+//! The state of a simulated database's clients, and of its oracle.
+
+use crate::model::{Command, Content, History, Known};
+use crate::workload::Workload;
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::Dot;
+use tombolo_data::Watched;
+
+/// The way in which a client sends its commands.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Form {
+    /// One command after the other, without waiting for the replies.
+    Pipeline,
+    /// Between `MULTI` and `EXEC`.
+    Exec,
+    /// As calls of a Lua script, which runs without the table's lock.
+    Script,
+    /// As a Rust program's transaction, which runs on the client's node. The leader validates it.
+    Proposal,
+}
+
+/// Commands that a client sends at once.
+#[derive(Clone, Debug)]
+pub(crate) struct Work {
+    pub(crate) form: Form,
+    pub(crate) commands: Vec<Command>,
+    pub(crate) watch: Option<Watch>,
+    /// The time at which a proposal ran, and its answer.
+    pub(crate) proposed: Option<(u64, Vec<u8>)>,
+}
+
+/// The oracle's record of a `WATCH`.
+#[derive(Clone, Debug)]
+pub(crate) struct Watch {
+    pub(crate) key: String,
+    /// The content that the client's node showed when the watch began.
+    pub(crate) shown: Shown,
+    /// That node's knowledge of each transaction.
+    pub(crate) knew: Vec<Known>,
+}
+
+/// The content of the database, as a client of one node reads it at one time.
+#[derive(Clone, Debug)]
+pub(crate) struct Shown {
+    pub(crate) time: u64,
+    pub(crate) content: Content,
+    /// The hashes with expired fields that still count, as in Redis until it removes them.
+    pub(crate) unswept: BTreeSet<String>,
+}
+
+/// The clients of the database, and everything that they have written.
+#[derive(Default)]
+pub(crate) struct Clients {
+    pub(crate) workload: Workload,
+    pub(crate) history: History,
+    /// The writes of each transaction of the history.
+    pub(crate) writes: Vec<Vec<Dot>>,
+    /// The transaction of each of these writes.
+    pub(crate) by_dot: BTreeMap<Dot, usize>,
+    /// The latest time that any process has had.
+    pub(crate) latest: u64,
+    /// For each process, the length of the history when it last got a part of a sync.
+    pub(crate) synced_at: BTreeMap<usize, usize>,
+    /// For each process, the number of its store's changes at the last check.
+    pub(crate) checked_at: BTreeMap<usize, u64>,
+    /// For each process, the client that has sent `WATCH` and no `EXEC` yet.
+    pub(crate) watching: BTreeMap<usize, (Watched, Watch)>,
+}

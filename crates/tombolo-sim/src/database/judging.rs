@@ -1,0 +1,346 @@
+//! The check of each transaction against the sequential model, and its entry in the history.
+//!
+//! The model starts from the content that the executing node showed. So the check holds under all
+//! faults: the replies and the new content must be those of one Redis with that content.
+
+use crate::clients::{Form, Shown, Watch, Work};
+use crate::model::{Commit, Content, Effect, Item, Known, Reply, Type};
+use crate::oracle::Op;
+use crate::sight::Sight;
+use crate::violation::Checked;
+use crate::world::World;
+use std::collections::BTreeSet;
+use tombolo_core::{Consistency, Dot, Evict, Millis};
+use tombolo_data::time::millis_at;
+use tombolo_data::{Pressure, Records};
+
+/// The state of a node before it commits.
+pub(crate) struct Before {
+    shown: Shown,
+    knew: Vec<Known>,
+    /// Memory of the table's records, in bytes.
+    bytes: usize,
+    /// The shortage of memory on the executing node, or on the client's node if that is worse.
+    pub(crate) pressure: Pressure,
+}
+
+/// The way in which an attempt to execute a client's commands has ended.
+#[derive(Clone, Copy)]
+pub(crate) enum Ending<'a> {
+    Executed {
+        answer: &'a [u8],
+        has_written: bool,
+    },
+    /// A watched key has changed, or one that a proposal had read.
+    Changed,
+    /// The memory is full.
+    Full,
+    /// The commands were not executed here, or not yet.
+    Nothing,
+}
+
+impl World {
+    /// Reads the state of a process for a transaction at `time`, or for one that begins now.
+    pub(crate) fn before_commit(&mut self, process: usize, time: Option<Millis>) -> Before {
+        let time = time.map_or_else(|| self.time_of_next(process), |time| time.0);
+        let tables = self.procs[process].node.tables();
+        Before {
+            shown: self.shown_at(process, time),
+            knew: self.knowledge(process),
+            bytes: tables.reader(self.database()).map_or(0, |reader| Records::bytes(&reader)),
+            pressure: tables.pressure.get(),
+        }
+    }
+
+    /// Returns the time that the next transaction of a process gets.
+    fn time_of_next(&mut self, process: usize) -> u64 {
+        self.local(process);
+        let tables = self.procs[process].node.tables();
+        let next = tables.write(self.database(), |writer| millis_at(writer.begin().now()).0);
+        let (time, _) = next.expect("the process has the database");
+        self.clients.latest = self.clients.latest.max(time);
+        time
+    }
+
+    /// Checks and records an attempt to execute `work`, which has sent `packets`.
+    pub(crate) fn judge_work(
+        &mut self,
+        process: usize,
+        work: &Work,
+        before: Before,
+        ending: Ending<'_>,
+        mut packets: Vec<Vec<Dot>>,
+    ) {
+        let has_written = matches!(ending, Ending::Executed { has_written: true, .. });
+        let own = packets.pop_if(|_| has_written).unwrap_or_default();
+        let evictions = packets.concat();
+        let time = work.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
+        let mut model = before.shown.content.clone();
+        let expected = work.commands.iter().map(|command| model.run(time, command)).collect();
+        let mut checked = self.judge_evictions(process, work, &before, &model, &evictions);
+        checked = checked.and_then(|()| match ending {
+            Ending::Executed { answer, .. } => {
+                self.judge_watch(process, work, &before, true)?;
+                self.judge_replies(process, work, &before, expected, answer)?;
+                self.judge_writes(process, time, &before, &model, &own)?;
+                self.sight_of_work(work, &model);
+                Ok(())
+            }
+            Ending::Changed => self.judge_watch(process, work, &before, false),
+            Ending::Full => self.judge_refusal(process, work, &before, &model),
+            Ending::Nothing => Ok(()),
+        });
+        if let Err(violation) = checked {
+            self.found.get_or_insert(violation);
+        }
+    }
+
+    /// Tests if a key may hold more than the model knows: members of a type that has lost, or
+    /// fields that have expired.
+    fn is_murky(&self, before: &Before, key: &str) -> bool {
+        before.shown.unswept.contains(key) || self.clients.history.may_hide(key)
+    }
+
+    fn judge_replies(
+        &mut self,
+        process: usize,
+        work: &Work,
+        before: &Before,
+        expected: Vec<Reply>,
+        answer: &[u8],
+    ) -> Checked {
+        let found = work.replies(answer);
+        let keys = self.keys_of(work);
+        let is_murky = keys.iter().any(|key| self.is_murky(before, key));
+        if found != expected && !is_murky {
+            let Work { commands, .. } = work;
+            let text =
+                format!("{commands:?} on {:?} gave {found:?}, not {expected:?}", before.shown);
+            return Err(self.broken(process, "the replies of one Redis", text));
+        }
+        // The model cannot tell what such commands have done.
+        let is_unswept = keys.iter().any(|key| before.shown.unswept.contains(key));
+        if found != expected || is_murky && (is_unswept || work.commands.len() > 1) {
+            keys.iter().for_each(|key| self.clients.history.give_up(key));
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that the commands may use.
+    fn keys_of(&self, work: &Work) -> Vec<String> {
+        let uses = |key: &&str| {
+            work.commands.iter().any(|words| words.len() == 1 || words.iter().any(|it| it == key))
+        };
+        self.clients.workload.keys().filter(uses).map(str::to_string).collect()
+    }
+
+    /// Checks the content after a transaction at `time`, and records the transaction.
+    fn judge_writes(
+        &mut self,
+        process: usize,
+        time: u64,
+        before: &Before,
+        model: &Content,
+        dots: &[Dot],
+    ) -> Checked {
+        let after = self.time_of_next(process);
+        let found = self.shown_at(process, after).content;
+        let expected = model.at(after);
+        let written = self.keys_written(dots);
+        for (key, effect) in &model.effects {
+            let item = expected.keys.get(key);
+            // An earlier string returns when the later one expires.
+            let may_return = after > time && !self.clients.history.is_serial(key);
+            if found.keys.get(key) != item && !may_return && !self.is_murky(before, key) {
+                let text = format!("{effect:?} left {key} {:?}, not {item:?}", found.keys.get(key));
+                return Err(self.broken(process, "the content of one Redis", text));
+            }
+            // Even an equal value must be written, or a concurrent removal would remove it.
+            let is_put = matches!(effect, Effect::Put(_, member) if item.is_some_and(|item| item.position(&member.name).is_some()));
+            if is_put && !written.contains(key) && !self.is_murky(before, key) {
+                let text = format!("{effect:?} of {key} wrote nothing");
+                return Err(self.broken(process, "what was written stays", text));
+            }
+        }
+        if dots.is_empty() {
+            return Ok(());
+        }
+        self.record_commit(time, before, model, dots);
+        // Read at the next deadline too: the schedule may never reach it with this content.
+        let items = written.iter().filter_map(|key| expected.keys.get(key));
+        items.flat_map(Item::deadlines).min().map_or(Ok(()), |at| self.check_shown(process, at))
+    }
+
+    fn record_commit(&mut self, time: u64, before: &Before, model: &Content, dots: &[Dot]) {
+        let number = self.clients.writes.len();
+        let mut knew = before.knew.clone();
+        // The node's own evictions may have come since.
+        knew.resize(number, Known::Wholly);
+        // A sum holds the earlier increments of its writer, whether they have arrived or not.
+        for replaced in self.commits_replaced_by(dots) {
+            knew[replaced] = knew[replaced].max(Known::Partly);
+        }
+        let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
+        let last = stamp(dots.last());
+        let commit = Commit {
+            times: time..=last.millis().0.max(time),
+            latest: self.clients.latest,
+            stamps: stamp(dots.first()).0..=last.0,
+            knew,
+        };
+        self.clients.history.record(commit, model);
+        self.clients.by_dot.extend(dots.iter().map(|dot| (*dot, number)));
+        self.clients.writes.push(dots.to_vec());
+    }
+
+    /// Records that writes which no client has asked for have freed records.
+    pub(crate) fn note_freed(&mut self, dots: &[Dot]) {
+        let commits = self.commits_replaced_by(dots);
+        self.clients.history.freed(&commits);
+    }
+
+    /// Returns the transactions with a write that `dots` replace, directly or through others.
+    fn commits_replaced_by(&self, dots: &[Dot]) -> BTreeSet<usize> {
+        let mut past = BTreeSet::new();
+        let mut open = dots.to_vec();
+        while let Some(dot) = open.pop() {
+            open.extend(self.op(dot).replaces.iter().filter(|older| past.insert(**older)));
+        }
+        past.iter().filter_map(|dot| self.clients.by_dot.get(dot).copied()).collect()
+    }
+
+    fn op(&self, dot: Dot) -> &Op {
+        self.oracle.logs[&self.database()].find(dot).expect("every write is recorded")
+    }
+
+    /// Returns the keys whose records `dots` have written.
+    fn keys_written(&self, dots: &[Dot]) -> BTreeSet<String> {
+        dots.iter().map(|dot| self.clients.workload.key_in(&self.op(*dot).key)).collect()
+    }
+
+    /// Tests if the memory may be too short for `work`.
+    fn is_short(&self, work: &Work, before: &Before, model: &Content) -> bool {
+        // Far more than the key of a record takes, or a sum.
+        const RECORD: usize = 200;
+        let size = |effect: &Effect| match effect {
+            Effect::Put(_, member) | Effect::Renew(_, member) => {
+                member.name.len() + member.value.len()
+            }
+            _ => 0,
+        };
+        let bytes: usize = model.effects.iter().map(|(_, effect)| RECORD + size(effect)).sum();
+        let is_murky = self.keys_of(work).iter().any(|key| self.is_murky(before, key));
+        let limit = self.config.tables[0].max_memory.map(|limit| limit as usize);
+        before.pressure > Pressure::None
+            || limit.is_some_and(|limit| is_murky || before.bytes + 2 * bytes > limit)
+    }
+
+    /// Checks that only whole keys were evicted, only eligible ones, and only for lack of memory.
+    fn judge_evictions(
+        &mut self,
+        process: usize,
+        work: &Work,
+        before: &Before,
+        model: &Content,
+        dots: &[Dot],
+    ) -> Checked {
+        if dots.is_empty() {
+            return Ok(());
+        }
+        self.sight(Sight::Evicted);
+        let policy = self.config.tables[0].evict;
+        let now = self.time_of_next(process);
+        let after = self.shown_at(process, now).content;
+        let mut evicted = before.shown.content.clone();
+        for key in self.keys_written(dots) {
+            let item = evicted.keys.get(&key);
+            let is_written = model.effects.iter().any(|(written, _)| *written == key);
+            let problem = if policy == Evict::NoEviction || !self.is_short(work, before, model) {
+                "without need"
+            } else if policy.only_expiring() && item.is_some_and(|item| item.expires.is_none()) {
+                "although it has no expiry"
+            } else if after.keys.contains_key(&key) {
+                if is_written { "for a write to it" } else { "in part" }
+            } else {
+                evicted.delete(&key);
+                continue;
+            };
+            let text = format!("{key} was evicted {problem}: {item:?}");
+            return Err(self.broken(process, "evictions", text));
+        }
+        // An eviction may delete a sum instead of resetting it, so that it can return.
+        self.note_freed(dots);
+        self.record_commit(now, before, &evicted, dots);
+        Ok(())
+    }
+
+    /// Checks that a write is refused only for lack of memory, and that a removal always passes.
+    fn judge_refusal(
+        &mut self,
+        process: usize,
+        work: &Work,
+        before: &Before,
+        model: &Content,
+    ) -> Checked {
+        self.sight(Sight::MemoryFull);
+        let grows = |(_, effect): &(String, Effect)| {
+            matches!(effect, Effect::Put(..) | Effect::Add(..) | Effect::Renew(..))
+        };
+        let is_murky = self.keys_of(work).iter().any(|key| self.is_murky(before, key));
+        if (is_murky || model.effects.iter().any(grows)) && self.is_short(work, before, model) {
+            return Ok(());
+        }
+        let text = format!("{:?} was refused with {} bytes in use", work.commands, before.bytes);
+        Err(self.broken(process, "only a write that needs memory is refused", text))
+    }
+
+    /// Checks that `EXEC` has run if and only if the watched key was left alone.
+    fn judge_watch(
+        &mut self,
+        process: usize,
+        work: &Work,
+        before: &Before,
+        has_run: bool,
+    ) -> Checked {
+        let Some(Watch { key, shown, knew }) = &work.watch else { return Ok(()) };
+        self.sight(if has_run { Sight::WatchHeld } else { Sight::WatchAborted });
+        let history = &self.clients.history;
+        let old = shown.content.keys.get(key);
+        let new = before.shown.content.keys.get(key);
+        // The expiry of a field is a change only once the field is removed.
+        let has_deadlines = |item: &Item| item.members.iter().any(|it| it.expires.is_some());
+        let differs = old.map(|it| &it.members) != new.map(|it| &it.members)
+            && ![old, new].into_iter().flatten().any(has_deadlines);
+        let is_one_redis =
+            self.config.calm && self.config.tables[0].consistency == Consistency::Ordered;
+        let (is_written, is_changed) = history.written_since(key, knew);
+        let must_abort = differs || is_one_redis && is_changed;
+        let may_abort = !is_one_redis || is_written || history.may_expire(key, self.clients.latest);
+        if if has_run { !must_abort } else { may_abort } {
+            return Ok(());
+        }
+        let text = format!("{key} was {old:?} and is {new:?}, and EXEC has run: {has_run}");
+        Err(self.broken(process, "WATCH aborts exactly when it must", text))
+    }
+
+    fn sight_of_work(&mut self, work: &Work, model: &Content) {
+        match work.form {
+            Form::Script => self.sight(Sight::Script),
+            Form::Proposal => self.sight(Sight::Proposal),
+            Form::Pipeline | Form::Exec => {}
+        }
+        for (key, effect) in &model.effects {
+            if !self.clients.history.is_serial(key) {
+                self.sight(if matches!(effect, Effect::Add(..)) {
+                    Sight::AddedUp
+                } else {
+                    Sight::Merged
+                });
+            }
+            let item = model.keys.get(key).filter(|item| item.of != Type::String);
+            if item.is_some_and(|item| item.bytes() > 2_048) {
+                self.sight(Sight::LargeCollection);
+            }
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! A numbered database, on which clients of all nodes run the shipping commands of Redis.
+
+mod end;
+mod judging;
+mod protocol;
+mod reading;
+mod sending;
+
+pub(crate) use judging::Ending;
+pub(crate) use protocol::serve;

@@ -1,0 +1,126 @@
+//! Reads of the database: its content as clients get it, and the check of that content.
+
+use super::protocol::{call, replies, serve};
+use crate::clients::Shown;
+use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
+use crate::violation::{Checked, Violation};
+use crate::world::World;
+use std::collections::BTreeSet;
+use tombolo_core::{Dot, Millis, TableId};
+use tombolo_data::{Rules, Start, Transaction};
+
+impl World {
+    /// Returns the table of the database.
+    pub(crate) fn database(&self) -> TableId {
+        TableId::of(&World::table_name(0))
+    }
+
+    /// Executes commands that only read, without the table's lock.
+    pub(crate) fn read(&self, process: usize, time: u64, commands: &[Command]) -> Vec<Reply> {
+        let reader = self.procs[process].node.tables().reader(self.database());
+        let reader = reader.expect("the process has the database");
+        let start = Start::reading(Rules::of(&self.config.tables[0]), Millis(time), 0);
+        replies(&serve(&mut Transaction::new(&reader, start), &call(commands, false)))
+    }
+
+    /// Reads the whole content at `time`.
+    pub(super) fn shown_at(&self, process: usize, time: u64) -> Shown {
+        let mut shown = Shown { time, content: Content::default(), unswept: BTreeSet::new() };
+        let read = |line: String| {
+            let command = line.split(' ').map(str::to_string).collect();
+            self.read(process, time, &[command]).remove(0)
+        };
+        for key in self.clients.workload.keys() {
+            let name = read(format!("TYPE {key}")).texts().remove(0);
+            let Some(of) = Type::ALL.into_iter().find(|of| of.name() == name) else { continue };
+            let (members, length) = members(key, of, &read);
+            if length != Reply::count(members.len()) {
+                assert_eq!(of, Type::Hash, "{key} has the length {length:?}, but is {members:?}");
+                shown.unswept.insert(key.to_string());
+            }
+            let item = Item { of, members, expires: read(format!("PEXPIRETIME {key}")).time() };
+            assert!(item.deadlines().all(|at| at > time), "{key} is {item:?} at {time}");
+            if !item.members.is_empty() {
+                shown.content.keys.insert(key.to_string(), item);
+            }
+        }
+        shown
+    }
+
+    /// Returns a process's knowledge of each transaction.
+    pub(super) fn knowledge(&self, process: usize) -> Vec<Known> {
+        let me = &self.procs[process];
+        let seen = me.look(self.database(), |t| t.seen()).unwrap_or_default();
+        let truth = me.truth.get(&self.database());
+        let has = |dot: &Dot| seen.covers(*dot) || truth.is_some_and(|it| it.applied.contains(dot));
+        let holds = |dot: &Dot| has(dot) || truth.is_some_and(|it| it.live.contains_key(dot));
+        let known = |dots: &Vec<Dot>| match dots.iter().all(has) {
+            true => Known::Wholly,
+            false if dots.iter().any(holds) => Known::Partly,
+            false => Known::No,
+        };
+        self.clients.writes.iter().map(known).collect()
+    }
+
+    pub(super) fn observer(&self, process: usize, time: u64) -> Observer {
+        Observer {
+            knows: self.knowledge(process),
+            synced_at: self.clients.synced_at.get(&process).copied().unwrap_or(0),
+            time,
+            latest: self.clients.latest.max(time),
+        }
+    }
+
+    /// Checks what a process shows at `time` against the history.
+    pub(super) fn check_shown(&self, process: usize, time: u64) -> Checked {
+        let shown = self.shown_at(process, time);
+        let checked = self.clients.history.check(&self.observer(process, time), &shown.content);
+        checked.map_err(|(rule, text)| self.broken(process, rule, format!("at {time} {text}")))
+    }
+
+    /// Checks the database on each process whose store has changed since the last check.
+    pub(crate) fn check_database(&mut self) -> Checked {
+        let table = self.database();
+        for process in self.alive() {
+            let me = &self.procs[process];
+            let reader = me.node.tables().reader(table).filter(|_| me.writable.contains(&table));
+            let Some(changes) = reader.map(|reader| reader.changes()) else { continue };
+            if self.clients.checked_at.insert(process, changes) != Some(changes) {
+                let time = self.local(process);
+                self.check_shown(process, time.0)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a violation on a process.
+    pub(super) fn broken(&self, process: usize, rule: &'static str, text: String) -> Violation {
+        let slot = self.procs[process].slot;
+        Violation { invariant: rule, slots: vec![slot], text: format!("n{slot}: {text}") }
+    }
+}
+
+/// Reads the members of a key, and the length that it claims to have.
+fn members(key: &str, of: Type, read: &dyn Fn(String) -> Reply) -> (Vec<Member>, Reply) {
+    let pairs = |line: String| -> Vec<Member> {
+        read(line).texts().chunks(2).map(|pair| Member::new(&pair[0], &pair[1])).collect()
+    };
+    let names = |line: String| read(line).texts().iter().map(|it| Member::new(it, "")).collect();
+    let (mut members, length) = match of {
+        Type::String => {
+            let value = read(format!("GET {key}")).texts().remove(0);
+            (vec![Member::new("", &value)], "EXISTS")
+        }
+        Type::Hash => (pairs(format!("HGETALL {key}")), "HLEN"),
+        Type::SortedSet => (pairs(format!("ZRANGE {key} 0 -1 WITHSCORES")), "ZCARD"),
+        Type::Set => (names(format!("SMEMBERS {key}")), "SCARD"),
+        Type::List => (names(format!("LRANGE {key} 0 -1")), "LLEN"),
+    };
+    if matches!(of, Type::Hash | Type::Set) {
+        members.sort_by(|one, two| one.name.cmp(&two.name));
+    }
+    for field in members.iter_mut().filter(|_| of == Type::Hash) {
+        field.expires = read(format!("HPEXPIRETIME {key} FIELDS 1 {}", field.name)).time();
+    }
+    (members, read(format!("{length} {key}")))
+}

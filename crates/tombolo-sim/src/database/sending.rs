@@ -1,0 +1,182 @@
+//! The steps of the database's clients, and the work that the library does for them.
+
+use super::judging::Ending;
+use super::protocol::serve;
+use crate::clients::{Form, Watch, Work};
+use crate::oracle::Cause;
+use crate::sight::Sight;
+use crate::world::World;
+use tombolo_core::Evict;
+use tombolo_data::time::millis_at;
+use tombolo_data::{Call, Pressure, Reads, Refusal, Transaction, Watched};
+
+/// Largest number of steps that an upkeep may need before it has no more to do.
+const UPKEEP_STEPS: usize = 10_000;
+
+impl World {
+    /// Takes the step of a random client of `process`.
+    pub(crate) fn some_client(&mut self, process: usize) {
+        if !self.procs[process].writable.contains(&self.database()) {
+            return;
+        }
+        let is_watching = self.clients.watching.contains_key(&process);
+        let form = match self.rng.below(40) {
+            0..12 if is_watching => Form::Exec,
+            0..3 => {
+                let key = self.clients.workload.any_key(&mut self.rng);
+                return self.watch_key(process, key);
+            }
+            12..15 => Form::Exec,
+            15 => Form::Script,
+            16..20 => Form::Proposal,
+            20 if self.config.short_of_memory => return self.some_pressure(process),
+            _ => Form::Pipeline,
+        };
+        let count = match form {
+            Form::Pipeline if self.rng.chance(80) => 1,
+            _ => 1 + self.rng.below(4),
+        };
+        let now = self.local(process).0;
+        let is_validated = matches!(form, Form::Script | Form::Proposal);
+        let draw = |_| self.clients.workload.command(&mut self.rng, now, is_validated);
+        let commands = (0..count).map(draw).collect();
+        self.send_work(process, Work { form, commands, watch: None, proposed: None });
+    }
+
+    /// Sends `WATCH` as a client of `process`. The next `EXEC` on that process is this client's.
+    pub(crate) fn watch_key(&mut self, process: usize, key: String) {
+        let now = self.local(process);
+        let watched = self.procs[process].node.tables().write(self.database(), |writer| {
+            Watched::new(writer.table, writer.records, [key.as_bytes()].into_iter(), now)
+        });
+        let (watched, _) = watched.expect("the process has the database");
+        let watch =
+            Watch { key, shown: self.shown_at(process, now.0), knew: self.knowledge(process) };
+        self.clients.watching.insert(process, (watched, watch));
+    }
+
+    /// Executes a client's commands on its own node if that may write, or else asks the leader.
+    pub(crate) fn send_work(&mut self, process: usize, mut work: Work) {
+        let table = self.database();
+        self.trace.say(self.now, &[self.procs[process].slot], || {
+            format!("has a client with {:?} {:?}", work.form, work.commands)
+        });
+        let Some(condition) = self.end_watch(process, &mut work) else {
+            let before = self.before_commit(process, None);
+            return self.judge_work(process, &work, before, Ending::Changed, Vec::new());
+        };
+        let tables = self.procs[process].node.tables();
+        let pressure = tables.pressure.get();
+        let may_write = tables.write(table, |writer| writer.may_write(work.order()).is_ok());
+        let is_short = matches!(work.form, Form::Pipeline | Form::Exec) && work.watch.is_none();
+        if is_short && may_write.is_some_and(|(may_write, _)| may_write) {
+            return self.transact(process, &work);
+        }
+        let mut argument = work.call();
+        let call = if work.form == Form::Proposal {
+            self.propose(process, &mut work, &mut argument)
+        } else {
+            let procedure = tombolo_redis::PROCEDURE;
+            let is_long = work.form == Form::Script || self.rng.chance(10) && !work.scans();
+            Call { procedure, is_long, condition, argument: &argument, ..Call::default() }
+        };
+        self.ask(process, table, &Call { pressure, ..call }, |asked| asked.work = Some(work));
+    }
+
+    /// Returns the condition of a client's commands. `None` if a watched key has changed already.
+    fn end_watch(&mut self, process: usize, work: &mut Work) -> Option<Reads> {
+        let watching = (work.form == Form::Exec).then(|| self.clients.watching.remove(&process));
+        let Some((watched, watch)) = watching.flatten() else { return Some(Reads::default()) };
+        work.watch = Some(watch);
+        let now = self.local(process);
+        let ended = self.procs[process].node.tables().write(self.database(), |writer| {
+            let condition = watched.condition(writer.table, writer.records, now);
+            watched.end(writer.table);
+            condition
+        });
+        ended?.0
+    }
+
+    /// Executes commands on the client's own node, under the table's lock.
+    fn transact(&mut self, process: usize, work: &Work) {
+        let before = self.before_commit(process, None);
+        let done = self.with_writer(process, self.database(), (Cause::Client, None), |writer| {
+            let mut transaction = writer.begin();
+            let answer = serve(&mut transaction, &work.call());
+            (answer, writer.commit(transaction.finish(), work.order()))
+        });
+        let ((answer, committed), packets) = done.expect("the process has the database");
+        let ending = match committed {
+            Ok(last) => Ending::Executed { answer: &answer, has_written: last.is_some() },
+            Err(Refusal::MemoryFull) => Ending::Full,
+            Err(refusal) => panic!("a write that may run under the lock is refused: {refusal:?}"),
+        };
+        self.judge_work(process, work, before, ending, packets);
+    }
+
+    /// Runs commands as a program's transaction. `argument` has them, and gets the writes instead.
+    fn propose<'a>(
+        &mut self,
+        process: usize,
+        work: &mut Work,
+        argument: &'a mut Vec<u8>,
+    ) -> Call<'a> {
+        self.local(process);
+        let ran = self.procs[process].node.tables().write(self.database(), |writer| {
+            let start = writer.start().proposing();
+            let mut transaction = Transaction::optimistic(writer.records, start);
+            work.proposed =
+                Some((millis_at(transaction.now()).0, serve(&mut transaction, argument)));
+            let draft = transaction.finish();
+            writer.reserve(&draft);
+            draft
+        });
+        Call::of_proposal(ran.expect("the process has the database").0, argument)
+    }
+
+    /// Changes the shortage of a process's memory. A node that is short evicts for other tables.
+    fn some_pressure(&mut self, process: usize) {
+        let levels = [Pressure::Short, Pressure::Full, Pressure::Over];
+        let pressure = levels.get(self.rng.below(10)).copied().unwrap_or_default();
+        self.procs[process].node.tables().pressure.set(pressure);
+        if pressure == Pressure::None || self.config.tables[0].evict == Evict::NoEviction {
+            return;
+        }
+        let before = self.before_commit(process, None);
+        let by = (Cause::Client, None);
+        let done = self.with_writer(process, self.database(), by, |writer| writer.evict(100));
+        let work = Work { form: Form::Exec, commands: Vec::new(), watch: None, proposed: None };
+        let packets = done.map(|((), packets)| packets).unwrap_or_default();
+        self.judge_work(process, &work, before, Ending::Nothing, packets);
+    }
+
+    /// Does up to `steps` steps of the database's upkeep, as the engine does.
+    pub(crate) fn keep_up_database(&mut self, process: usize, steps: usize) {
+        let table = self.database();
+        if !self.procs[process].writable.contains(&table) {
+            return;
+        }
+        for step in 0..steps {
+            assert!(step < UPKEEP_STEPS, "the upkeep never ends");
+            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
+            let (upkeep, packets) = done.expect("the process has the database");
+            packets.iter().for_each(|_| self.sight(Sight::Cleaned));
+            upkeep.conflicts.iter().for_each(|_| self.sight(Sight::TypeLost));
+            if upkeep.needs_leader {
+                let now = self.steady();
+                let effects = self.procs[process].node.collect_leases(now, table);
+                self.carry_out(process, effects);
+            }
+            if !upkeep.has_more {
+                return;
+            }
+        }
+    }
+}
+
+impl Work {
+    /// Tests if a command reads the list of all keys, which no commit validates.
+    fn scans(&self) -> bool {
+        self.commands.iter().any(|command| command.len() == 1)
+    }
+}

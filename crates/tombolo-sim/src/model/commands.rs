@@ -1,0 +1,297 @@
+//! The commands that simulated clients send, as one Redis executes them.
+
+use super::content::{Content, Item, Member, Type};
+use super::reply::Reply;
+
+/// A reply, or the first word of an error.
+type Outcome = Result<Reply, &'static str>;
+
+impl Content {
+    /// Executes a command at `now`. The content must be that of [`Content::at`] for this time.
+    pub(crate) fn run(&mut self, now: u64, command: &[String]) -> Reply {
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
+        let outcome = match words[0] {
+            "SET" | "GET" | "GETDEL" | "APPEND" | "MSET" | "INCRBY" => self.on_string(now, &words),
+            "SADD" | "SREM" | "SMOVE" | "SISMEMBER" | "SUNIONSTORE" => self.on_set(&words),
+            name if name.starts_with('H') => self.on_hash(now, &words),
+            name if name.starts_with('Z') => self.on_sorted_set(&words),
+            name if name.starts_with('L') || name.starts_with("RP") => self.on_list(&words),
+            _ => self.on_key(now, &words),
+        };
+        outcome.unwrap_or_else(|word| Reply::Error(word.to_string()))
+    }
+
+    /// Returns the members of a key, none if the key does not exist.
+    fn members(&self, key: &str, of: Type) -> Result<Vec<Member>, &'static str> {
+        match self.keys.get(key) {
+            Some(item) if item.of != of => Err("WRONGTYPE"),
+            item => Ok(item.map(|item| item.members.clone()).unwrap_or_default()),
+        }
+    }
+
+    /// Returns a member with its position.
+    fn find(
+        &self,
+        key: &str,
+        of: Type,
+        name: &str,
+    ) -> Result<Option<(usize, Member)>, &'static str> {
+        Ok(self.members(key, of)?.into_iter().enumerate().find(|(_, one)| one.name == name))
+    }
+
+    fn value(&self, key: &str, of: Type, name: &str) -> Outcome {
+        Ok(self.find(key, of, name)?.map_or(Reply::Nil, |(_, member)| Reply::Text(member.value)))
+    }
+
+    fn expires(&self, key: &str) -> Option<u64> {
+        self.keys.get(key).and_then(|item| item.expires)
+    }
+
+    fn set(&mut self, key: &str, value: &str, expires: Option<u64>) {
+        let members = vec![Member::new("", value)];
+        self.replace(key, Item { of: Type::String, members, expires });
+    }
+
+    /// Writes members. Returns the number of new ones.
+    fn put_all(&mut self, key: &str, of: Type, members: impl Iterator<Item = Member>) -> Outcome {
+        self.members(key, of)?;
+        Ok(Reply::count(members.filter(|member| self.put(key, of, member.clone())).count()))
+    }
+
+    /// Removes the first member with each name. Returns the number of removed ones.
+    fn remove_all(&mut self, key: &str, of: Type, names: &[&str]) -> Outcome {
+        let mut removed = 0usize;
+        for name in names {
+            if let Some((at, _)) = self.find(key, of, name)? {
+                self.remove(key, at);
+                removed += 1;
+            }
+        }
+        Ok(Reply::count(removed))
+    }
+
+    fn increase(&mut self, key: &str, of: Type, name: &str, by: &str) -> Result<i64, &'static str> {
+        let old = self.find(key, of, name)?.map_or(Member::new(name, "0"), |(_, member)| member);
+        let amount = number(by) as i64;
+        let sum = old.value.parse::<i64>().map_err(|_| "ERR")? + amount;
+        self.add(key, of, Member { value: sum.to_string(), ..old }, amount);
+        Ok(sum)
+    }
+
+    fn on_key(&mut self, now: u64, words: &[&str]) -> Outcome {
+        let item = words.get(1).and_then(|key| self.keys.get(*key)).cloned();
+        Ok(match (words, item) {
+            (["DEL", keys @ ..], _) => {
+                Reply::count(keys.iter().filter(|key| self.delete(key)).count())
+            }
+            (["DBSIZE"], _) => Reply::count(self.keys.len()),
+            (["FLUSHDB"], _) => {
+                for key in self.keys.clone().keys() {
+                    self.delete(key);
+                }
+                Reply::text("OK")
+            }
+            (["EXISTS", _], item) => Reply::count(item.is_some()),
+            (["RENAME", _, _], None) => return Err("ERR"),
+            (["RENAME", from, to], Some(item)) => {
+                if from != to {
+                    self.delete(from);
+                    self.replace(to, item);
+                }
+                Reply::text("OK")
+            }
+            (["COPY", from, to, ..], _) if from == to => return Err("ERR"),
+            (["COPY", _, to], _) if self.keys.contains_key(*to) => Reply::Integer(0),
+            (["COPY", _, to, ..], Some(item)) => {
+                self.replace(to, item);
+                Reply::Integer(1)
+            }
+            (["PEXPIREAT", key, at], Some(_)) if number(at) <= now => {
+                Reply::count(self.delete(key))
+            }
+            (["PEXPIREAT", key, at], Some(_)) => {
+                self.expire(key, Some(number(at)));
+                Reply::Integer(1)
+            }
+            (["PERSIST", key], Some(Item { expires: Some(_), .. })) => {
+                self.expire(key, None);
+                Reply::Integer(1)
+            }
+            (["COPY" | "PEXPIREAT" | "PERSIST", ..], _) => Reply::Integer(0),
+            _ => unknown(words),
+        })
+    }
+
+    fn on_string(&mut self, now: u64, words: &[&str]) -> Outcome {
+        let key = words[1];
+        let exists = self.keys.contains_key(key);
+        match words {
+            ["SET", _, _, "NX"] if exists => return Ok(Reply::Nil),
+            ["SET", _, _, "XX"] if !exists => return Ok(Reply::Nil),
+            ["SET", _, value] | ["SET", _, value, "NX" | "XX"] => self.set(key, value, None),
+            ["SET", _, value, "KEEPTTL"] => self.set(key, value, self.expires(key)),
+            ["SET", _, value, "PXAT", at] => {
+                self.set(key, value, Some(number(at)));
+                // The value is written even if it has expired: a node with a slow clock shows it.
+                self.keys.retain(|_, item| item.expires.is_none_or(|at| now < at));
+            }
+            ["MSET", pairs @ ..] => pairs.chunks(2).for_each(|to| self.set(to[0], to[1], None)),
+            ["GET", _] => return self.value(key, Type::String, ""),
+            ["GETDEL", _] => {
+                let value = self.value(key, Type::String, "")?;
+                self.delete(key);
+                return Ok(value);
+            }
+            ["APPEND", _, more] => {
+                let old = self.members(key, Type::String)?.pop().map(|old| old.value);
+                let value = old.unwrap_or_default() + more;
+                self.set(key, &value, self.expires(key));
+                return Ok(Reply::count(value.len()));
+            }
+            ["INCRBY", _, by] => {
+                return self.increase(key, Type::String, "", by).map(Reply::Integer);
+            }
+            _ => unknown(words),
+        }
+        Ok(Reply::text("OK"))
+    }
+
+    fn on_hash(&mut self, now: u64, words: &[&str]) -> Outcome {
+        let key = words[1];
+        let of = Type::Hash;
+        match words {
+            ["HSETNX", _, field, _] if self.find(key, of, field)?.is_some() => {
+                Ok(Reply::Integer(0))
+            }
+            ["HSET" | "HSETNX", _, pairs @ ..] => {
+                self.put_all(key, of, pairs.chunks(2).map(|pair| Member::new(pair[0], pair[1])))
+            }
+            ["HGET", _, field] => self.value(key, of, field),
+            ["HLEN", _] => Ok(Reply::count(self.members(key, of)?.len())),
+            ["HDEL", _, fields @ ..] => self.remove_all(key, of, fields),
+            ["HINCRBY", _, field, by] => self.increase(key, of, field, by).map(Reply::Integer),
+            ["HPEXPIREAT", _, at, "FIELDS", "1", field] => {
+                self.on_expiry_of_field(now, key, field, Some(number(at)))
+            }
+            ["HPERSIST", _, "FIELDS", "1", field] => self.on_expiry_of_field(now, key, field, None),
+            _ => unknown(words),
+        }
+    }
+
+    fn on_expiry_of_field(&mut self, now: u64, key: &str, name: &str, to: Option<u64>) -> Outcome {
+        let code = match self.find(key, Type::Hash, name)? {
+            None => -2,
+            Some((_, field)) if field.expires.is_none() && to.is_none() => -1,
+            Some((at, _)) if to.is_some_and(|to| to <= now) => {
+                self.remove(key, at);
+                2
+            }
+            Some((at, _)) => {
+                self.expire_field(key, at, to);
+                1
+            }
+        };
+        Ok(Reply::Array(vec![Reply::Integer(code)]))
+    }
+
+    fn on_set(&mut self, words: &[&str]) -> Outcome {
+        let key = words[1];
+        let of = Type::Set;
+        match words {
+            ["SADD", _, names @ ..] => {
+                self.put_all(key, of, names.iter().map(|name| Member::new(name, "")))
+            }
+            ["SREM", _, names @ ..] => self.remove_all(key, of, names),
+            ["SISMEMBER", _, name] => Ok(Reply::count(self.find(key, of, name)?.is_some())),
+            ["SMOVE", ..] if !self.keys.contains_key(key) => Ok(Reply::Integer(0)),
+            ["SMOVE", _, to, name] => {
+                self.members(to, of)?;
+                let found = self.find(key, of, name)?;
+                if let Some((at, member)) = found.clone().filter(|_| key != *to) {
+                    self.remove(key, at);
+                    self.put(to, of, member);
+                }
+                Ok(Reply::count(found.is_some()))
+            }
+            ["SUNIONSTORE", _, one, two] => {
+                let members = [self.members(one, of)?, self.members(two, of)?].concat();
+                self.delete(key);
+                self.put_all(key, of, members.into_iter())
+            }
+            _ => unknown(words),
+        }
+    }
+
+    fn on_sorted_set(&mut self, words: &[&str]) -> Outcome {
+        let key = words[1];
+        let of = Type::SortedSet;
+        match words {
+            ["ZADD", _, pairs @ ..] => {
+                self.put_all(key, of, pairs.chunks(2).map(|pair| Member::new(pair[1], pair[0])))
+            }
+            ["ZINCRBY", _, by, name] => {
+                self.increase(key, of, name, by).map(|score| Reply::Text(score.to_string()))
+            }
+            ["ZREM", _, names @ ..] => self.remove_all(key, of, names),
+            ["ZSCORE", _, name] => self.value(key, of, name),
+            ["ZRANK", _, name] => {
+                Ok(self.find(key, of, name)?.map_or(Reply::Nil, |(at, _)| Reply::count(at)))
+            }
+            ["ZPOPMIN", _] if self.members(key, of)?.is_empty() => Ok(Reply::Array(Vec::new())),
+            ["ZPOPMIN", _] => {
+                let Member { name, value, .. } = self.remove(key, 0);
+                Ok(Reply::Array(vec![Reply::Text(name), Reply::Text(value)]))
+            }
+            _ => unknown(words),
+        }
+    }
+
+    fn on_list(&mut self, words: &[&str]) -> Outcome {
+        let key = words[1];
+        let list = self.members(key, Type::List)?;
+        Ok(match words {
+            [name @ ("LPUSH" | "RPUSH"), _, elements @ ..] => {
+                for (pushed, element) in elements.iter().enumerate() {
+                    let at = if *name == "LPUSH" { 0 } else { list.len() + pushed };
+                    self.insert(key, at, element);
+                }
+                Reply::count(list.len() + elements.len())
+            }
+            ["LPOP" | "RPOP" | "LMOVE", ..] if list.is_empty() => Reply::Nil,
+            ["LPOP", _] => Reply::Text(self.remove(key, 0).name),
+            ["RPOP", _] => Reply::Text(self.remove(key, list.len() - 1).name),
+            ["LMOVE", _, to, ..] if key == *to && list.len() == 1 => Reply::text(&list[0].name),
+            ["LMOVE", _, to, "LEFT", "RIGHT"] => {
+                let end = self.members(to, Type::List)?.len();
+                self.insert(to, end, &list[0].name);
+                Reply::Text(self.remove(key, 0).name)
+            }
+            ["LINSERT", ..] if list.is_empty() => Reply::Integer(0),
+            ["LINSERT", _, side, pivot, element] => match self.find(key, Type::List, pivot)? {
+                Some((at, _)) => {
+                    Reply::count(self.insert(key, at + usize::from(*side == "AFTER"), element))
+                }
+                None => Reply::Integer(-1),
+            },
+            ["LREM", _, "1", element] => self.remove_all(key, Type::List, &[element])?,
+            ["LTRIM", _, "1", "-2"] => {
+                for at in (0..list.len()).rev().filter(|at| *at == 0 || *at == list.len() - 1) {
+                    self.remove(key, at);
+                }
+                Reply::text("OK")
+            }
+            ["LINDEX", _, at] => {
+                list.get(number(at) as usize).map_or(Reply::Nil, |one| Reply::text(&one.name))
+            }
+            _ => unknown(words),
+        })
+    }
+}
+
+fn number(word: &str) -> u64 {
+    word.parse().expect("a number")
+}
+
+fn unknown(words: &[&str]) -> ! {
+    panic!("the model lacks the command {words:?}")
+}

@@ -1,0 +1,219 @@
+//! The content of a database, and the few changes that all commands are made of.
+
+use std::collections::BTreeMap;
+
+/// The type of a key. If a merge gives a key several types, readers see the first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Type {
+    String,
+    Hash,
+    SortedSet,
+    Set,
+    List,
+}
+
+/// A part of a key's value. A string is one member without a name. The members of a set or a list
+/// have no value. The value of a sorted set's member is its score.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    /// Expiry time of a hash's field.
+    pub(crate) expires: Option<u64>,
+}
+
+/// The value of a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Item {
+    pub(crate) of: Type,
+    /// The members, at least one, in the order of [`Item::sort`].
+    pub(crate) members: Vec<Member>,
+    pub(crate) expires: Option<u64>,
+}
+
+/// A change of a key, in the terms of the merge rules.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Effect {
+    /// A member is written, and takes the place of what the writer saw of it.
+    Put(Type, Member),
+    /// An amount is added to the member with this name.
+    Add(Type, String, i64),
+    /// The member with this name is removed.
+    Remove(Type, String),
+    /// A string or a field keeps its value, and gets the expiry of this member.
+    Renew(Type, Member),
+    /// The key gets an expiry, or none.
+    Expire(Type, Option<u64>),
+    /// The key begins or ends, so that an earlier expiry does not count any more.
+    Turn,
+}
+
+/// The keys of a database at one time.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Content {
+    pub(crate) keys: BTreeMap<String, Item>,
+    /// The changes that commands have made, each with its key.
+    pub(crate) effects: Vec<(String, Effect)>,
+}
+
+impl Type {
+    pub(crate) const ALL: [Type; 5] =
+        [Type::String, Type::Hash, Type::SortedSet, Type::Set, Type::List];
+
+    /// Returns the reply of `TYPE`.
+    pub(crate) fn name(self) -> &'static str {
+        ["string", "hash", "zset", "set", "list"][self as usize]
+    }
+}
+
+impl Member {
+    pub(crate) fn new(name: &str, value: &str) -> Member {
+        Member { name: name.to_string(), value: value.to_string(), expires: None }
+    }
+}
+
+impl Item {
+    /// Returns the value as readers see it at `now`.
+    pub(crate) fn at(&self, now: u64) -> Option<Item> {
+        let lives = |expires: Option<u64>| expires.is_none_or(|expires| now < expires);
+        let mut item = self.clone();
+        item.members.retain(|member| lives(member.expires));
+        (lives(item.expires) && !item.members.is_empty()).then_some(item)
+    }
+
+    /// Returns the times at which the key or one of its fields expires.
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = u64> {
+        self.members.iter().filter_map(|member| member.expires).chain(self.expires)
+    }
+
+    /// Returns the length of all names and values together.
+    pub(crate) fn bytes(&self) -> usize {
+        self.members.iter().map(|member| member.name.len() + member.value.len()).sum()
+    }
+
+    pub(crate) fn position(&self, name: &str) -> Option<usize> {
+        self.members.iter().position(|member| member.name == name)
+    }
+
+    /// Sorts a sorted set by score and name, and a hash or a set by name.
+    pub(crate) fn sort(&mut self) {
+        let score = |member: &Member| member.value.parse::<i64>().expect("a whole score");
+        match self.of {
+            Type::SortedSet => self.members.sort_by_key(|one| (score(one), one.name.clone())),
+            Type::Hash | Type::Set => self.members.sort_by(|one, two| one.name.cmp(&two.name)),
+            Type::String | Type::List => {}
+        }
+    }
+}
+
+impl Content {
+    /// Returns the content as readers see it at `now`.
+    pub(crate) fn at(&self, now: u64) -> Content {
+        let keys = self.keys.iter().filter_map(|(key, item)| Some((key.clone(), item.at(now)?)));
+        Content { keys: keys.collect(), effects: Vec::new() }
+    }
+
+    fn note(&mut self, key: &str, effect: Effect) {
+        self.effects.push((key.to_string(), effect));
+    }
+
+    /// Returns the value of a key, which begins without members if there is none.
+    fn open(&mut self, key: &str, of: Type) -> &mut Item {
+        if !self.keys.contains_key(key) {
+            self.note(key, Effect::Turn);
+        }
+        let empty = Item { of, members: Vec::new(), expires: None };
+        self.keys.entry(key.to_string()).or_insert(empty)
+    }
+
+    /// Stores a member in the place of the one with its name. Returns true if the member is new.
+    fn store(&mut self, key: &str, of: Type, member: Member) -> bool {
+        let item = self.open(key, of);
+        let old = item.position(&member.name).map(|at| item.members.remove(at));
+        item.members.push(member);
+        item.sort();
+        old.is_none()
+    }
+
+    /// Writes a member of a hash, a set or a sorted set. Returns true if the member is new.
+    pub(super) fn put(&mut self, key: &str, of: Type, member: Member) -> bool {
+        let is_new = self.store(key, of, member.clone());
+        self.note(key, Effect::Put(of, member));
+        is_new
+    }
+
+    /// Adds to a member, whose new value is that of `sum`.
+    pub(super) fn add(&mut self, key: &str, of: Type, sum: Member, amount: i64) {
+        let name = sum.name.clone();
+        self.store(key, of, sum);
+        self.note(key, Effect::Add(of, name, amount));
+    }
+
+    /// Inserts an element into a list. Returns the length of the list.
+    pub(super) fn insert(&mut self, key: &str, at: usize, element: &str) -> usize {
+        let list = &mut self.open(key, Type::List).members;
+        list.insert(at, Member::new(element, ""));
+        let length = list.len();
+        self.note(key, Effect::Put(Type::List, Member::new(element, "")));
+        length
+    }
+
+    /// Removes the member at a position. The key ends with its last member.
+    pub(super) fn remove(&mut self, key: &str, at: usize) -> Member {
+        let item = self.keys.get_mut(key).expect("the key has a member");
+        let member = item.members.remove(at);
+        let is_empty = item.members.is_empty();
+        let effect = Effect::Remove(item.of, member.name.clone());
+        self.note(key, effect);
+        if is_empty {
+            self.keys.remove(key);
+            self.note(key, Effect::Turn);
+        }
+        member
+    }
+
+    /// Deletes a key. Returns true if it existed.
+    pub(crate) fn delete(&mut self, key: &str) -> bool {
+        let existed = self.keys.contains_key(key);
+        while self.keys.contains_key(key) {
+            self.remove(key, 0);
+        }
+        existed
+    }
+
+    /// Replaces a key with a whole value.
+    pub(super) fn replace(&mut self, key: &str, item: Item) {
+        self.delete(key);
+        self.note(key, Effect::Turn);
+        for mut member in item.members.clone() {
+            if item.of == Type::String {
+                member.expires = item.expires;
+            }
+            self.note(key, Effect::Put(item.of, member));
+        }
+        if item.expires.is_some() && item.of != Type::String {
+            self.note(key, Effect::Expire(item.of, item.expires));
+        }
+        self.keys.insert(key.to_string(), item);
+    }
+
+    /// Changes the expiry of a key that exists.
+    pub(super) fn expire(&mut self, key: &str, expires: Option<u64>) {
+        let item = self.keys.get_mut(key).expect("the key exists");
+        item.expires = expires;
+        let of = item.of;
+        if of == Type::String {
+            let renewed = Member { expires, ..item.members[0].clone() };
+            self.note(key, Effect::Renew(of, renewed));
+        }
+        self.note(key, Effect::Expire(of, expires));
+    }
+
+    /// Changes the expiry of the field at a position.
+    pub(super) fn expire_field(&mut self, key: &str, at: usize, expires: Option<u64>) {
+        let field = &mut self.keys.get_mut(key).expect("the key exists").members[at];
+        field.expires = expires;
+        let renewed = field.clone();
+        self.note(key, Effect::Renew(Type::Hash, renewed));
+    }
+}

@@ -1,0 +1,345 @@
+//! The writes of one key as facts, and what the merge rules say about each.
+//!
+//! The rules leave some cases open, and a node may have a transaction in part. So a fact is not
+//! just alive or dead: a node must show it, must not show it, or may do either.
+
+use super::content::{Effect, Item, Member, Type};
+use std::ops::RangeInclusive;
+
+/// The share of a transaction's writes that a process has taken in.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Known {
+    No,
+    Partly,
+    Wholly,
+}
+
+/// A transaction that wrote something. Transactions are numbered in the order of the simulation.
+#[derive(Clone, Debug)]
+pub(crate) struct Commit {
+    /// The times from the transaction's own to that of its last stamp.
+    pub(crate) times: RangeInclusive<u64>,
+    /// The latest time that any process had had.
+    pub(crate) latest: u64,
+    /// The stamps of its writes, which order concurrent values.
+    pub(crate) stamps: RangeInclusive<u64>,
+    /// The writer's knowledge of each earlier transaction.
+    pub(crate) knew: Vec<Known>,
+}
+
+/// A member's value, or an increment of it.
+#[derive(Clone, Debug)]
+pub(super) struct Fact {
+    /// Number of the transaction.
+    pub(super) by: usize,
+    pub(super) of: Type,
+    pub(super) name: String,
+    pub(super) what: What,
+    /// The earliest expiry that the fact itself was ever given.
+    expires: Option<u64>,
+    /// Expiry of the key when the fact was written.
+    key_expires: Option<u64>,
+    /// The transactions that changed the fact's own expiry.
+    renewed_by: Vec<usize>,
+    /// The time of the latest write that has stored the fact: its own, a renewal, or a later
+    /// increment, whose record has the sum of both.
+    stored_at: u64,
+    /// The transaction that has surely seen and removed the fact.
+    removed_by: Option<usize>,
+    /// True if some transaction may have removed the fact.
+    may_be_removed: bool,
+    /// True if the upkeep of some node may have freed the fact.
+    pub(super) may_be_freed: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum What {
+    Value(String),
+    Increment(i64),
+}
+
+/// A change of the expiry that covers a key's members and increments.
+#[derive(Clone, Copy, Debug)]
+struct Expiry {
+    by: usize,
+    deadline: Option<u64>,
+    /// True if a client set or removed the expiry of a collection. Otherwise the change is a side
+    /// effect, which may or may not have been written.
+    is_explicit: bool,
+}
+
+/// The verdict of the rules on a fact, for one process at one time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Stays,
+    Open,
+    Removed,
+    Expired,
+}
+
+/// A process that reads.
+pub(super) struct Reader<'a> {
+    pub(super) commits: &'a [Commit],
+    pub(super) knows: &'a [Known],
+    pub(super) time: u64,
+    /// The latest time that any process has had.
+    pub(super) latest: u64,
+}
+
+/// Everything that was ever written to a key.
+#[derive(Default, Debug)]
+pub(super) struct Facts {
+    pub(super) all: Vec<Fact>,
+    expiries: Vec<Expiry>,
+    /// True once a writer of the key lacked an earlier write of it.
+    pub(super) has_forked: bool,
+}
+
+/// Returns the knowledge that the writer of transaction `by` had of transaction `of`.
+pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Known {
+    if by == of { Known::Wholly } else { commits[by].knew.get(of).copied().unwrap_or(Known::No) }
+}
+
+impl Fact {
+    /// Tests if the fact ends with the expiry of its key. A string has an expiry of its own.
+    fn is_part(&self) -> bool {
+        self.of != Type::String || matches!(self.what, What::Increment(_))
+    }
+}
+
+impl Facts {
+    /// Records an effect of the last transaction. `after` is the key after that transaction.
+    pub(super) fn record(&mut self, commits: &[Commit], effect: Effect, after: Option<&Item>) {
+        let by = commits.len() - 1;
+        let key_expires = after.and_then(|item| item.expires);
+        let fact = |of, name, what, expires| Fact {
+            by,
+            of,
+            name,
+            what,
+            expires,
+            key_expires,
+            renewed_by: Vec::new(),
+            stored_at: *commits[by].times.end(),
+            removed_by: None,
+            may_be_removed: false,
+            may_be_freed: false,
+        };
+        match effect {
+            Effect::Put(of, Member { name, value, expires }) => {
+                if of != Type::List {
+                    self.remove(commits, of, &name);
+                }
+                self.all.push(fact(of, name, What::Value(value), expires));
+            }
+            Effect::Add(of, name, amount) => {
+                let field = after.and_then(|item| Some(&item.members[item.position(&name)?]));
+                let expires = field.and_then(|field| field.expires);
+                for at in self.seen(commits, of, &name) {
+                    let earlier = &mut self.all[at];
+                    if matches!(earlier.what, What::Increment(_)) {
+                        earlier.stored_at = earlier.stored_at.max(*commits[by].times.end());
+                    }
+                }
+                self.all.push(fact(of, name, What::Increment(amount), expires));
+                // The increments of a number take over the expiry of its base value.
+                if of == Type::String {
+                    self.expiries.push(Expiry { by, deadline: key_expires, is_explicit: false });
+                }
+            }
+            Effect::Remove(of, name) => self.remove(commits, of, &name),
+            Effect::Renew(of, member) => self.renew(commits, of, &member),
+            Effect::Expire(of, deadline) => {
+                self.expiries.push(Expiry { by, deadline, is_explicit: of != Type::String });
+            }
+            Effect::Turn => {
+                self.expiries.push(Expiry { by, deadline: None, is_explicit: false });
+                // A key that is deleted or replaced takes the members of hidden types along.
+                for at in 0..self.all.len() {
+                    let fact = &self.all[at];
+                    let is_known = knew(commits, by, fact.by) > Known::No;
+                    self.all[at].may_be_removed |= is_known && self.is_hidden(commits, fact);
+                }
+            }
+        }
+    }
+
+    /// Returns the positions of a member's facts that the last transaction may have seen.
+    fn seen(&self, commits: &[Commit], of: Type, name: &str) -> Vec<usize> {
+        let is_seen = |at: &usize| {
+            let fact = &self.all[*at];
+            let is_known = knew(commits, commits.len() - 1, fact.by) > Known::No;
+            fact.of == of && fact.name == name && is_known
+        };
+        (0..self.all.len()).filter(is_seen).collect()
+    }
+
+    fn remove(&mut self, commits: &[Commit], of: Type, name: &str) {
+        let by = commits.len() - 1;
+        let seen = self.seen(commits, of, name);
+        // Of equal elements of a list only one is removed.
+        let is_meant = of != Type::List || seen.len() == 1;
+        for at in seen {
+            let fact = &self.all[at];
+            // Only a fact that was still there is named by the removal.
+            let was_there = knew(commits, by, fact.by) == Known::Wholly
+                && !(fact.may_be_removed || fact.may_be_freed)
+                && !self.may_expire(commits, fact, commits[by].latest);
+            let fact = &mut self.all[at];
+            fact.may_be_removed = true;
+            if is_meant && was_there {
+                fact.removed_by = Some(by);
+            }
+        }
+    }
+
+    fn renew(&mut self, commits: &[Commit], of: Type, renewed: &Member) {
+        for at in self.seen(commits, of, &renewed.name) {
+            let fact = &mut self.all[at];
+            fact.renewed_by.push(commits.len() - 1);
+            fact.stored_at = fact.stored_at.max(*commits[commits.len() - 1].times.end());
+            fact.expires = fact.expires.into_iter().chain(renewed.expires).min();
+            // A renewal replaces the concurrent values that readers did not see.
+            fact.may_be_removed |= matches!(&fact.what, What::Value(own) if *own != renewed.value);
+        }
+    }
+
+    /// Tests if any deadline of the key or of a member lies in `times`.
+    pub(super) fn has_deadline(&self, times: RangeInclusive<u64>) -> bool {
+        let of_key = self.expiries.iter().filter_map(|expiry| expiry.deadline);
+        let of_members = self.all.iter().filter_map(|fact| fact.expires);
+        of_key.chain(of_members).any(|deadline| times.contains(&deadline))
+    }
+
+    /// Tests if some process may have seen the fact expire by the time `latest`.
+    pub(super) fn may_expire(&self, commits: &[Commit], fact: &Fact, latest: u64) -> bool {
+        let times = commits[fact.by].time() + 1..=latest;
+        let mut of_key = self.expiries.iter().filter_map(|expiry| expiry.deadline);
+        fact.expires.is_some_and(|deadline| deadline <= latest)
+            || fact.is_part() && of_key.any(|deadline| times.contains(&deadline))
+    }
+
+    /// Tests if neither a client nor an expiry may have removed the fact.
+    pub(super) fn is_untouched(&self, commits: &[Commit], fact: &Fact, latest: u64) -> bool {
+        !fact.may_be_removed && !self.may_expire(commits, fact, latest)
+    }
+
+    /// Tests if the change of expiry at position `at` counts rather than the one at `other`.
+    fn overrules(&self, commits: &[Commit], at: usize, other: usize) -> bool {
+        let mine = self.expiries[at].by;
+        let theirs = self.expiries[other].by;
+        if other < at && knew(commits, mine, theirs) == Known::Wholly {
+            return true;
+        }
+        let is_concurrent = other < at || knew(commits, theirs, mine) == Known::No;
+        other == at || is_concurrent && commits[theirs].time() < commits[mine].time()
+    }
+
+    /// Returns the expiry that a collection must have, if the rules say.
+    pub(super) fn expiry(&self, reader: &Reader<'_>) -> Option<Option<u64>> {
+        let all = 0..self.expiries.len();
+        let is_latest =
+            |at: &usize| all.clone().all(|one| self.overrules(reader.commits, *at, one));
+        let latest = self.expiries[all.clone().rfind(is_latest)?];
+        let has_all = self.expiries.iter().all(|one| reader.knows[one.by] == Known::Wholly);
+        let is_ahead = latest.deadline.is_none_or(|deadline| deadline > reader.latest);
+        (latest.is_explicit && has_all && is_ahead).then_some(latest.deadline)
+    }
+
+    /// Tests if the change of expiry at position `at` has surely ended a fact.
+    fn has_ended(&self, reader: &Reader<'_>, at: usize, fact: &Fact) -> bool {
+        let Expiry { by, deadline: Some(deadline), is_explicit } = self.expiries[at] else {
+            return false;
+        };
+        let commits = reader.commits;
+        let is_own =
+            fact.key_expires == Some(deadline) && fact.stored_at == *commits[fact.by].times.end();
+        let is_late = is_explicit && fact.stored_at < deadline;
+        let leaves_it = |other: usize| {
+            let theirs = self.expiries[other];
+            let is_after = knew(commits, theirs.by, by) == Known::Wholly
+                && commits[theirs.by].time() >= deadline;
+            let is_overruled =
+                self.overrules(commits, at, other) && reader.knows[theirs.by] == Known::Wholly;
+            is_overruled || is_after || theirs.deadline == Some(deadline)
+        };
+        (is_explicit || by == fact.by)
+            && (is_own || is_late)
+            && deadline <= reader.time
+            && reader.knows[by] == Known::Wholly
+            && (0..self.expiries.len()).all(leaves_it)
+    }
+
+    /// Tests if a concurrent fact has a type that comes first.
+    fn is_hidden(&self, commits: &[Commit], fact: &Fact) -> bool {
+        self.all.iter().any(|other| other.of < fact.of && are_concurrent(commits, fact, other))
+    }
+
+    /// Tests if a concurrent value of the fact's member may be the later one.
+    fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
+        let is_value = |fact: &Fact| fact.of != Type::List && matches!(fact.what, What::Value(_));
+        self.all.iter().any(|other| {
+            (other.of, &other.name) == (fact.of, &fact.name)
+                && (is_value(other) && is_value(fact))
+                && !commits[fact.by].outranks(&commits[other.by])
+                && are_concurrent(commits, fact, other)
+        })
+    }
+
+    /// Tests if concurrent transactions gave the key several types.
+    pub(super) fn has_several_types(&self, commits: &[Commit]) -> bool {
+        self.all.iter().any(|fact| self.is_hidden(commits, fact))
+    }
+
+    /// Tests if the fact is one of several concurrent writes of a field, one of which has expired.
+    /// Until that one is removed, its expiry hides the others, or theirs keeps it.
+    fn is_field_in_doubt(&self, fact: &Fact, latest: u64) -> bool {
+        let writes = || self.all.iter().filter(|it| it.of == Type::Hash && it.name == fact.name);
+        self.has_forked
+            && fact.of == Type::Hash
+            && writes().count() > 1
+            && writes().any(|write| write.expires.is_some_and(|at| at <= latest))
+    }
+
+    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact) -> Verdict {
+        let commits = reader.commits;
+        let removes = |by: usize| {
+            // A concurrent renewal may bring the value back for a while, or for good.
+            let saw = |renewal: &usize| knew(commits, by, *renewal) == Known::Wholly;
+            reader.knows[by] == Known::Wholly && fact.renewed_by.iter().all(saw)
+        };
+        if fact.removed_by.is_some_and(removes) {
+            return Verdict::Removed;
+        }
+        if self.is_field_in_doubt(fact, reader.latest) {
+            return Verdict::Open;
+        }
+        let is_over = fact.expires.is_some_and(|deadline| deadline <= reader.time);
+        let ends = |at: usize| self.has_ended(reader, at, fact);
+        if is_over && fact.renewed_by.is_empty()
+            || fact.is_part() && (0..self.expiries.len()).any(ends)
+        {
+            return Verdict::Expired;
+        }
+        let is_open = reader.knows[fact.by] != Known::Wholly
+            || !self.is_untouched(commits, fact, reader.latest)
+            || fact.may_be_freed
+                && (self.is_hidden(commits, fact) || self.is_outranked(commits, fact));
+        if is_open { Verdict::Open } else { Verdict::Stays }
+    }
+}
+
+fn are_concurrent(commits: &[Commit], one: &Fact, two: &Fact) -> bool {
+    knew(commits, one.by.max(two.by), one.by.min(two.by)) != Known::Wholly
+}
+
+impl Commit {
+    /// Tests if all writes of this transaction count as later than those of `other`.
+    pub(super) fn outranks(&self, other: &Commit) -> bool {
+        self.stamps.start() > other.stamps.end()
+    }
+
+    fn time(&self) -> u64 {
+        *self.times.start()
+    }
+}

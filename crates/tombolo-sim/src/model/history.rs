@@ -1,0 +1,268 @@
+//! The history of a database, and the checks of what a node shows against it.
+//!
+//! A key whose writers each had all its earlier writes has a *serial* history. It must be exactly
+//! what one Redis would hold. For every key, serial or not, the merge rules must hold.
+
+use super::content::{Content, Effect, Item, Member, Type};
+use super::facts::{Commit, Fact, Facts, Known, Reader, Verdict, What};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The name of a broken rule, and the details.
+pub(crate) type Broken = (&'static str, String);
+
+/// All transactions of a database that wrote something.
+#[derive(Default, Debug)]
+pub(crate) struct History {
+    commits: Vec<Commit>,
+    keys: BTreeMap<String, Key>,
+}
+
+#[derive(Default, Debug)]
+struct Key {
+    facts: Facts,
+    /// The value after each transaction that wrote the key, with the transaction's number.
+    states: Vec<(usize, Option<Item>)>,
+    /// True once the rules say nothing about the key any more.
+    is_open: bool,
+}
+
+/// A process whose content is checked.
+pub(crate) struct Observer {
+    /// Its knowledge of each transaction.
+    pub(crate) knows: Vec<Known>,
+    /// Number of transactions that existed at its last step of a sync. A sync under way may have
+    /// brought the effects of any of them.
+    pub(crate) synced_at: usize,
+    /// The time of the process.
+    pub(crate) time: u64,
+    /// The latest time that any process has had.
+    pub(crate) latest: u64,
+}
+
+impl History {
+    /// Returns the number of transactions.
+    pub(crate) fn len(&self) -> usize {
+        self.commits.len()
+    }
+
+    /// Records a transaction. `after` is the model's content after it, with its effects.
+    pub(crate) fn record(&mut self, commit: Commit, after: &Content) {
+        let number = self.commits.len();
+        self.commits.push(commit);
+        for (name, effect) in &after.effects {
+            let key = self.keys.entry(name.clone()).or_default();
+            let item = after.keys.get(name);
+            if key.states.last().is_none_or(|(last, _)| *last != number) {
+                let lacks = |by: usize| self.commits[number].knew[by] != Known::Wholly;
+                key.facts.has_forked |= key.states.iter().any(|(by, _)| lacks(*by));
+                key.states.push((number, item.cloned()));
+            }
+            key.facts.record(&self.commits, Effect::clone(effect), item);
+        }
+    }
+
+    /// Records that upkeep or a resolution has replaced records that the given transactions wrote.
+    pub(crate) fn freed(&mut self, commits: &BTreeSet<usize>) {
+        let facts = self.keys.values_mut().flat_map(|key| &mut key.facts.all);
+        facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.may_be_freed = true);
+    }
+
+    /// Ends all checks of a key.
+    pub(crate) fn give_up(&mut self, key: &str) {
+        self.keys.entry(key.to_string()).or_default().is_open = true;
+    }
+
+    /// Tests if a key was written by transactions beyond `knew`, and if these have changed it.
+    pub(crate) fn written_since(&self, key: &str, knew: &[Known]) -> (bool, bool) {
+        let Some(Key { states, is_open, .. }) = self.keys.get(key) else { return (false, false) };
+        let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Known::Wholly));
+        let (old, new) = states.split_at(known.count());
+        let old = old.last().and_then(|(_, state)| state.as_ref());
+        let is_changed = new.iter().any(|(_, state)| state.is_some() && state.as_ref() != old);
+        (*is_open || !new.is_empty(), is_changed && !is_open)
+    }
+
+    /// Tests if a key or one of its fields had a deadline by the time `latest`.
+    pub(crate) fn may_expire(&self, key: &str, latest: u64) -> bool {
+        self.keys.get(key).is_some_and(|key| key.facts.has_deadline(0..=latest))
+    }
+
+    /// Tests if a writer of a key lacked an earlier write of it.
+    pub(crate) fn has_forked(&self, key: &str) -> bool {
+        self.keys.get(key).is_some_and(|key| key.facts.has_forked)
+    }
+
+    /// Tests if the history of a key is serial.
+    pub(crate) fn is_serial(&self, key: &str) -> bool {
+        self.keys.get(key).is_none_or(|key| !key.facts.has_forked && !key.is_open)
+    }
+
+    /// Tests if a key may hold members that readers do not see, and that a write may uncover.
+    pub(crate) fn may_hide(&self, key: &str) -> bool {
+        self.keys
+            .get(key)
+            .is_some_and(|key| key.is_open || key.facts.has_several_types(&self.commits))
+    }
+
+    /// Checks the content that a process shows.
+    pub(crate) fn check(&self, observer: &Observer, shown: &Content) -> Result<(), Broken> {
+        if let Some(name) = shown.keys.keys().find(|name| !self.keys.contains_key(*name)) {
+            return Err((NOT_WRITTEN, format!("{name} exists")));
+        }
+        let Observer { knows, time, latest, .. } = observer;
+        let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
+        for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
+            let item = shown.keys.get(name);
+            let checked = key.check_serial(observer, item).and_then(|()| key.check(&reader, item));
+            checked.map_err(|(rule, text)| (rule, format!("{name} is {item:?}, but {text}")))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the transactions whose members are gone only because another type has won their key.
+    pub(crate) fn lost_to_other_types(&self, observer: &Observer, shown: &Content) -> Vec<usize> {
+        let mut lost = Vec::new();
+        for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
+            let Some(item) = shown.keys.get(name) else { continue };
+            let is_lost = |fact: &&Fact| {
+                let is_alone = |other: &Fact| other.of != fact.of || other.by == fact.by;
+                fact.of > item.of
+                    && matches!(fact.what, What::Value(_))
+                    && observer.knows[fact.by] == Known::Wholly
+                    && key.facts.all.iter().all(is_alone)
+                    && key.facts.is_untouched(&self.commits, fact, observer.latest)
+            };
+            lost.extend(key.facts.all.iter().filter(is_lost).map(|fact| fact.by));
+        }
+        lost
+    }
+}
+
+const NOT_WRITTEN: &str = "a removal removes what it saw";
+const STAYS: &str = "what was written stays";
+
+impl Key {
+    /// Checks a serial key against the sequential model, if it is clear which writes the process
+    /// has.
+    fn check_serial(&self, observer: &Observer, item: Option<&Item>) -> Result<(), Broken> {
+        let has = |by: usize| observer.knows[by];
+        let known = self.states.iter().take_while(|(by, _)| has(*by) == Known::Wholly).count();
+        let is_ahead = |by: usize| has(by) == Known::No && by >= observer.synced_at;
+        // A node whose clock is ahead may have removed what has not expired here yet.
+        let is_expiring = self.facts.has_deadline(observer.time + 1..=observer.latest);
+        if self.facts.has_forked
+            || is_expiring
+            || !self.states[known..].iter().all(|(by, _)| is_ahead(*by))
+        {
+            return Ok(());
+        }
+        let state = self.states[..known].last().and_then(|(_, state)| state.as_ref());
+        let expected = state.and_then(|state| state.at(observer.time));
+        if expected.as_ref() == item {
+            return Ok(());
+        }
+        Err(("one Redis", format!("one Redis would hold {expected:?}")))
+    }
+
+    /// Checks the merge rules.
+    fn check(&self, reader: &Reader<'_>, item: Option<&Item>) -> Result<(), Broken> {
+        let judged: Vec<(&Fact, Verdict)> =
+            self.facts.all.iter().map(|fact| (fact, self.facts.verdict(reader, fact))).collect();
+        for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Verdict::Stays) {
+            let is_covered = item.is_some_and(|item| {
+                item.of < fact.of || item.of == fact.of && item.position(&fact.name).is_some()
+            });
+            if !is_covered {
+                return Err((STAYS, format!("nothing has removed {fact:?}")));
+            }
+        }
+        let Some(item) = item else { return Ok(()) };
+        for member in &item.members {
+            let is_its = |fact: &Fact| fact.of == item.of && fact.name == member.name;
+            let its: Vec<_> = judged.iter().copied().filter(|(fact, _)| is_its(fact)).collect();
+            check_member(reader.commits, member, &its)?;
+        }
+        let expiry = self.facts.expiry(reader).filter(|_| item.of != Type::String);
+        if let Some(expires) = expiry.filter(|expires| *expires != item.expires) {
+            return Err(("the latest expiry counts", format!("that expiry is {expires:?}")));
+        }
+        if item.of == Type::List { self.check_order(item) } else { Ok(()) }
+    }
+
+    /// Checks that a list has its elements in the order in which each writer saw them, and none
+    /// more often than it was pushed.
+    fn check_order(&self, list: &Item) -> Result<(), Broken> {
+        let rule = "lists keep their order";
+        let pushes = |name: &str| {
+            self.facts.all.iter().filter(|fact| fact.of == Type::List && fact.name == name).count()
+        };
+        let mut places: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+        for (at, element) in list.members.iter().enumerate() {
+            places.entry(&element.name).or_default().push(at);
+        }
+        if let Some((name, _)) = places.iter().find(|(name, places)| places.len() > pushes(name)) {
+            return Err((rule, format!("{name} was not pushed so often")));
+        }
+        places.retain(|name, _| pushes(name) == 1);
+        let states = self.states.iter().filter_map(|(_, state)| state.as_ref());
+        for state in states.filter(|state| state.of == Type::List) {
+            if !state.members.iter().filter_map(|one| places.get(&*one.name)).is_sorted() {
+                return Err((rule, format!("a writer saw {state:?}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a member's value is that of a write which may count, plus increments that may count.
+fn check_member(
+    commits: &[Commit],
+    member: &Member,
+    facts: &[(&Fact, Verdict)],
+) -> Result<(), Broken> {
+    let with = |wanted: Verdict| {
+        facts.iter().filter(move |(_, verdict)| *verdict == wanted).map(|(fact, _)| *fact)
+    };
+    let amount = |fact: &Fact| match fact.what {
+        What::Increment(amount) => Some(amount),
+        What::Value(_) => None,
+    };
+    let sure: i64 = with(Verdict::Stays).filter_map(amount).sum();
+    let open: Vec<i64> = with(Verdict::Open).filter_map(amount).collect();
+    let adds_up = |base: i64| {
+        member.value.parse::<i64>().is_ok_and(|total| is_sum_of_some(total - base - sure, &open))
+    };
+    let staying: Vec<&Fact> = with(Verdict::Stays).filter(|fact| amount(fact).is_none()).collect();
+    let explains = |fact: &Fact| {
+        let What::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
+        let is_latest = !staying.iter().any(|other| commits[other.by].outranks(&commits[fact.by]));
+        // Increments do not change a text.
+        let fits = value.parse().map_or(*value == member.value, adds_up);
+        fits && (is_latest || fact.of == Type::List)
+    };
+    if with(Verdict::Stays).chain(with(Verdict::Open)).any(explains) {
+        return Ok(());
+    }
+    let rule = if facts.iter().any(|(fact, _)| amount(fact).is_some()) {
+        "increments add up"
+    } else if with(Verdict::Expired).any(explains) {
+        "an expiry covers all members"
+    } else if staying.is_empty() || with(Verdict::Removed).any(explains) {
+        NOT_WRITTEN
+    } else {
+        "the later value counts"
+    };
+    Err((rule, format!("{:?} has the writes {facts:#?}", member.name)))
+}
+
+/// Tests if some of the amounts, which are powers of two, add up to `total`.
+fn is_sum_of_some(mut total: i64, amounts: &[i64]) -> bool {
+    let mut amounts = amounts.to_vec();
+    amounts.sort_unstable();
+    for amount in amounts.into_iter().rev() {
+        if amount <= total {
+            total -= amount;
+        }
+    }
+    total == 0
+}

@@ -1,0 +1,16 @@
+//! The oracle of the simulated database. It shares no code with the data types, the commands or the
+//! store: it knows commands as words, and replies as bytes.
+//!
+//! [`Content`] is a small sequential Redis. [`History`] applies the merge rules of `docs/types.md`
+//! to the transactions of all nodes.
+
+mod commands;
+mod content;
+mod facts;
+mod history;
+mod reply;
+
+pub(crate) use content::{Content, Effect, Item, Member, Type};
+pub(crate) use facts::{Commit, Known};
+pub(crate) use history::{History, Observer};
+pub(crate) use reply::{Command, Reply, encode};

@@ -1,0 +1,43 @@
+//! The commands of scripts that act as clients of a database.
+
+use super::{declaration, require, running};
+use crate::clients::{Form, Work};
+use crate::model::{Command, Reply};
+use crate::violation::Checked;
+use crate::world::World;
+use tombolo_core::Declaration;
+
+/// The commands of this module.
+pub(super) const WORDS: [&str; 6] = ["database", "send", "exec", "eval", "propose", "read"];
+
+pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
+    if words[0] == "database" {
+        world.config.database = true;
+        world.config.tables[0] = Declaration::database(declaration(&words[1..]).consistency);
+        return Ok(());
+    }
+    let process = running(world, words[1].parse().expect("a node"));
+    let now = world.local(process).0;
+    let word = |word: &&str| match word.strip_prefix('+') {
+        Some(span) => (now + span.parse::<u64>().expect("a number")).to_string(),
+        None => word.to_string(),
+    };
+    let parts = words[2..].split(|word| [";", "="].contains(word));
+    let commands: Vec<Command> = parts.map(|words| words.iter().map(word).collect()).collect();
+    let form = match words[0] {
+        "read" => {
+            let found = match world.read(process, now, &commands[..1]).remove(0) {
+                Reply::Integer(number) => vec![number.to_string()],
+                Reply::Nil => Vec::new(),
+                other => other.texts(),
+            };
+            return require(world, process, found == commands[1], || format!("found {found:?}"));
+        }
+        "exec" => Form::Exec,
+        "eval" => Form::Script,
+        "propose" => Form::Proposal,
+        _ => Form::Pipeline,
+    };
+    world.send_work(process, Work { form, commands, watch: None, proposed: None });
+    Ok(())
+}

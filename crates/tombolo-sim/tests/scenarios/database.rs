@@ -1,0 +1,58 @@
+//! The commands of Redis on a database. The oracle checks every step, beside the reads here.
+
+use crate::scenario;
+
+/// Plays `story` on two linked nodes, of which node 0 leads.
+fn in_a_database(consistency: &str, story: &str) {
+    let beginning = "start all \n wait 60 \n link all \n wait 60";
+    scenario(2, &format!("database consistency={consistency} \n {beginning} \n {story} \n whole"));
+}
+
+#[test]
+fn a_collection_expires_although_its_deadline_passes_while_its_proposal_travels() {
+    in_a_database(
+        "ordered",
+        "propose 1 SADD k0 a ; PEXPIREAT k0 +10
+         pass 15
+         wait 100
+         read 0 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn a_counter_expires_with_a_string_that_was_set_beside_its_first_increment() {
+    in_a_database(
+        "eventual",
+        "send 0 INCRBY k0 1
+         send 1 SET k0 16 PXAT +100
+         rest
+         send 0 INCRBY k0 2
+         wait 20
+         read 1 GET k0 = 19
+         wait 100
+         read 1 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn the_expiry_of_a_field_does_not_bring_back_its_value_in_an_expired_hash() {
+    in_a_database(
+        "ordered",
+        "send 0 HSET k0 a 16 ; PEXPIREAT k0 +20
+         wait 30
+         send 0 HINCRBY k0 a 1
+         send 0 HPEXPIREAT k0 +5000 FIELDS 1 a
+         wait 20
+         read 1 HGET k0 a = 1",
+    );
+}
+
+#[test]
+fn the_upkeep_does_not_spin_on_an_expired_field_of_an_expired_hash() {
+    in_a_database(
+        "ordered",
+        "send 0 HSET k0 a 1 ; HPEXPIREAT k0 +120 FIELDS 1 a ; PEXPIREAT k0 +30
+         wait 300
+         read 1 EXISTS k0 = 0",
+    );
+}
