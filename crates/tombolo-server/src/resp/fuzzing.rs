@@ -1,5 +1,4 @@
-//! Fuzz targets for `fuzz/`: the request parser and whole connections. Only cargo-fuzz builds
-//! include them.
+//! Fuzz targets for `fuzz/`: whole connections. Only cargo-fuzz builds include them.
 
 use std::{net::SocketAddr, sync::OnceLock};
 
@@ -9,16 +8,10 @@ use tokio::{
     runtime::{Builder, Runtime},
 };
 use tokio_util::sync::CancellationToken;
-use tombolo::{Declaration, Node, raw::RawTable};
+use tombolo::{Consistency, Declaration, Node, raw::RawTable};
 
-use super::{
-    Settings,
-    databases::DEFAULT_TABLE,
-    parser::{Limits, Outcome, Parser, ProtocolError},
-    run,
-};
-
-const LIMITS: Limits = Limits { bulk: 1 << 20, argument: 64, command: 256 };
+use super::{Settings, run};
+use crate::databases::DEFAULT_TABLE;
 
 /// A record that nobody may read or change without the password. It is longer than any input, so
 /// that no error message can repeat it.
@@ -29,7 +22,8 @@ impl Treasure {
     const VALUE: &[u8] = &[b'x'; 64 << 10];
 
     pub(crate) async fn hide(node: &Node) -> Treasure {
-        let table = node.create_table(DEFAULT_TABLE, Declaration::default()).await.unwrap();
+        let declaration = Declaration::database(Consistency::Eventual);
+        let table = node.create_table(DEFAULT_TABLE, declaration).await.unwrap();
         table.put(Treasure::KEY, Treasure::VALUE, None).unwrap();
         Treasure(table)
     }
@@ -101,45 +95,5 @@ pub fn commands(bytes: &[u8]) {
     let has = |word: &&[u8]| lower.windows(word.len()).any(|part| part == *word);
     if !LASTING.iter().any(has) {
         SERVER.get_or_init(|| Server::start(None)).answer(bytes);
-    }
-}
-
-/// Checks that parsing `bytes` in pieces of size `piece` gives the same result as parsing them at
-/// once.
-pub fn requests(bytes: &[u8], piece: usize) {
-    for authenticated in [false, true] {
-        let whole = parse(bytes, bytes.len().max(1), authenticated);
-        assert_eq!(parse(bytes, piece, authenticated), whole);
-    }
-}
-
-/// The words of every command, and the error that ends the connection.
-fn parse(
-    bytes: &[u8],
-    piece: usize,
-    authenticated: bool,
-) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
-    let mut parser = Parser::new(LIMITS);
-    let mut commands = Vec::new();
-    let mut start = 0;
-    let mut end = 0;
-    loop {
-        let input = &bytes[start..end];
-        let advance = match parser.advance(input, authenticated) {
-            Ok(advance) => advance,
-            Err(error) => return (commands, Some(error)),
-        };
-        assert!(advance.used <= input.len());
-        match advance.outcome {
-            Outcome::Incomplete if end == bytes.len() => return (commands, None),
-            // Simulate the arrival of the next piece.
-            Outcome::Incomplete => end = bytes.len().min(end + piece),
-            Outcome::Command => {
-                commands.push(parser.args(input).from(0).map(<[u8]>::to_vec).collect());
-            }
-            Outcome::Oversize { .. } => commands.push(Vec::new()),
-            Outcome::Empty => {}
-        }
-        start += advance.used;
     }
 }

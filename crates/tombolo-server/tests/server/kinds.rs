@@ -80,10 +80,11 @@ fn commands_for_another_kind_say_what_to_do() {
     client.ask("set k v", "+OK|");
     client.ask("tombolo create t", "+OK|");
     client.ask("select t", "+OK|");
-    for line in ["sadd k x", "hset k f v", "zadd k 1 x", "lpush k x", "setbit k 1 1"] {
+    for line in ["sadd k x", "hset k f v", "zadd k 1 x", "lpush k x"] {
         client.refused(line, &["WRONGTYPE", "policy=newest"]);
     }
     client.ask("incr n", ":1|");
+    client.ask("setbit k 1 1", ":0|");
     client.ask("select 0", "+OK|");
     for line in ["tombolo range - +", "tombolo first", "tombolo last", "tombolo next k"] {
         client.refused(line, &["WRONGTYPE", "kind=set", "declare it kind=ordered_set"]);

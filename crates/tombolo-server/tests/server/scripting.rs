@@ -247,14 +247,14 @@ fn a_message_of_a_script_comes_when_every_node_has_its_writes() {
 #[test]
 fn a_script_that_needs_too_much_memory_is_ended() {
     // A busy machine needs its time until so much memory is full.
-    let patient = Settings { ack_timeout: Duration::from_secs(60), ..Settings::default() };
-    let server = Server::start(patient);
+    let ack_timeout = Duration::from_secs(60);
+    let server = Server::start(Settings { ack_timeout, max_reply: 1 << 20, ..Settings::default() });
     let mut client = server.connect();
     let grow = "local t = {}; while true do t[#t + 1] = ('x'):rep(1e7) .. #t end";
     client.refused(&format!(r#"eval "redis.call('set', 'k', 'x'); {grow}" 0"#), &["memory"]);
     client.ask("get k", "$-1|");
-    let publish = "for _ = 1, 7 do redis.call('publish', 'c', ('x'):rep(1e7)) end";
-    client.refused(&format!(r#"eval "redis.call('set', 'k', 'x'); {publish}" 0"#), &["too large"]);
+    let publish = "for _ = 1, 7 do redis.call('publish', 'c', ('x'):rep(1e6)) end";
+    client.refused(&format!(r#"eval "redis.call('set', 'k', 'x'); {publish}" 0"#), &["limit"]);
     client.ask("get k", "$-1|");
 }
 
