@@ -133,11 +133,12 @@ impl Reader {
         commits.is_multiple_of(2).then_some(commits / 2)
     }
 
-    /// Returns a number that grows after each change of a record. Reads between two equal numbers,
-    /// and two equal [`Reader::batches`], have seen the table as it was at one moment.
-    pub fn changes(&self) -> u64 {
+    /// Returns the number of changes of a record, or `None` during one. Reads between two equal
+    /// numbers, and two equal [`Reader::batches`], have seen the table as it was at one moment.
+    pub fn changes(&self) -> Option<u64> {
         fence(Acquire);
-        self.records.changes.load(Acquire)
+        let changes = self.records.changes.load(Acquire);
+        changes.is_multiple_of(2).then_some(changes / 2)
     }
 
     /// Number of keys that hold a value and belong to no collection.

@@ -6,7 +6,7 @@ use crate::map::Map;
 use crate::record::Record;
 use crate::view::Lens;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
 /// The memory of one table, shared by both ends.
 pub struct Records {
@@ -24,10 +24,20 @@ pub struct Records {
     pub(crate) bytes: AtomicUsize,
     /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
     pub(crate) strings: AtomicUsize,
-    /// Number of changes of a record or a page. Only the writer changes it.
+    /// Sequence lock of single changes: increased before and after each of a record or a page.
     pub(crate) changes: AtomicU64,
     /// Sequence lock of batches: increased before and after each becomes visible.
     pub(crate) commits: AtomicU64,
     /// True if reads note which records they use.
     pub(crate) notes_use: AtomicBool,
+}
+
+impl Records {
+    /// Notes the beginning or the end of a change. Only the writer calls this.
+    #[inline]
+    pub(crate) fn count_change(&self) {
+        self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
+        // The fence keeps the change behind the count of its beginning.
+        fence(Ordering::Release);
+    }
 }

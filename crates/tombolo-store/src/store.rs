@@ -149,6 +149,7 @@ impl ConcurrentStore {
         let is = is_listed(new.as_ref());
         let before = old.as_deref().map_or(0, Record::size);
         let after = new.as_ref().map_or(0, Record::size);
+        self.records.count_change();
         match new {
             Some(record) => place.put(record),
             None => place.remove(),
@@ -175,6 +176,7 @@ impl ConcurrentStore {
         let new = change(old.as_deref());
         let before = old.as_deref().map_or(0, Record::size);
         let after = new.as_ref().map_or(0, Record::size);
+        self.records.count_change();
         match new {
             Some(page) => {
                 if !had {
@@ -197,8 +199,7 @@ impl ConcurrentStore {
     fn count_bytes(&mut self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
-        let changes = self.records.changes.load(Ordering::Relaxed);
-        self.records.changes.store(changes + 1, Ordering::Release);
+        self.records.count_change();
         self.removed += before;
         if self.removed >= REMOVED {
             self.removed = 0;

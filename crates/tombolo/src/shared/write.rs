@@ -157,14 +157,15 @@ impl SharedTable {
 
     /// Runs a transaction whose writes the leader is to make. `None` if it used a key of another
     /// fragment.
-    pub(crate) fn propose<R>(
+    pub(crate) fn propose<R, E>(
         &self,
-        run: impl FnOnce(&mut Transaction<'_>) -> R,
-    ) -> Option<(Draft, R)> {
+        run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Option<(Draft, Result<R, E>)> {
         let part = Fragments::one(&self.records, self.fragment, self.spread_over);
         let start = self.write(|writer| writer.start()).proposing();
         let mut transaction = Transaction::optimistic(part.records(), start);
-        let result = run(&mut transaction);
+        // A run that failed keeps no writes, so the leader only validates its reads.
+        let result = transaction.attempt(run);
         let draft = transaction.finish();
         self.write(|writer| writer.reserve(&draft));
         (!part.has_strayed()).then_some((draft, result))
@@ -180,7 +181,8 @@ impl SharedTable {
         let mut transaction = Transaction::new(&self.records, start);
         let result = look(&mut transaction);
         // A single write changes one record in one step, so it cannot disturb the read of one key.
-        let is_undisturbed = transaction.is_single_read() || self.records.changes() == changes;
+        let is_undisturbed =
+            transaction.is_single_read() || changes.is_some() && self.records.changes() == changes;
         if is_undisturbed && batches.is_some() && self.records.batches() == batches {
             return result;
         }

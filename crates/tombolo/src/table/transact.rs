@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::Refused;
-use tombolo_data::{self as data, AtomicOp, AtomicResult, Order, Reads, Transaction};
+use tombolo_data::{self as data, AtomicOp, AtomicResult, Draft, Order, Reads, Transaction};
 
 /// A call of a procedure, for [`RawTable::call`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -105,7 +105,8 @@ impl RawTable {
     ///
     /// The requests of a table are executed one after the other, each as a transaction. Within one
     /// island a call is executed at most once, as [`RawTable::execute`] explains. If the leader lacks
-    /// the procedure and this node has it, it runs here, as in [`RawTable::transaction`].
+    /// the procedure and this node has it, it runs on a thread of this node, under the rules of
+    /// [`RawTable::transaction`].
     ///
     /// # Errors
     ///
@@ -130,12 +131,15 @@ impl RawTable {
             Err(AtomicError::Refused(Refused::NoProcedure)) => {}
             answered => return answered,
         }
-        let own = self.engine().procedures.find(procedure).ok_or(Refused::NoProcedure)?;
-        let run = |transaction: &mut Transaction<'_>| {
-            let call = data::Call { condition: condition()?, ..plain.clone() };
-            Ok(call.run(transaction, &|at, argument| Ok(own(at, argument)))?.into())
-        };
-        self.propose(part, ack, timeout, run).await
+        self.engine().procedures.find(procedure).ok_or(Refused::NoProcedure)?;
+        let begun = Instant::now();
+        loop {
+            let call = data::Call { condition: condition()?, ..plain.clone() }.encode();
+            let proposed = self.engine().propose(part, call).await?;
+            if let Some((acked, answer)) = self.submit(part, proposed, ack, timeout, begun).await? {
+                return Ok((acked, answer.into()));
+            }
+        }
     }
 
     /// Runs a transaction that the leader of the island orders among all its other requests. Returns
@@ -172,23 +176,39 @@ impl RawTable {
         timeout: Duration,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Acked, R), E> {
-        let deadline = Instant::now() + timeout.min(LONGEST);
-        let mut argument = Vec::new();
+        let begun = Instant::now();
         loop {
-            // The call of a run that failed has no writes, and only validates the reads.
-            let proposed = part.propose(|at| run(at).inspect_err(|_| at.roll_back()));
-            let (draft, result) = proposed.ok_or(AtomicError::from(WriteError::Fragments))?;
-            let call = data::Call::of_proposal(draft, &mut argument);
-            match self.ask_leader(part, call, ack, timeout).await {
-                Err(AtomicError::Refused(Refused::Changed)) => {}
-                answered => return Ok((answered?.0, result?)),
-            }
-            // Give the conflicting write time to reach this node.
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            if Instant::now() >= deadline {
-                return Err(AtomicError::from(Refused::Contended).into());
+            if let Some(done) =
+                self.submit(part, part.propose(&mut run), ack, timeout, begun).await?
+            {
+                return Ok(done);
             }
         }
+    }
+
+    /// Asks the leader to commit a run of a transaction, whose first run has `begun` earlier. `None`
+    /// if another run is needed.
+    async fn submit<R, E: From<AtomicError>>(
+        &self,
+        part: &SharedTable,
+        proposed: Option<(Draft, Result<R, E>)>,
+        ack: Ack,
+        timeout: Duration,
+        begun: Instant,
+    ) -> Result<Option<(Acked, R)>, E> {
+        let (draft, result) = proposed.ok_or(AtomicError::from(WriteError::Fragments))?;
+        let mut argument = Vec::new();
+        let call = data::Call::of_proposal(draft, &mut argument);
+        match self.ask_leader(part, call, ack, timeout).await {
+            Err(AtomicError::Refused(Refused::Changed)) => {}
+            answered => return Ok(Some((answered?.0, result?))),
+        }
+        // Give the conflicting write time to reach this node.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        if begun.elapsed() >= timeout.min(LONGEST) {
+            return Err(AtomicError::from(Refused::Contended).into());
+        }
+        Ok(None)
     }
 
     /// Runs a transaction where the table's consistency says: here, or as [`RawTable::transaction`]
@@ -217,6 +237,7 @@ impl RawTable {
     ) -> Result<Option<(Acked, R)>, E> {
         let mut failure = None;
         let done = self.transact_in(part, order, |at| {
+            failure = None;
             // Any error will do that keeps the transaction from its commit.
             run(at).map_err(|error| failure = Some(error)).or(Err(WriteError::Stopped))
         });
