@@ -1,6 +1,6 @@
 //! The one commit. No other code calls the writes of the core.
 
-use crate::encoding::{Lifetime, PartKey, Role};
+use crate::encoding::{Lifetime, PartKey, RESERVED, Role};
 use crate::error::TransactionError;
 use crate::eviction::OVERHEAD;
 use crate::keyspace::Keyspace;
@@ -211,7 +211,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     ) -> Result<Result<Option<u64>, Refusal>, TransactionError> {
         let rules = self.keyspace.rules;
         let is_plain = |key: &[u8]| {
-            PartKey::parse(key).is_none() && self.records.collection(key, self.now).is_none()
+            !key.starts_with(&RESERVED) && self.records.collection(key, self.now).is_none()
         };
         if rules.has_collections && !strings.clone().all(|(key, _)| is_plain(key)) {
             let mut transaction = self.begin();

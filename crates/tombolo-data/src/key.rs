@@ -138,23 +138,23 @@ impl Transaction<'_> {
     /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
     /// scan: a key that another writer adds meanwhile may be missing.
     pub fn scan(&mut self, cursor: u64, count: usize, mut see: impl FnMut(&[u8])) -> u64 {
-        let written = self.written_keys();
         // Written keys come first and all at once, because no cursor can point at a new key.
-        for key in written.iter().filter(|_| cursor == 0) {
+        let written = if cursor == 0 { self.written_keys() } else { BTreeSet::new() };
+        for key in &written {
             if self.exists(key) {
                 see(key);
             }
         }
         let mut left = count;
         let mut stored = self.as_stored();
-        let Transaction { records, start, .. } = *self;
+        let Transaction { records, start, ref writes, .. } = *self;
         // The lowest bit of a cursor says that the scan is past the collections.
         let mut from = cursor >> 1;
         if cursor & 1 == 0 && start.rules.has_collections {
             from = records.scan_collections(from, count, &mut |found| {
                 let key = found.key();
                 let has_string = stored.record(key, |entry| entry.is_some());
-                if !has_string && !written.contains(key) && stored.exists(key) {
+                if !has_string && !writes.concern(key) && stored.exists(key) {
                     left = left.saturating_sub(1);
                     see(key);
                 }
@@ -164,7 +164,7 @@ impl Transaction<'_> {
             }
         }
         let next = records.scan_strings(from, left, start.now, &mut |key| {
-            if !written.contains(key) {
+            if !writes.concern(key) {
                 see(key);
             }
         });

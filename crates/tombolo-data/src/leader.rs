@@ -59,6 +59,8 @@ impl<S: Store> Writer<'_, '_, S> {
         }
         let told: Arc<[u8]> = match answer {
             Ok(answer) => answer.into(),
+            // The refusal may be the result of reads that never held together.
+            Err(_) if !draft.holds(self.records) => return None,
             Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
         };
         // The write takes memory on the asker's node too.

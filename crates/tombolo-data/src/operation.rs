@@ -47,6 +47,8 @@ pub enum Edit {
     },
     /// Deletes the key.
     Delete,
+    /// Changes the expiry of whatever the key holds.
+    Expire(Expiry),
     /// Appends these bytes to the string. Returns the new length.
     Append(Box<[u8]>),
     /// Adds to a 64-bit integer. Returns the new number.
@@ -92,6 +94,12 @@ pub enum AtomicResult {
     Unmet(Option<Box<[u8]>>),
 }
 
+impl From<Option<SystemTime>> for Expiry {
+    fn from(expires: Option<SystemTime>) -> Expiry {
+        expires.map_or(Expiry::Default, Expiry::At)
+    }
+}
+
 impl AtomicOp {
     /// An operation without a condition, which does not return the previous value.
     pub fn new(key: impl Into<Vec<u8>>, edit: Edit) -> AtomicOp {
@@ -128,17 +136,25 @@ impl Transaction<'_> {
         Ok(AtomicResult::Done(self.edit(key, edit)?.map(Vec::into).or(previous)))
     }
 
+    fn expires(&mut self, key: &[u8], expiry: Expiry) -> Option<SystemTime> {
+        match expiry {
+            Expiry::Default => None,
+            Expiry::Keep => self.value(key, |value| value.expires()),
+            Expiry::At(at) => Some(at),
+        }
+    }
+
     /// Makes a change, and returns its result.
     fn edit(&mut self, key: &[u8], edit: &Edit) -> Result<Option<Vec<u8>>, TransactionError> {
         let flag = |is_set: bool| u8::from(is_set).to_string();
         let digits = match edit {
             Edit::Put { value, expiry } => {
-                let expires = match expiry {
-                    Expiry::Default => None,
-                    Expiry::Keep => self.value(key, |value| value.expires()),
-                    Expiry::At(at) => Some(*at),
-                };
+                let expires = self.expires(key, *expiry);
                 return self.put(key, value, expires).map(|()| None);
+            }
+            Edit::Expire(expiry) => {
+                let expires = self.expires(key, *expiry);
+                return self.set_expiry(key, expires).map(|()| None);
             }
             Edit::Delete => return self.delete(key).map(|_| None),
             Edit::Append(bytes) => self.update(key, |value| {

@@ -48,14 +48,6 @@ impl Reads {
     #[must_use]
     pub fn and(mut self, other: Reads) -> Reads {
         self.note_all(&other);
-        self.checked = match (self.checked, other.checked) {
-            (Some(one), Some(other)) => {
-                let least =
-                    |(origin, seq): (u64, u64)| Some((origin, seq.min(*other.get(&origin)?)));
-                Some(one.into_iter().filter_map(least).collect())
-            }
-            (one, other) => one.or(other),
-        };
         self
     }
 
@@ -81,6 +73,10 @@ impl Reads {
     /// Adds reads that were validated when a transaction began, and must hold at its commit too.
     pub(crate) fn note_all(&mut self, other: &Reads) {
         other.keys.iter().for_each(|(key, seen)| self.note(key, *seen));
+        let Some(theirs) = &other.checked else { return };
+        for (origin, seq) in self.checked.get_or_insert_with(|| theirs.clone()) {
+            *seq = theirs.get(origin).map_or(0, |their| (*seq).min(*their));
+        }
     }
 
     fn note(&mut self, key: &[u8], new: Seen) {

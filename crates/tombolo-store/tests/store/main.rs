@@ -7,3 +7,4 @@ mod contract;
 mod ordered;
 mod reader;
 mod views;
+mod writes;

@@ -113,7 +113,8 @@ impl Node {
     /// it has read, it runs again with a new transaction. So it must have no effects besides its
     /// writes. If it panics, nothing is written.
     ///
-    /// Do not keep a [`Node`] or a table in the procedure: the node would never end.
+    /// Do not keep a [`Node`] or a table in the procedure: the node would never end. Nor use one,
+    /// because the procedure may run under their locks.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -527,8 +527,7 @@ impl SharedTable {
         if !self.records.collections().is_empty() && !self.is_withdrawn() {
             machine.collected.enter();
         }
-        // A write would make a long call run again.
-        if !self.is_writable() || self.queue.is_busy() {
+        if !self.is_writable() {
             return tombolo_data::Upkeep::default();
         }
         self.write_to(&mut machine, &self.records, |writer| writer.upkeep())

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::Kind;
-use tombolo_data::{Order, Transaction};
+use tombolo_data::{AtomicOp, Edit, Order, Transaction};
 
 /// Writes of one [`RawTable`] that are made together, in their order; from [`RawTable::batch`].
 /// Nothing is written before [`RawBatch::write`].
@@ -130,8 +130,23 @@ impl RawBatch {
         Ok(table.transact_in(part, Order::Table, |transaction| self.fill(transaction))?.0)
     }
 
+    /// Returns the writes of the batch as operations, for a table that is no bag.
+    pub(crate) fn operations(&self) -> Result<Vec<AtomicOp>, WriteError> {
+        let operation = |step: &Step| match step {
+            Step::Put { key, value, expires } => {
+                let put = Edit::Put { value: value[..].into(), expiry: (*expires).into() };
+                Ok(AtomicOp::new(&key[..], put))
+            }
+            Step::Delete { key } => Ok(AtomicOp::new(&key[..], Edit::Delete)),
+            Step::Add { .. } | Step::DeleteObject { .. } => {
+                Err(WriteError::Kind(self.table.kind()))
+            }
+        };
+        self.steps.iter().map(operation).collect()
+    }
+
     /// Makes the writes of the batch in a transaction.
-    pub(crate) fn fill(&self, transaction: &mut Transaction<'_>) -> Result<(), WriteError> {
+    fn fill(&self, transaction: &mut Transaction<'_>) -> Result<(), WriteError> {
         let table = &self.table;
         // The composite keys of the objects that this batch has added to a bag.
         let mut added = BTreeSet::new();

@@ -157,7 +157,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ResolveError`]; nothing is changed then.
+    /// [`ResolveError`], which says whether the write was made.
     pub async fn resolve(
         &self,
         key: &[u8],
@@ -216,7 +216,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ResolveError`]; nothing is changed then.
+    /// [`ResolveError`], which says whether the write was made.
     pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;

@@ -43,7 +43,8 @@ pub enum Compared<V> {
 ///
 /// Within one island each operation is executed at most once, and no other atomic operation comes
 /// between its read and its write. During a split both islands may execute theirs, and the join
-/// merges the results like any concurrent writes. Plain writes do not ask the leader.
+/// merges the results like any concurrent writes. Plain writes ask the leader only in
+/// an `ordered` table.
 ///
 /// The operations wait as [`Table::with_ack`] says; the timeout limits the whole operation.
 /// Dropping the future leaves the operation undone, done or under way, never half-done.

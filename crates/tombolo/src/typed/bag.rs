@@ -111,7 +111,7 @@ where
             self.table.options(),
             encoded,
             |target, objects, expires| target.bag(|raw| raw.add_many(objects.iter(), expires)),
-            |acked, ()| acked,
+            |acked, _| acked,
         ))
     }
 
@@ -129,7 +129,7 @@ where
             self.table.options(),
             One::of_key(&self.table.raw, self.table.codec.key::<K, _>(key)),
             |target, one, _| target.delete(&one.key),
-            |acked, ()| acked,
+            |acked, _| acked,
         )
     }
 

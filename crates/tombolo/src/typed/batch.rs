@@ -10,7 +10,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
-use tombolo_data::Transaction;
 
 /// Writes of one [`Table`] that are made together, in their order; from [`Table::batch`]. Nothing
 /// is written before [`Batch::write`]. [`RawBatch`] describes what readers see, and the limits and
@@ -127,8 +126,8 @@ where
     pub async fn write(self) -> Result<Acked, InsertError> {
         let table = self.raw.table();
         if table.is_ordered() {
-            let fill = |at: &mut Transaction<'_>| Ok::<_, InsertError>(self.raw.fill(at)?);
-            return Ok(table.write_with(&table.shared, self.ack, self.timeout, fill).await?.0);
+            let ops = table.in_turn(|| self.raw.operations()).await?;
+            return Ok(table.write(&ops, self.ack, self.timeout).await?.0);
         }
         let receipt = table.in_turn(|| self.raw.make()).await?;
         Ok(table.all_acknowledged(&receipt.into(), self.ack, self.timeout).await?)

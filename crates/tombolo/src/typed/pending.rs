@@ -1,7 +1,7 @@
 //! Writes as futures.
 
 use super::error::InsertError;
-use super::target::Target;
+use super::target::{Previous, Target};
 use crate::clock::{millis, moment, now};
 use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
@@ -9,13 +9,11 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
-use crate::table::fragments::LastWrites;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout};
-use tombolo_data::Transaction;
 use tombolo_store::Spot;
 
 /// Options of a write: acknowledgements, timeout and expiry.
@@ -104,6 +102,8 @@ where
 ///   arrival order. If the write is dropped or times out before its turn, nothing is changed.
 /// - Then the whole write is applied here in one go and sent to the other nodes. If it is dropped
 ///   after that, it still takes effect and goes on replicating.
+/// - In an `ordered` table the leader applies it instead. A write that is dropped meanwhile takes
+///   effect as a whole, or not at all.
 ///
 /// The write uses the table's acknowledgement settings
 /// ([`Table::with_ack`](crate::Table::with_ack)), unless [`Write::ack`] or [`Write::timeout`] says
@@ -289,42 +289,30 @@ impl<R> Writes for One<R> {
 impl Writes for Packed {}
 
 /// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the data
-/// in one go: it gets the expiry, and returns a result. `done` makes the
-/// output of the write from that result.
-pub(super) fn write<E, R, T>(
+/// in one go: it gets the expiry. `done` makes the output of the write.
+pub(super) fn write<E, T>(
     raw: &RawTable,
     options: Options,
     encoded: Result<E, EncodeError>,
-    apply: impl Fn(&mut Target<'_, '_>, &E, Option<SystemTime>) -> Applied<R> + Send + Sync + 'static,
-    done: impl FnOnce(Acked, R) -> T + Send + 'static,
+    apply: impl Fn(&mut Target<'_>, &E, Option<SystemTime>) -> Applied + Send + Sync + 'static,
+    done: impl FnOnce(Acked, Previous) -> T + Send + 'static,
 ) -> Write<T>
 where
     E: Writes + Send + Sync + 'static,
-    R: Send + 'static,
 {
     let raw = raw.clone();
     Write::new(options, move |options| async move {
         // An encoding error is only returned here, so that callers handle all errors in one place.
         let encoded = encoded?;
         encoded.arrive(&raw);
-        // The TTL counts from the write, not from the start of the wait for the writer's turn.
-        let fill = |target: &mut Target<'_, '_>| apply(target, &encoded, options.expires());
-        if raw.is_ordered() {
-            let run = |transaction: &mut Transaction<'_>| {
-                Ok::<_, InsertError>(fill(&mut Target::Ordered(transaction))?)
-            };
-            // Boxed, because this future is large and most tables never need it.
-            let ordered = Box::pin(raw.write_with(&raw.shared, options.ack, options.timeout, run));
-            let (acked, result) = ordered.await?;
-            return Ok(done(acked, result));
-        }
         let apply = || {
-            let mut last = LastWrites::default();
-            let result = fill(&mut Target::Here(&raw, &mut last))?;
-            Ok((last, result))
+            let mut target = Target::new(&raw);
+            // The TTL counts from the write, not from the start of the wait for the writer's turn.
+            apply(&mut target, &encoded, options.expires())?;
+            Ok(target)
         };
         let mut left = options.timeout;
-        let (writes, result) = if options.in_time {
+        let target = if options.in_time {
             let begun = Instant::now();
             // `apply` awaits nothing, so the timeout can only end the wait before it.
             let made = timeout(left, raw.in_turn(apply)).await;
@@ -333,8 +321,8 @@ where
         } else {
             raw.in_turn(apply).await?
         };
-        let acked = raw.all_acknowledged(&writes, options.ack, left).await?;
-        Ok(done(acked, result))
+        let (acked, previous) = target.finish(options.ack, left).await?;
+        Ok(done(acked, previous))
     })
 }
 
@@ -345,17 +333,16 @@ pub(super) fn write_all(
     options: Options,
     encoded: Result<Packed, EncodeError>,
     size: fn(&RawTable, &[u8], &[u8]) -> usize,
-    apply: fn(&mut Target<'_, '_>, &[u8], &[u8], Option<SystemTime>) -> Applied<()>,
+    apply: fn(&mut Target<'_>, &[u8], &[u8], Option<SystemTime>) -> Applied,
 ) -> Write {
-    let table = raw.clone();
-    let apply = move |target: &mut Target<'_, '_>, all: &Packed, expires| {
+    let apply = move |target: &mut Target<'_>, all: &Packed, expires| {
         // All sizes are checked before the first write, so that a record that is too large leaves
         // nothing half done.
-        let sizes = all.iter().map(|(key, value)| size(&table, key, value));
-        table.check(sizes.max().unwrap_or_default())?;
+        let sizes = all.iter().map(|(key, value)| size(target.raw, key, value));
+        target.raw.check(sizes.max().unwrap_or_default())?;
         all.iter().try_for_each(|(key, value)| apply(target, key, value, expires))
     };
-    write(raw, options, encoded, apply, |acked, ()| acked)
+    write(raw, options, encoded, apply, |acked, _| acked)
 }
 
-type Applied<R> = Result<R, WriteError>;
+type Applied = Result<(), WriteError>;

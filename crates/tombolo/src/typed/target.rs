@@ -1,67 +1,91 @@
 //! The place at which the writes of a typed table are made.
 
+use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
+use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
 use crate::table::fragments::LastWrites;
-use std::time::SystemTime;
-use tombolo_data::{Order, Transaction, TransactionError};
+use std::time::{Duration, SystemTime};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Order, Transaction};
 
-/// The place at which the writes of a typed table are made.
-pub(super) enum Target<'t, 'a> {
-    /// An `eventual` table, which is written at once, and the receipts so far.
-    Here(&'t RawTable, &'t mut LastWrites),
-    /// A transaction of an `ordered` table, which the leader commits.
-    Ordered(&'t mut Transaction<'a>),
+/// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go to
+/// the leader as operations, which no other writer can make fail.
+pub(super) struct Target<'t> {
+    pub(super) raw: &'t RawTable,
+    /// The operations for the leader. `None` in an `eventual` table.
+    ordered: Option<Vec<AtomicOp>>,
+    last: LastWrites,
+    result: Option<AtomicResult>,
 }
+
+/// The string that the last operation replaced, if it asked for that.
+pub(super) type Previous = Option<Box<[u8]>>;
 
 type Done<T = ()> = Result<T, WriteError>;
 
-impl Target<'_, '_> {
+impl Target<'_> {
+    #[inline]
+    pub(super) fn new(raw: &RawTable) -> Target<'_> {
+        let ordered = raw.is_ordered().then(Vec::new);
+        Target { raw, ordered, last: LastWrites::default(), result: None }
+    }
+
     #[inline]
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> Done {
-        match self {
-            Target::Here(raw, last) => last.note(raw.put(key, value, expires)?),
-            Target::Ordered(transaction) => transaction.put(key, value, expires)?,
+        if self.ordered.is_some() {
+            let put = Edit::Put { value: value.into(), expiry: expires.into() };
+            return self.execute(AtomicOp::new(key, put));
         }
-        Ok(())
+        self.raw.put(key, value, expires).map(|receipt| self.last.note(receipt))
     }
 
     pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])], expires: Option<SystemTime>) -> Done {
-        match self {
-            Target::Here(raw, last) => raw.put_many(all, expires).map(|writes| **last = writes),
-            _ => all.iter().try_for_each(|(key, value)| self.put(key, value, expires)),
+        if self.ordered.is_some() {
+            return all.iter().try_for_each(|(key, value)| self.put(key, value, expires));
         }
+        self.raw.put_many(all, expires).map(|writes| self.last = writes)
     }
 
     pub(super) fn delete(&mut self, key: &[u8]) -> Done {
-        match self {
-            Target::Here(raw, last) => last.extend(raw.delete(key)?),
-            Target::Ordered(transaction) => drop(transaction.delete(key)?),
+        if self.ordered.is_some() {
+            return self.execute(AtomicOp::new(key, Edit::Delete));
         }
-        Ok(())
+        self.raw.delete(key).map(|receipt| self.last.extend(receipt))
     }
 
-    /// Reads and changes `key` in one step.
-    pub(super) fn transact<R>(
-        &mut self,
-        key: &[u8],
-        run: impl Fn(&mut Transaction<'_>) -> Result<R, TransactionError>,
-    ) -> Done<R> {
-        match self {
-            Target::Here(raw, last) => {
-                let run = |transaction: &mut Transaction<'_>| Done::Ok(run(transaction)?);
-                let (receipt, result) = raw.transact(key, Order::Table, run)?;
-                last.extend(receipt);
-                Ok(result)
-            }
-            Target::Ordered(transaction) => Ok(run(transaction)?),
+    /// Reads and changes a key in one step.
+    pub(super) fn execute(&mut self, op: AtomicOp) -> Done {
+        if let Some(ops) = &mut self.ordered {
+            ops.push(op);
+            return Ok(());
         }
+        let run = |transaction: &mut Transaction<'_>| Done::Ok(transaction.execute(&op)?);
+        let (receipt, result) = self.raw.transact(&op.key, Order::Table, run)?;
+        self.last.extend(receipt);
+        self.result = Some(result);
+        Ok(())
     }
 
     /// Makes a write to a bag, which is never `ordered`.
     pub(super) fn bag(&mut self, write: impl FnOnce(&RawTable) -> Done<LastWrites>) -> Done {
-        let Target::Here(raw, last) = self else { unreachable!("a bag is never ordered") };
-        last.extend(write(raw)?.iter());
-        Ok(())
+        write(self.raw).map(|writes| self.last.extend(writes.iter()))
+    }
+
+    /// Has the leader execute the operations, if there are any, and waits for acknowledgements.
+    pub(super) async fn finish(
+        self,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(Acked, Previous), AtomicError> {
+        let (acked, result) = match self.ordered {
+            None => (self.raw.all_acknowledged(&self.last, ack, timeout).await?, self.result),
+            Some(ops) => {
+                // Boxed, because this future is large and most tables never need it.
+                let (acked, mut results) = Box::pin(self.raw.write(&ops, ack, timeout)).await?;
+                (acked, results.pop())
+            }
+        };
+        let Some(AtomicResult::Done(previous)) = result else { return Ok((acked, None)) };
+        Ok((acked, previous))
     }
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
 use std::time::Duration;
-use tombolo_data::Text;
+use tombolo_data::{AtomicOp, Edit, Expect};
 
 impl<K, V> Table<K, V>
 where
@@ -46,7 +46,7 @@ where
             self.options(),
             self.one(key, value),
             |target, one, expires| target.put(&one.key, &one.rest, expires),
-            |acked, ()| acked,
+            |acked, _| acked,
         ))
     }
 
@@ -82,13 +82,13 @@ where
             |target, records, expires| {
                 target.put_many(&records.iter().collect::<Vec<_>>(), expires)
             },
-            |acked, ()| acked,
+            |acked, _| acked,
         ))
     }
 
     /// Writes a record as [`Table::insert`] does, and returns the previous value as this node knew
     /// it. Reading and writing are one step on this node. Two nodes that put concurrently may both
-    /// return the same previous value; the atomic operations are exact across nodes.
+    /// return the same previous value; `ordered` tables and atomic operations are exact.
     ///
     /// # Errors
     ///
@@ -120,11 +120,8 @@ where
             self.options(),
             self.one(key, value),
             |target, One { key, rest: value, .. }, expires| {
-                target.transact(key, |transaction| {
-                    // The old value is decoded later, because the table's lock is held here.
-                    let held = transaction.get(key)?;
-                    transaction.put(key, value, expires).and(Ok(held))
-                })
+                let put = Edit::Put { value: value[..].into(), expiry: expires.into() };
+                target.execute(AtomicOp { tell_previous: true, ..AtomicOp::new(&key[..], put) })
             },
             move |acked, held| {
                 let previous = held.map(|held| codec.decode_value(&held)).transpose();
@@ -162,7 +159,7 @@ where
             self.options(),
             One::of_key(&self.raw, self.codec.key::<K, _>(key)),
             |target, one, _| target.delete(&one.key),
-            |acked, ()| acked,
+            |acked, _| acked,
         )
     }
 
@@ -239,15 +236,10 @@ where
             encoded,
             |_, key, _| key.len(),
             |target, key, value, _| {
-                // Comparing and deleting are one step, so that a value written meanwhile is not
-                // lost.
-                target.transact(key, |transaction| {
-                    let is_same = |held: Text<'_>| is_value::<V>(held.bytes(), value);
-                    if transaction.string(key, |held| held.is_some_and(is_same))? {
-                        transaction.delete(key)?;
-                    }
-                    Ok(())
-                })
+                // Operations compare bytes, but an equal value may be encoded differently.
+                let held = target.raw.get(key).filter(|held| is_value::<V>(held, value));
+                let expect = Expect::Value(held.as_deref().unwrap_or(value).into());
+                target.execute(AtomicOp { expect, ..AtomicOp::new(key, Edit::Delete) })
             },
         )
     }
@@ -285,9 +277,9 @@ where
             self.options(),
             One::of_key(&self.raw, self.codec.key::<K, _>(key)),
             |target, One { key, .. }, expires| {
-                target.transact(key, |it| it.set_expiry(key, expires))
+                target.execute(AtomicOp::new(&key[..], Edit::Expire(expires.into())))
             },
-            |acked, ()| acked,
+            |acked, _| acked,
         );
         Insert::new(touched).ttl(ttl).into_write()
     }

@@ -1,0 +1,166 @@
+//! The commit of `tombolo-data` on this store, with a clock that the test sets.
+
+use proptest::prelude::*;
+use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
+use tombolo_data::time::moment;
+use tombolo_data::{
+    Call, Draft, Keyspace, Order, Outbox, Pressure, Rules, Transaction, TransactionError, Writer,
+};
+use tombolo_store::{ConcurrentStore, Reader, Records};
+
+const START: Millis = Millis(1_800_000_000_000);
+const DEADLINE: Millis = Millis(START.0 + 10);
+
+type Done = Result<(), TransactionError>;
+
+struct NoPeers;
+
+impl Outbox for NoPeers {
+    fn add(&mut self, _: &OpRef<'_>) {}
+
+    fn send(&mut self, _: u64, _: bool) {}
+}
+
+struct Database {
+    table: Table<ConcurrentStore>,
+    reader: Reader,
+    keyspace: Keyspace,
+    outbox: NoPeers,
+}
+
+impl Database {
+    fn new(declaration: &Declaration) -> Database {
+        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        let limits = Limits::default();
+        let table = Table::new(Incarnation(1), store, limits, declaration, Epochs::default());
+        Database { table, reader, keyspace: Keyspace::new(Rules::of(declaration)), outbox: NoPeers }
+    }
+
+    fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
+        let Database { table, reader: records, keyspace, outbox } = self;
+        Writer { table, keyspace, records, outbox, now, pressure: Pressure::None, room: usize::MAX }
+    }
+
+    fn write(&mut self, now: Millis, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Done {
+        let mut writer = self.at(now);
+        let mut transaction = writer.begin();
+        run(&mut transaction)?;
+        writer.commit(transaction.finish(), Order::Table).unwrap();
+        Ok(())
+    }
+
+    /// Runs a transaction without the lock, and leaves its commit to the caller.
+    fn draft(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Draft {
+        let start = self.at(START).start();
+        let mut transaction = Transaction::optimistic(&self.reader, start);
+        run(&mut transaction).unwrap();
+        transaction.finish()
+    }
+
+    fn has_keys_after_the_deadline(&mut self) -> bool {
+        self.at(DEADLINE.plus(1_000)).begin().keys() > 0
+    }
+
+    fn records(&self) -> Vec<(Vec<u8>, Vec<u8>, Option<Millis>)> {
+        let mut all = Vec::new();
+        self.reader.for_each(START, |key, entry| {
+            all.push((key.to_vec(), entry.value.unwrap().to_vec(), entry.expires));
+        });
+        all.sort();
+        all
+    }
+}
+
+fn database() -> Declaration {
+    Declaration::database(Consistency::Eventual)
+}
+
+const KEYS: [&[u8]; 6] = [b"string", b"counter", b"set", b"missing", b"expired", b"\xffT\xff?"];
+
+fn filled(declaration: &Declaration) -> Database {
+    let mut database = Database::new(declaration);
+    let fill = |at: &mut Transaction<'_>| {
+        at.put(b"string", b"old", Some(moment(DEADLINE)))?;
+        at.put(b"expired", b"old", Some(moment(START)))?;
+        at.add(b"counter", 7)?;
+        if at.takes_collections() {
+            at.set_mut(b"set")?.insert(b"member")?;
+        }
+        Ok(())
+    };
+    database.write(START, fill).unwrap();
+    database
+}
+
+proptest! {
+    #[test]
+    fn the_shortcut_for_strings_equals_a_transaction(
+        writes in prop::collection::vec((0..KEYS.len(), any::<Option<[u8; 1]>>()), 0..5),
+        expires in prop::option::of(Just(DEADLINE)),
+        declaration in prop::sample::select(vec![
+            database(),
+            Declaration::default(),
+            Declaration { ttl: Some(std::time::Duration::from_secs(1)), ..Declaration::default() },
+        ]),
+    ) {
+        let strings = writes.iter().map(|(key, value)| (KEYS[*key], value.as_ref().map(|it| &it[..])));
+        let mut short = filled(&declaration);
+        let put = short.at(START).put(strings.clone(), expires).map(|done| assert!(done.is_ok()));
+        let mut long = filled(&declaration);
+        let transacted = long.write(START, |at| {
+            strings.clone().try_for_each(|(key, value)| match value {
+                Some(value) => at.put(key, value, expires.map(moment)),
+                None => at.delete(key).map(drop),
+            })
+        });
+        prop_assert_eq!(put, transacted);
+        prop_assert_eq!(short.records(), long.records());
+    }
+}
+
+/// Writes a set and a counter that expire at the deadline.
+fn expiring(at: &mut Transaction<'_>) -> Done {
+    extend(at, b"first")?;
+    at.set_expiry(b"set", Some(moment(DEADLINE)))?;
+    at.set_expiry(b"counter", Some(moment(DEADLINE)))
+}
+
+fn extend(at: &mut Transaction<'_>, member: &[u8]) -> Done {
+    at.set_mut(b"set")?.insert(member)?;
+    at.add(b"counter", 1).map(drop)
+}
+
+#[test]
+fn a_commit_after_the_deadline_revives_no_collection() {
+    let mut database = Database::new(&database());
+    database.write(START, expiring).unwrap();
+    let draft = database.draft(|at| extend(at, b"late"));
+    database.at(DEADLINE).commit(draft, Order::Table).unwrap();
+    assert!(!database.has_keys_after_the_deadline());
+}
+
+#[test]
+fn a_proposal_that_reaches_the_leader_after_its_own_deadline_revives_no_collection() {
+    let mut database = Database::new(&database());
+    let mut argument = Vec::new();
+    let call = Call::of_proposal(database.draft(expiring), &mut argument);
+    let serve = |at: &mut Transaction<'_>| {
+        call.run(at, call.built_in().unwrap()).unwrap();
+        Ok(())
+    };
+    database.write(DEADLINE, serve).unwrap();
+    assert!(!database.has_keys_after_the_deadline());
+}
+
+#[test]
+fn a_commit_whose_last_stamps_pass_the_deadline_revives_no_collection() {
+    let mut database = Database::new(&database());
+    database.write(START, expiring).unwrap();
+    // A millisecond has 65,536 stamps.
+    let many = |at: &mut Transaction<'_>| {
+        let mut set = at.set_mut(b"set")?;
+        (0..66_000_u32).try_for_each(|number| set.insert(&number.to_be_bytes()).map(drop))
+    };
+    database.write(Millis(DEADLINE.0 - 1), many).unwrap();
+    assert!(!database.has_keys_after_the_deadline());
+}
