@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, cluster_time};
-use tombolo::{Ack, AtomicError, Declaration, OwnerDown, Policy, Refused};
+use tombolo::raw::{
+    AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, TransactionError, cluster_time,
+};
+use tombolo::{Ack, AtomicError, Declaration, OwnerDown, Policy};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
     let edit = Edit::Put { value: value.as_bytes().into(), expiry: Expiry::Default };
@@ -204,7 +206,7 @@ async fn conditions_and_numbers_are_checked_for_requests_from_any_node() {
         let expected = Expect::Value(b"a".as_slice().into());
         assert_eq!(told(run(table, put(&key, "c", expected)).await.unwrap()).as_deref(), Some("a"));
         let refused = run(table, add(&key, 1)).await.unwrap_err();
-        assert!(matches!(refused, AtomicError::Refused(Refused::NotANumber(_))), "{refused}");
+        assert_eq!(refused, AtomicError::from(TransactionError::NotAnInteger));
         assert_eq!(value(table, key.as_bytes()), Some(b"c".to_vec()));
     }
 }

@@ -6,7 +6,7 @@ use crate::common::{
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use tombolo::raw::{Call, Order, RawTable, Transaction, TransactionError};
-use tombolo::{Ack, AtomicError, Declaration, Node, Policy, Refused, WriteError};
+use tombolo::{Ack, AtomicError, Consistency, Declaration, Node, Policy, Refused, WriteError};
 
 const ACCOUNTS: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
 const MONEY: i64 = 1_000;
@@ -223,19 +223,19 @@ async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile()
 
 #[tokio::test]
 async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
-    let node = builder("n").max_memory(4 << 20).start().await.unwrap();
+    let node = builder("n").max_memory(100 << 20).start().await.unwrap();
     let table = node.create_table("t", Declaration::default()).await.unwrap();
     // The tests share one count of bytes, so the node may be full already.
     table.accept_writes_when_full();
     let mut written = 0_u32;
     let endless = transact(&table, |at| -> Result<(), _> {
         loop {
-            at.put(&written.to_be_bytes(), &[0; 1 << 10], None)?;
+            at.put(&written.to_be_bytes(), &vec![0; 1 << 20], None)?;
             written += 1;
         }
     });
     assert_eq!(endless, Err(WriteError::MemoryFull));
-    assert!((3_000..4_100).contains(&written), "{written}");
+    assert_eq!(written, 100);
     assert_eq!(table.len(), 0);
 }
 
@@ -254,4 +254,30 @@ async fn a_transaction_stays_in_one_fragment() {
     let bag = node.create_table("bag", bag).await.unwrap();
     let refused = bag.transact(b"0", Order::Table, |_| Ok::<_, WriteError>(()));
     assert!(matches!(refused, Err(WriteError::Kind(_))), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_without_the_lock_sees_the_table_at_one_moment() {
+    let node = builder("n").start().await.unwrap();
+    let eventual = Declaration::database(Consistency::Eventual);
+    let table = node.create_table("t", eventual).await.unwrap();
+    let is_over = Arc::new(AtomicBool::new(false));
+    let ends = Arc::clone(&is_over);
+    let reader = table.clone();
+    let reads = std::thread::spawn(move || {
+        let number = |at: &mut Transaction<'_>, key: &[u8]| {
+            at.get(key).unwrap().map_or(0, |it| String::from_utf8(it).unwrap().parse().unwrap())
+        };
+        while !ends.load(Ordering::SeqCst) {
+            let [a, b, again]: [u32; 3] =
+                reader.look(|at| [b"a", b"b", b"a"].map(|k| number(at, k)));
+            assert!(a == again && (a == b || a == b + 1), "{a} {b} {again}");
+        }
+    });
+    for number in 1..=20_000 {
+        table.put(b"a", number.to_string().as_bytes(), None).unwrap();
+        transact(&table, |at| at.add(b"b", 1)).unwrap();
+    }
+    is_over.store(true, Ordering::SeqCst);
+    reads.join().unwrap();
 }

@@ -1,0 +1,88 @@
+//! Upkeep of collections in clusters of Rust programs alone.
+
+use crate::common::{PATIENCE, cut_apart, heal_all, until, whole};
+use crate::database::pair;
+use std::sync::{Mutex, mpsc};
+use std::time::Duration;
+use tombolo::raw::{Call, Transaction};
+use tombolo::{Ack, Consistency, Database, DatabaseError};
+
+/// Writes counters and sets that expire at once, and counters that are deleted.
+async fn leave_remains(database: &Database) {
+    let fill = |at: &mut Transaction<'_>| {
+        for number in 0..300_u16 {
+            let [counter, set, deleted] =
+                ["counter", "set", "deleted"].map(|name| format!("{name} {number}").into_bytes());
+            at.add(&counter, 1)?;
+            at.add(&deleted, 1)?;
+            at.set_mut(&set)?.insert(b"member")?;
+        }
+        Ok(())
+    };
+    database.transaction(fill).await.unwrap();
+    let end = |at: &mut Transaction<'_>| {
+        let soon = Some(at.now() + Duration::from_millis(1));
+        for number in 0..300_u16 {
+            at.set_expiry(format!("counter {number}").as_bytes(), soon)?;
+            at.set_expiry(format!("set {number}").as_bytes(), soon)?;
+            at.delete(format!("deleted {number}").as_bytes())?;
+        }
+        Ok::<_, DatabaseError>(())
+    };
+    database.transaction(end).await.unwrap();
+    assert!(!database.raw().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_collections_and_deleted_counters_are_freed() {
+    for consistency in [Consistency::Ordered, Consistency::Eventual] {
+        let (_nodes, databases) = pair(consistency).await;
+        leave_remains(&databases[1]).await;
+        until("no record is left", || databases.iter().all(|it| it.raw().is_empty())).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
+    let (_nodes, databases) = pair(Consistency::Eventual).await;
+    databases[1].counter("k").add(1).await.unwrap();
+    databases[0].delete("k").await.unwrap();
+    until("no record is left", || databases.iter().all(|it| it.raw().is_empty())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_calls_do_not_hold_up_the_upkeep() {
+    let (nodes, [leader, _]) = pair(Consistency::Ordered).await;
+    let (open, gate) = mpsc::channel::<()>();
+    let gate = Mutex::new(gate);
+    nodes[0].set_procedure("wait", move |_, _| {
+        // The gate opens when the sender is dropped.
+        let _ = gate.lock().unwrap().recv();
+        Vec::new()
+    });
+    leave_remains(&leader).await;
+    let call = Call { procedure: "wait", long: true, ..Call::default() };
+    let freed = async {
+        until("no record is left", || leader.raw().is_empty()).await;
+        drop(open);
+    };
+    let (answer, ()) = tokio::join!(leader.raw().call(call, Ack::All, PATIENCE), freed);
+    answer.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_members_of_the_losing_type_reach_the_ledger() {
+    for consistency in [Consistency::Ordered, Consistency::Eventual] {
+        let (nodes, [a, b]) = pair(consistency).await;
+        cut_apart(&nodes[..1], &nodes[1..]);
+        until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
+        a.set("k").insert("loser").await.unwrap();
+        b.map("k").insert("winner", "1").await.unwrap();
+        heal_all(&nodes);
+        whole(&nodes).await;
+        until("the leader has noted it", || !a.raw().conflicts().is_empty()).await;
+        assert_eq!(a.raw().conflicts()[0].key_text, "k loser");
+        until("only the winner is left", || a.raw().len() == 1 && b.raw().len() == 1).await;
+        assert_eq!(a.map("k").get("winner"), Ok(Some(b"1".to_vec())));
+    }
+}

@@ -1,0 +1,136 @@
+//! Watched keys: the condition of a call, and the wait for an element.
+
+use crate::common::{PATIENCE, until};
+use crate::database::pair;
+use std::pin::pin;
+use std::task::{Context, Waker};
+use std::time::Duration;
+use tokio::time::timeout;
+use tombolo::raw::{Call, KeyWatch, Transaction};
+use tombolo::{Ack, AtomicError, Consistency, Database, Node, Refused};
+
+const BOTH: [Consistency; 2] = [Consistency::Ordered, Consistency::Eventual];
+
+async fn nodes(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
+    let (nodes, databases) = pair(consistency).await;
+    let count = |at: &mut Transaction<'_>, _: &[u8]| at.add(b"calls", 1).map(|_| vec![]).unwrap();
+    nodes[0].set_procedure("of the leader", count);
+    nodes[1].set_procedure("of the follower", count);
+    (nodes, databases)
+}
+
+fn watch(database: &Database, key: &str) -> KeyWatch {
+    database.raw().watch_keys([key.as_bytes()])
+}
+
+/// Returns true if calls under the watch are executed, and false if they are refused.
+async fn passes(follower: &Database, watch: &KeyWatch) -> bool {
+    let before = follower.counter("calls").get().unwrap();
+    for procedure in ["of the leader", "of the follower"] {
+        let call = Call { procedure, unless_changed: &[watch], ..Call::default() };
+        match follower.raw().call(call, Ack::All, PATIENCE).await {
+            Ok(_) | Err(AtomicError::Refused(Refused::Changed)) => {}
+            Err(error) => panic!("{error}"),
+        }
+    }
+    let executed = follower.counter("calls").get().unwrap() - before;
+    assert_eq!(executed, if watch.has_changed() { 0 } else { 2 });
+    executed > 0
+}
+
+fn has_arrival(watch: &mut KeyWatch) -> bool {
+    pin!(watch.arrival()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_came_and_went_has_changed() {
+    for consistency in BOTH {
+        let (_nodes, [leader, follower]) = nodes(consistency).await;
+        let watches = ["string", "set"].map(|key| watch(&follower, key));
+        leader.counter("string").set(1).await.unwrap();
+        leader.set("set").insert("member").await.unwrap();
+        leader.delete("string").await.unwrap();
+        leader.set("set").remove("member").await.unwrap();
+        for watch in &watches {
+            assert!(!passes(&follower, watch).await);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_came_and_went_is_noticed_by_a_node_that_missed_both_writes() {
+    let (_nodes, [leader, follower]) = nodes(Consistency::Ordered).await;
+    let leader = leader.with_ack(Ack::Local, PATIENCE);
+    let watch = watch(&follower, "k");
+    let pause = follower.raw().pause();
+    leader.counter("k").set(1).await.unwrap();
+    leader.delete("k").await.unwrap();
+    drop(pause);
+    let call = Call { procedure: "of the leader", unless_changed: &[&watch], ..Call::default() };
+    let refused = follower.raw().call(call, Ack::All, PATIENCE).await;
+    assert_eq!(refused.unwrap_err(), Refused::Changed.into());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_expires_has_changed_unless_it_had_expired_before() {
+    let (_nodes, [leader, follower]) = nodes(Consistency::Ordered).await;
+    let fill = |at: &mut Transaction<'_>| {
+        let soon = Some(at.now() + Duration::from_secs(3));
+        at.put(b"string", b"", soon)?;
+        at.set_mut(b"set")?.insert(b"member")?;
+        Ok(at.set_expiry(b"set", soon)?)
+    };
+    leader.transaction(fill).await.unwrap();
+    let early = ["string", "set"].map(|key| watch(&follower, key));
+    let were_alive = follower.set("set").count() == Ok(1);
+    until("both have expired", || follower.set("set").count() == Ok(0)).await;
+    let late = ["string", "set"].map(|key| watch(&follower, key));
+    until("upkeep has removed them", || follower.raw().is_empty()).await;
+    for (early, late) in early.iter().zip(&late) {
+        assert!(!were_alive || !passes(&follower, early).await);
+        assert!(passes(&follower, late).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_of_other_keys_are_no_change() {
+    for consistency in BOTH {
+        let (_nodes, [leader, follower]) = nodes(consistency).await;
+        leader.set("k").insert("member").await.unwrap();
+        let watch = follower.raw().watch_keys([&b"k"[..], b"missing"]);
+        let noise = async {
+            loop {
+                leader.counter("kk").add(1).await.unwrap();
+                leader.set("other").insert("k").await.unwrap();
+                leader.delete("other").await.unwrap();
+            }
+        };
+        let calls = async {
+            for _ in 0..20 {
+                assert!(passes(&follower, &watch).await);
+            }
+        };
+        tokio::select! { () = calls => {} () = noise => {} }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_arrival_wakes_the_watch_that_has_waited_longest() {
+    let (nodes, [leader, follower]) = nodes(Consistency::Ordered).await;
+    let [mut first, mut second, mut third] = [(); 3].map(|()| watch(&follower, "jobs"));
+    assert!(![&mut first, &mut second, &mut third].into_iter().any(has_arrival));
+    leader.set("other").insert("1").await.unwrap();
+    assert!(!has_arrival(&mut first));
+    leader.set("jobs").insert("1").await.unwrap();
+    timeout(PATIENCE, first.arrival()).await.unwrap();
+    assert!(![&mut first, &mut second, &mut third].into_iter().any(has_arrival));
+    drop(first);
+    assert!(!has_arrival(&mut third));
+    assert!(has_arrival(&mut second));
+
+    let mut late = watch(&follower, "late");
+    leader.set("late").insert("1").await.unwrap();
+    assert!(has_arrival(&mut late), "it came before the wait began");
+    nodes[0].admin().drop_table("shop").unwrap();
+    timeout(PATIENCE, third.arrival()).await.unwrap();
+}

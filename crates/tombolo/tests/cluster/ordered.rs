@@ -1,0 +1,254 @@
+//! Tables whose leader orders every write, written through another node.
+
+use crate::common::{
+    PATIENCE, cluster, content, cut_apart, declare, equal, heal_all, transact, until, value,
+};
+use crate::database::pair;
+use std::time::Duration;
+use tombolo::conflict::{Choice, ResolveError};
+use tombolo::raw::{
+    AtomicOp, Call, CollectionType, Edit, Expiry, RawTable, Transaction, TransactionError,
+    cluster_time,
+};
+use tombolo::{
+    Ack, Acked, Consistency, Declaration, Evict, InsertError, Node, OwnerDown, Policy, Table,
+    WriteError,
+};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn ordered() -> Declaration {
+    Declaration { consistency: Consistency::Ordered, ..Declaration::default() }
+}
+
+async fn typed() -> (Vec<Node>, Table<u32, u32>, Table<u32, u32>) {
+    let (nodes, _) = cluster(2).await;
+    let leader = nodes[0].table_with("o", ordered()).await.unwrap();
+    let follower = nodes[1].table_with("o", ordered()).await.unwrap();
+    (nodes, leader, follower)
+}
+
+async fn put(table: &RawTable, key: &[u8], value: &[u8]) -> Acked {
+    let op = AtomicOp::new(key, Edit::Put { value: value.into(), expiry: Expiry::Default });
+    table.write(&[op], Ack::All, PATIENCE).await.unwrap().0
+}
+
+/// Checks that the leader, which is the first node, has made all writes.
+fn assert_only_the_leader_wrote(nodes: &[Node], name: &str) {
+    let writes = |node: &Node| {
+        node.status().tables.iter().find(|table| table.name == name).unwrap().writes > 0
+    };
+    assert_eq!(nodes.iter().map(writes).collect::<Vec<_>>(), [true, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_write_of_a_typed_table_is_made_by_the_leader() {
+    let (nodes, leader, follower) = typed().await;
+    for table in [&follower, &leader] {
+        table.insert(&1, &10).ttl(HOUR).await.unwrap();
+        assert!(table.remaining(&1).is_some());
+        assert_eq!(table.put(&1, &11).await.unwrap().previous, Ok(Some(10)));
+        assert_eq!(table.remaining(&1), None);
+        table.touch(&1, HOUR).await.unwrap();
+        assert!(table.remaining(&1).is_some());
+        assert_eq!(table.touch(&99, HOUR).await.unwrap().receipt, None);
+        assert_eq!(table.put(&2, &20).await.unwrap().previous, Ok(None));
+        table.insert_many((3..10).map(|key| (key, 10 * key))).await.unwrap();
+        assert!(table.delete(&2).await.unwrap().receipt.is_some());
+        assert_eq!(table.delete(&2).await.unwrap().receipt, None);
+        table.delete_many([3, 4, 99]).await.unwrap();
+        table.delete_object(&5, &50).await.unwrap();
+        table.delete_objects([(6, 60), (7, 0)]).await.unwrap();
+        let batch = table.batch().delete(&8).unwrap().insert(&12, &120).unwrap();
+        batch.insert_until(&13, &130, cluster_time() + HOUR).unwrap().write().await.unwrap();
+        assert!(table.remaining(&13).is_some());
+        assert_eq!(table.take(&9).await, Ok(Some(90)));
+        for node in [&follower, &leader] {
+            let mut left = node.dump().unwrap();
+            left.sort_unstable();
+            assert_eq!(left, [(1, 11), (7, 70), (12, 120), (13, 130)]);
+        }
+    }
+    assert_only_the_leader_wrote(&nodes, "o");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hot_key_on_the_leader_makes_no_write_of_a_follower_fail() {
+    let (_nodes, leader, follower) = typed().await;
+    let noise = async {
+        for number in 0.. {
+            leader.insert(&1, &number).ack(Ack::Local).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+    };
+    let writes = async {
+        for _ in 0..5 {
+            follower.put(&1, &0).await.unwrap();
+            follower.touch(&1, HOUR).await.unwrap();
+            follower.delete(&1).await.unwrap();
+            follower.batch().delete(&1).unwrap().write().await.unwrap();
+        }
+    };
+    tokio::select! { () = writes => {} () = noise => {} }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_typed_write_waits_for_the_end_of_a_pause() {
+    let (_nodes, leader, follower) = typed().await;
+    let pause = follower.raw().pause();
+    let early = follower.insert(&1, &1).timeout(Duration::from_millis(50)).await;
+    assert_eq!(early, Err(InsertError::Write(WriteError::Paused)));
+    let (written, ()) = tokio::join!(follower.insert(&2, &2), async { drop(pause) });
+    written.unwrap();
+    assert_eq!(leader.dump().unwrap(), [(2, 2)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_cannot_wait_are_refused() {
+    let (nodes, _) = cluster(2).await;
+    let tables = declare(&nodes, "o", &ordered()).await;
+    put(&tables[1], b"k", b"kept").await;
+    for table in &tables {
+        assert_eq!(table.put(b"k", b"", None), Err(WriteError::Ordered));
+        assert_eq!(table.delete(b"k"), Err(WriteError::Ordered));
+        assert_eq!(table.batch().delete(b"k").write(), Err(WriteError::Ordered));
+    }
+    assert_eq!(transact(&tables[1], |at| at.delete(b"k")), Err(WriteError::NotLeader));
+    assert_eq!(value(&tables[0], b"k"), Some(b"kept".to_vec()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_belongs_to_the_node_that_asked_for_it() {
+    let (mut nodes, _) = cluster(2).await;
+    let hide = Declaration { policy: Policy::Newest, owner_down: OwnerDown::Hide, ..ordered() };
+    let tables = declare(&nodes, "o", &hide).await;
+    put(&tables[0], b"of the leader", b"").await;
+    put(&tables[1], b"of the follower", b"").await;
+    nodes.pop().unwrap().leave().await;
+    until("it is hidden", || content(&tables[0]) == [(b"of the leader".to_vec(), vec![])]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
+    let (nodes, [_, shop]) = pair(Consistency::Ordered).await;
+    shop.counter("visits").set(5).await.unwrap();
+    assert_eq!(shop.counter("visits").add(2).await, Ok(7));
+    shop.map("cart").insert("apples", "3").await.unwrap();
+    shop.map("cart").insert("pears", "1").await.unwrap();
+    assert_eq!(shop.map("cart").add("apples", 1).await, Ok(4));
+    shop.set("likes").insert("ada").await.unwrap();
+    shop.set("likes").insert("bob").await.unwrap();
+    shop.sorted_set("board").insert("ada", 1.0).await.unwrap();
+    shop.sorted_set("board").insert("bob", 1.0).await.unwrap();
+    assert_eq!(shop.sorted_set("board").add("ada", 0.5).await, Ok(1.5));
+    for was_there in [true, false] {
+        assert_eq!(shop.map("cart").remove("pears").await, Ok(was_there));
+        assert_eq!(shop.set("likes").remove("bob").await, Ok(was_there));
+        assert_eq!(shop.sorted_set("board").remove("bob").await, Ok(was_there));
+    }
+    let mut backup = nodes[1].backup(None);
+    let file: Vec<u8> = std::iter::from_fn(|| backup.next_piece()).flatten().collect();
+    for key in ["visits", "cart", "likes", "board"] {
+        assert_eq!(shop.delete(key).await, Ok(true));
+    }
+    assert_eq!(shop.raw().look(|at| at.keys()), 0);
+
+    let mut restore = nodes[1].restore(None, false);
+    restore.feed(&file).await.unwrap();
+    restore.finish().unwrap();
+    assert_eq!(shop.counter("visits").get(), Ok(7));
+    assert_eq!(shop.map("cart").entries(), Ok([("apples".into(), "4".into())].into()));
+    assert_eq!(shop.set("likes").members(), Ok(vec![b"ada".to_vec()]));
+    assert_eq!(shop.sorted_set("board").range(0..9), Ok(vec![(b"ada".to_vec(), 1.5)]));
+    assert_only_the_leader_wrote(&nodes, "shop");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_resolves_and_undoes_conflicts() {
+    let (nodes, _) = cluster(2).await;
+    let decides = declare(&nodes, "decides", &ordered()).await;
+    let keeps = Declaration { policy: Policy::MergeOnly, ..ordered() };
+    let keeps = declare(&nodes, "keeps", &keeps).await;
+    cut_apart(&nodes[..1], &nodes[1..]);
+    until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
+    for tables in [&decides, &keeps] {
+        put(&tables[0], b"k", b"one").await;
+        put(&tables[1], b"k", b"two").await;
+    }
+    heal_all(&nodes);
+    equal(&decides).await;
+    equal(&keeps).await;
+
+    until("the merge is noted", || !decides[1].conflicts().is_empty()).await;
+    let noted = decides[1].conflicts().remove(0);
+    decides[1].undo(&noted.id, Ack::All, PATIENCE).await.unwrap();
+    assert!(decides.iter().all(|table| value(table, b"k") == noted.lost[0].value));
+    let again = decides[1].undo(&noted.id, Ack::All, PATIENCE).await;
+    assert_eq!(again, Err(ResolveError::Changed("k".to_owned())));
+
+    let older = keeps[1].siblings(b"k").remove(0);
+    keeps[1].resolve(b"k", Choice::Take(&older.dot), Ack::All, PATIENCE).await.unwrap();
+    for table in &keeps {
+        assert_eq!((value(table, b"k"), table.siblings(b"k").len()), (older.value.clone(), 1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_of_100_000_members_passes_through_a_follower() {
+    let (_nodes, [leader, follower]) = pair(Consistency::Ordered).await;
+    let follower = follower.with_ack(Ack::All, HOUR);
+    // Each insert opens the set again, and so reads the transaction's own writes.
+    let fill = |at: &mut Transaction<'_>| {
+        for number in 0..100_000_u32 {
+            at.set_mut(b"set")?.insert(&number.to_be_bytes())?;
+        }
+        Ok(at.rename(b"set", b"renamed")? && at.members(b"set", CollectionType::Set)?.is_empty())
+    };
+    assert_eq!(follower.transaction(fill).await, Ok(true));
+    assert_eq!(
+        [&leader, &follower].map(|it| it.set("renamed").count()),
+        [Ok(100_000), Ok(100_000)]
+    );
+    assert_eq!(follower.delete("renamed").await, Ok(true));
+    assert!(leader.raw().is_empty() && follower.raw().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_evicts_for_the_writes_of_a_follower() {
+    let (nodes, _) = cluster(2).await;
+    let small = Declaration { evict: Evict::AllKeysLru, max_memory: Some(100_000), ..ordered() };
+    let tables = declare(&nodes, "o", &small).await;
+    for key in 0..50 {
+        put(&tables[1], &[key], &[key; 10_000]).await;
+        assert!(value(&tables[1], &[key]).is_some());
+    }
+    equal(&tables).await;
+    assert!((1..=10).contains(&tables[1].len()), "{}", tables[1].len());
+    assert_eq!(nodes[0].memory().evicted as usize + tables[1].len(), 50);
+    assert_only_the_leader_wrote(&nodes, "o");
+}
+
+/// The usual rate limiter. Returns true if the counter has an expiry.
+fn limit(at: &mut Transaction<'_>, key: &[u8]) -> Result<bool, TransactionError> {
+    if at.add(key, 1)? == 1 {
+        at.set_expiry(key, Some(at.now() + Duration::from_millis(2)))?;
+    }
+    Ok(at.value(key, |value| value.expires().is_some()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_counter_never_outlives_its_expiry() {
+    let (nodes, [leader, follower]) = pair(Consistency::Ordered).await;
+    nodes[0].set_procedure("limit", |at, key| vec![limit(at, key).unwrap().into()]);
+    for _ in 0..50 {
+        assert_eq!(follower.transaction(|at| Ok(limit(at, b"proposed")?)).await, Ok(true));
+        for (argument, long) in [(&b"long"[..], true), (b"short", false)] {
+            let call = Call { procedure: "limit", argument, long, ..Call::default() };
+            assert_eq!(*follower.raw().call(call, Ack::Local, PATIENCE).await.unwrap().1, [1]);
+        }
+    }
+    for _ in 0..5_000 {
+        assert!(transact(leader.raw(), |at| limit(at, b"local")).unwrap().1);
+    }
+    until("all counters have expired", || leader.raw().look(|at| at.keys()) == 0).await;
+}

@@ -1,0 +1,110 @@
+//! Procedures: a call reaches the one that it names, whichever node leads.
+
+use crate::common::{PATIENCE, cluster, transact, until, value};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+use tombolo::raw::{Call, RawTable, Transaction};
+use tombolo::{Ack, AtomicError, Refused};
+
+async fn call(table: &RawTable, procedure: &str, long: bool) -> Result<String, AtomicError> {
+    let call = Call { procedure, long, ..Call::default() };
+    let (_, answer) = table.call(call, Ack::All, PATIENCE).await?;
+    Ok(String::from_utf8(answer.to_vec()).unwrap())
+}
+
+/// A procedure that counts its calls under the key `name`.
+fn counting(name: &'static str) -> impl Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> {
+    move |at, _| format!("{name} {}", at.add(name.as_bytes(), 1).unwrap()).into_bytes()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_reaches_its_own_procedure_or_is_refused() {
+    let (nodes, tables) = cluster(2).await;
+    nodes[0].set_procedure("a", counting("a"));
+    nodes[0].set_procedure("b", counting("b"));
+    for (table, round) in tables.iter().zip(1..) {
+        assert_eq!(call(table, "a", false).await, Ok(format!("a {round}")));
+        assert_eq!(call(table, "b", true).await, Ok(format!("b {round}")));
+        assert_eq!(call(table, "c", false).await, Err(Refused::NoProcedure.into()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_procedure_that_the_leader_lacks_runs_on_the_caller_and_counts_once() {
+    let (nodes, tables) = cluster(3).await;
+    nodes[0].set_procedure("other", counting("other"));
+    nodes[1..].iter().for_each(|node| node.set_procedure("n", counting("n")));
+    let calls = async |table: &RawTable, long: bool| {
+        let mut answers = Vec::new();
+        for _ in 0..10 {
+            answers.push(call(table, "n", long).await.unwrap());
+        }
+        answers
+    };
+    let (mut answers, others) = tokio::join!(calls(&tables[1], false), calls(&tables[2], true));
+    answers.extend(others);
+    assert!((1..=20).all(|number| answers.contains(&format!("n {number}"))), "{answers:?}");
+    assert_eq!(value(&tables[0], b"n"), Some(b"20".to_vec()));
+    assert_eq!(tables[0].len(), 1);
+
+    nodes[1].set_procedure("panics", |at, _| panic!("after {:?}", at.delete(b"n")));
+    assert_eq!(call(&tables[1], "panics", false).await, Err(Refused::Panicked.into()));
+    assert_eq!(tables[0].len(), 1);
+}
+
+#[tokio::test]
+async fn a_long_call_holds_neither_the_table_nor_the_thread_of_its_caller() {
+    // The procedure runs on the leader, or on the caller if the leader lacks it.
+    for has_it in 0..2 {
+        let (nodes, tables) = cluster(2).await;
+        let (open, gate) = mpsc::channel::<()>();
+        let gate = Mutex::new(gate);
+        let runs = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&runs);
+        nodes[has_it].set_procedure("p", move |at, _| {
+            let first = at.get(b"k").unwrap();
+            counted.fetch_add(1, SeqCst);
+            // The gate opens for every run when the sender is dropped.
+            let _ = gate.lock().unwrap().recv();
+            assert_eq!(at.get(b"k").unwrap(), first, "the first run sees two states");
+            first.unwrap()
+        });
+        let meanwhile = async {
+            until("the call runs", || runs.load(SeqCst) == 1).await;
+            for table in &tables {
+                crate::common::write(table, b"k", b"new").await;
+            }
+            drop(open);
+        };
+        let (answer, ()) = tokio::join!(call(&tables[1], "p", true), meanwhile);
+        assert_eq!(answer.as_deref(), Ok("new"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_call_ends_although_its_key_changes_all_the_time() {
+    let (nodes, tables) = cluster(2).await;
+    nodes[0].set_procedure("p", |at, _| {
+        at.add(b"k", 1_000_000).unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+        Vec::new()
+    });
+    let is_over = Arc::new(AtomicBool::new(false));
+    let ends = Arc::clone(&is_over);
+    let leader = tables[0].clone();
+    let writer = tokio::task::spawn_blocking(move || {
+        let mut added = 0;
+        while !ends.load(SeqCst) {
+            transact(&leader, |at| at.add(b"k", 1)).unwrap();
+            added += 1;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        added
+    });
+    let answer = call(&tables[1], "p", true).await;
+    is_over.store(true, SeqCst);
+    answer.unwrap();
+    let total = 1_000_000 + writer.await.unwrap();
+    assert_eq!(value(&tables[0], b"k"), Some(total.to_string().into_bytes()));
+}
