@@ -2,7 +2,7 @@
 
 use crate::codec::field::Path;
 use crate::codec::{decode_value, encode_value, key};
-use crate::mesh::handshake::{self, Local};
+use crate::mesh::handshake::{self, Local, TIME_LIMIT};
 use crate::node::Node;
 use crate::snapshot::{Content, Reader, Writer, message};
 use crate::swim::{Output, Settings, Swim};
@@ -107,11 +107,14 @@ pub fn handshake(input: &[u8]) {
     };
     runtime.block_on(async {
         let (_far, mut near) = said(input).await;
-        let accepted = handshake::accept(&mut near, &local, |_| panic!("a stranger is admitted"));
+        let accepted =
+            handshake::accept(TIME_LIMIT, &mut near, &local, |_| panic!("a stranger is admitted"));
         assert!(accepted.await.is_err());
         let (_far, mut near) = said(input).await;
         assert!(
-            handshake::dial(&mut near, &local, Lane::Data, 1, || Ok(Vec::new())).await.is_err()
+            handshake::dial(TIME_LIMIT, &mut near, &local, Lane::Data, 1, || Ok(Vec::new()))
+                .await
+                .is_err()
         );
     });
 }

@@ -17,7 +17,6 @@ use crate::mesh::throttle::Throttle;
 use crate::node::Node;
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
-use crate::swim::Swim;
 use std::io;
 use std::mem::take;
 use std::path::PathBuf;
@@ -53,17 +52,16 @@ impl NodeBuilder {
         check_name(&name)?;
         self.clusters.iter().try_for_each(|name| check_name(name))?;
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
-        let (snapshots, found) = match self.snapshots.take() {
-            Some(kept) => open_snapshots(runtime, kept, clusters.clone()).await?,
-            None => (None, None),
-        };
+        let accepted = clusters.clone();
+        let kept = self.snapshots.take();
+        let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
+        let (snapshots, found) = blocking(runtime, open).await??.unzip();
         let id = next_process(name, found.as_ref(), self.started_after);
         let local = self.local(runtime, id, clusters, address).await?;
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
         let common = Common::new(self.functions, self.max_memory);
         let registry = Arc::new(Registry::default());
-        let tasks = Arc::clone(&common.functions.tasks);
         let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
         let host = Host {
             me: id.incarnation(),
@@ -81,17 +79,18 @@ impl NodeBuilder {
             ..Settings::new(id.clone(), address.clone())
         };
         let node = tombolo_core::Node::new(settings, host, steady());
-        let swim = Swim::new(id, address, self.detector.swim(), rand::random());
         let throttle = self.sync_rate.map(Throttle::new);
         let cleaners = self.hooks.iter().filter(|hook| hook.cleans_up).count();
         let cleaning = Arc::new(Cleaning::new(cleaners, self.hold_back));
         let detector = self.detector;
-        let parts =
-            Parts { local, common, registry, node, swim, throttle, detector, tasks, cleaning };
+        let parts = Parts { local, common, registry, node, throttle, detector, cleaning };
         let (engine, orders) = Engine::new(parts, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
-            load_snapshots(&engine, keeper, found).await?;
+            let loader = Arc::clone(keeper);
+            let into = Arc::clone(&engine);
+            blocking(runtime, move || loader.load(&into, found)).await?;
+            engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
         let pulse = Pulse::start(Arc::clone(&engine.mesh), detector).map_err(StartError::Thread)?;
         spawn_hooks(&engine, self.hooks);
@@ -109,7 +108,9 @@ impl NodeBuilder {
         clusters: Vec<String>,
         address: String,
     ) -> Result<Local, StartError> {
-        let secrets = stretched(runtime, distinct("secrets", take(&mut self.secrets))?).await?;
+        let given = distinct("secrets", take(&mut self.secrets))?;
+        let stretch = move || given.iter().map(Secret::stretched).collect();
+        let secrets: Vec<Secret> = blocking(runtime, stretch).await?;
         #[cfg(feature = "tls")]
         let certificate = self.certificate.take().map(super::CertificateFiles::open).transpose()?;
         let encrypts = !self.plain_links && secrets.iter().any(Secret::is_some);
@@ -216,52 +217,25 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, puls
         let relink = move || mesh.links().iter().for_each(|link| link.closed.cancel());
         engine.spawn(async move { certificate.follow(running, relink).await });
     }
-    // Not started with `spawn`, which would drop this task on the cancellation that it waits for.
-    let closing = Arc::clone(engine);
-    engine.runtime.spawn(async move {
-        closing.running.cancelled().await;
-        closing.mesh.links().iter().for_each(|link| link.closed.cancel());
-    });
 }
 
-/// Loads the tables that the previous process left, and keeps snapshots from then on.
-async fn load_snapshots(
-    engine: &Arc<Engine>,
-    keeper: &Arc<Keeper>,
-    found: Found,
-) -> Result<(), StartError> {
-    let loader = Arc::clone(keeper);
-    let into = Arc::clone(engine);
-    let load = engine.runtime.spawn_blocking(move || loader.load(&into, found));
-    load.await.map_err(|error| StartError::Thread(io::Error::other(error)))?;
-    engine.spawn(Arc::clone(keeper).run(Arc::clone(engine)));
-    Ok(())
-}
-
-/// Runs key stretching on the secrets. A blocking thread does it, because it is slow.
-async fn stretched(
+/// Runs slow work of the start on a thread that may block.
+async fn blocking<R: Send + 'static>(
     runtime: &tokio::runtime::Handle,
-    secrets: Vec<Secret>,
-) -> Result<Vec<Secret>, StartError> {
-    let stretching =
-        runtime.spawn_blocking(move || secrets.iter().map(Secret::stretched).collect());
-    stretching.await.map_err(|error| StartError::Thread(io::Error::other(error)))
+    work: impl FnOnce() -> R + Send + 'static,
+) -> Result<R, StartError> {
+    runtime.spawn_blocking(work).await.map_err(|error| StartError::Thread(io::Error::other(error)))
 }
 
 /// Locks the directory of the snapshots, and checks those that the previous process left.
-async fn open_snapshots(
-    runtime: &tokio::runtime::Handle,
+fn open_snapshots(
     (dir, every): (PathBuf, Duration),
-    clusters: Vec<String>,
-) -> Result<(Option<Arc<Keeper>>, Option<Found>), StartError> {
-    let folder = dir.clone();
-    let opened = runtime.spawn_blocking(move || {
-        let keeper = Keeper::open(folder, every)?;
-        let found = keeper.check(&clusters)?;
-        Ok((Some(Arc::new(keeper)), Some(found)))
-    });
-    let opened = opened.await.map_err(|error| StartError::Thread(io::Error::other(error)))?;
-    opened.map_err(|error| StartError::Snapshots { dir, error })
+    clusters: &[String],
+) -> Result<(Arc<Keeper>, Found), StartError> {
+    let failed = |error| StartError::Snapshots { dir: dir.clone(), error };
+    let keeper = Keeper::open(dir.clone(), every).map_err(failed)?;
+    let found = keeper.check(clusters).map_err(failed)?;
+    Ok((Arc::new(keeper), found))
 }
 
 /// Starts a thread with its own runtime. The thread ends when the sender is used or dropped.

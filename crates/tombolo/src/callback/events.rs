@@ -207,28 +207,27 @@ pub(crate) struct Hook {
 /// again with the next event. A slow hook delays only its own next events.
 pub(crate) async fn run_hook(
     mut events: EventStream,
-    hook: Hook,
+    mut hook: Hook,
     tasks: Arc<Tasks>,
     cleaning: Arc<Cleaning>,
 ) {
-    let mut hook = Some(hook);
     while let Some(event) = events.next().await {
         // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
-        let Some(called) = hook.take() else { return };
         let tasks = Arc::clone(&tasks);
         let cleaning = Arc::clone(&cleaning);
         let call = tokio::task::spawn_blocking(move || {
             // `Tasks::call` has already reported a panic.
-            let _ = tasks.call(&called.name, None, || (called.call)(&event));
+            let _ = tasks.call(&hook.name, None, || (hook.call)(&event));
             // End the hold-back even after a panic: a failing hook must not keep the node out.
             if let NodeEvent::NodeDown { node, .. } = &event
-                && called.cleans_up
+                && hook.cleans_up
             {
                 cleaning.end(node);
             }
-            called
+            hook
         });
         // Panics are caught above, so the task fails only if the runtime shuts down.
-        hook = call.await.ok();
+        let Ok(called) = call.await else { return };
+        hook = called;
     }
 }

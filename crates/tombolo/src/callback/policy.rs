@@ -2,7 +2,7 @@
 //! value that replaces them.
 
 use crate::callback::prepared;
-use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version, Versioner};
+use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::clock::{moment, steady};
 use crate::codec::Codec;
 use crate::codec::field::Path;
@@ -105,25 +105,16 @@ impl Judge {
 
     /// Chooses the value with the greatest version; if several have it, the newest of them.
     fn latest(&self, siblings: &[EntryRef<'_>]) -> Verdict {
-        let Some(versions) = &self.versions else { return Verdict::Keep(siblings.len() - 1) };
-        let find: Versioner = match versions {
-            Versions::Path(path) => {
-                let path = path.clone();
-                Arc::new(move |value: &[u8]| path.find(value))
-            }
-            Versions::Named(name) => match self.functions.versioner(name) {
-                Some(versioner) => versioner,
+        // Visible siblings always have a value: tombstones are not among them.
+        let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
+        let found: Result<Vec<Option<Version>>, String> = match &self.versions {
+            None => return Verdict::Keep(siblings.len() - 1),
+            // Reading a field runs no code of the program, so it needs no guard.
+            Some(Versions::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
+            Some(Versions::Named(name)) => match self.functions.versioner(name) {
+                Some(find) => self.call(&version_name(name), || values.map(&*find).collect()),
                 None => return Verdict::Undecided(format!("no function {name:?} is registered")),
             },
-        };
-        // Visible siblings always have a value: tombstones are not among them.
-        let version = |entry: &EntryRef<'_>| find(entry.value.unwrap_or_default());
-        let find_all = || siblings.iter().map(version).collect::<Vec<Option<Version>>>();
-        let found = match versions {
-            // Reading a field runs no user code, so it needs neither a panic guard nor call
-            // tracking.
-            Versions::Path(_) => Ok(find_all()),
-            Versions::Named(name) => self.call(&version_name(name), find_all),
         };
         match found {
             Ok(found) => {

@@ -1,8 +1,8 @@
 //! Calls of the program's functions: those that are running, and the faults of those that failed.
 //!
-//! Hooks, resolvers and discovery back-ends may block, panic or take long. Every call has a
-//! [`Running`], so that the node's status can name long calls. A panic is reported once, however
-//! often it repeats.
+//! Hooks, resolvers and discovery back-ends may block, panic or take long. Every call is
+//! listed while it runs, so that the node's status can name long calls. A panic is reported once,
+//! however often it repeats.
 
 use crate::callback::events::{Events, NodeEvent};
 use crate::callback::resolve::guarded;
@@ -40,18 +40,6 @@ impl Task {
     }
 }
 
-/// Guard for a running call. Dropping it removes the call from the list.
-struct Running<'t> {
-    tasks: &'t Tasks,
-    number: u64,
-}
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        self.tasks.running.lock().1.remove(&self.number);
-    }
-}
-
 impl Tasks {
     /// Calls a user callback. The status lists the call if it takes long. A panic is caught,
     /// recorded as a fault, and returned as text.
@@ -61,8 +49,10 @@ impl Tasks {
         table: Option<&str>,
         run: impl FnOnce() -> R,
     ) -> Result<R, String> {
-        let _running = self.begin(what, table);
-        self.call_short(what, table, run)
+        let number = self.begin(what, table);
+        let called = self.call_short(what, table, run);
+        self.running.lock().1.remove(&number);
+        called
     }
 
     /// Does the same as [`Tasks::call`] for a callback that cannot take long, and so is not listed.
@@ -79,14 +69,14 @@ impl Tasks {
         called
     }
 
-    fn begin(&self, what: &str, table: Option<&str>) -> Running<'_> {
+    fn begin(&self, what: &str, table: Option<&str>) -> u64 {
         let task =
             Task { what: what.to_owned(), table: table.map(str::to_owned), since: steady().0 };
         let mut running = self.running.lock();
         running.0 += 1;
         let number = running.0;
         running.1.insert(number, task);
-        Running { tasks: self, number }
+        number
     }
 
     /// Returns the number of running calls of a function, and the age of the oldest in

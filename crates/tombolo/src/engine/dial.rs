@@ -52,7 +52,6 @@ async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
         let dialler = Arc::clone(engine);
         dials.spawn_on(async move { dial_until_told(&dialler, address).await }, &engine.runtime);
     }
-    let mut best = Err(unreachable("the name has no address".to_owned()));
     let weight = |dialled: &Dialled| match dialled {
         Ok(peer) if *peer == engine.me => 0,
         Ok(_) => 4,
@@ -60,16 +59,12 @@ async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
         Err(HandshakeError::Unreachable(_)) => 2,
         Err(_) => 3,
     };
-    // `None` is less than every weight, so the first result always replaces the default error.
-    let mut most = None;
+    let mut results = Vec::new();
     while let Some(ended) = dials.join_next().await {
-        let Ok(dialled) = ended else { continue };
-        if most < Some(weight(&dialled)) {
-            most = Some(weight(&dialled));
-            best = dialled;
-        }
+        results.extend(ended);
     }
-    best
+    let best = results.into_iter().max_by_key(weight);
+    best.unwrap_or_else(|| Err(unreachable("the name has no address".to_owned())))
 }
 
 fn unreachable(cause: String) -> HandshakeError {

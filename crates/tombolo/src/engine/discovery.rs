@@ -38,6 +38,7 @@ const KEPT: usize = 4_096;
 
 /// State of the discovery: the back-ends, the addresses that they found, and the results of
 /// dialling.
+#[derive(Default)]
 pub(crate) struct DiscoveryState {
     backends: Mutex<Vec<State>>,
     /// The addresses behind host names.
@@ -82,18 +83,6 @@ struct State {
     answered: bool,
     empty_answers: u32,
     problems: Vec<String>,
-}
-
-impl Default for DiscoveryState {
-    fn default() -> DiscoveryState {
-        DiscoveryState {
-            backends: Mutex::default(),
-            names: Names::default(),
-            told: Mutex::default(),
-            recheck: watch::Sender::new(0),
-            reached: Mutex::default(),
-        }
-    }
 }
 
 impl DiscoveryState {
@@ -173,15 +162,7 @@ pub(crate) fn spawn(search: &Arc<Search>, backends: Vec<Box<dyn Discovery>>) {
             number += 1;
             name = format!("{called} ({number})");
         }
-        let status = BackendStatus {
-            name,
-            phase: DiscoveryPhase::StartUp,
-            answered: None,
-            asked: None,
-            error: None,
-            failing_since: None,
-            addresses: Vec::new(),
-        };
+        let status = BackendStatus { name, ..BackendStatus::default() };
         let state = State { status, answered: false, empty_answers: 0, problems: Vec::new() };
         search.state.backends.lock().push(state);
     }
@@ -202,14 +183,11 @@ async fn run(search: Arc<Search>, index: usize, mut backend: Box<dyn Discovery>)
     let mut recheck = search.state.recheck.subscribe();
     // `spawn` added a state for each back-end, and none is ever removed.
     let name = search.state.backends.lock()[index].status.name.clone();
-    let mut backend = Some(backend);
     let mut ready = false;
     let mut panics = 0_u32;
     // Each query moves the back-end to a thread that may block, and gives it back.
-    while let Some(asked) = backend.take() {
-        let answer = ask(&search, index, &name, asked, ready).await;
-        let Some((answer, is_ready, asked)) = answer else { return };
-        backend = Some(asked);
+    while let Some((answer, is_ready, asked)) = ask(&search, index, &name, backend, ready).await {
+        backend = asked;
         ready = is_ready;
         panics = if answer.is_err() { panics + 1 } else { 0 };
         let pause = match &answer {

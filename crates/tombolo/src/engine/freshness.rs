@@ -41,30 +41,17 @@ struct Peer {
 }
 
 fn peers(engine: &Engine) -> Vec<Peer> {
-    let mut peers: Vec<Peer> = {
-        let node = engine.node.lock();
-        let others = node.members().others().filter(|known| known.state != MemberState::Left);
-        let peer = |known: &tombolo_core::Known| Peer {
-            incarnation: known.member.id.incarnation(),
-            reachable: false,
-            fresh: None,
-            name: known.member.id.name.clone(),
-        };
-        others.map(peer).collect()
-    };
-    for peer in &mut peers {
-        match engine.mesh.link(peer.incarnation) {
-            Some(link) => {
-                let fresh = link.counters.fresh.load(Relaxed);
-                peer.reachable = true;
-                // 0 means that the peer has not answered a ping yet.
-                peer.fresh = (fresh > 0).then_some(fresh);
-            }
-            // Without a link, use the freshness that the last link had when it ended.
-            None => peer.fresh = engine.down_history.fresh(&peer.name).filter(|fresh| *fresh > 0),
-        }
-    }
-    peers
+    let node = engine.node.lock();
+    let others = node.members().others().filter(|known| known.state != MemberState::Left);
+    let peers = others.map(|known| {
+        let id = &known.member.id;
+        let linked = engine.mesh.link(id.incarnation()).map(|it| it.counters.fresh.load(Relaxed));
+        // Without a link, the last one counts. 0 means that the peer has answered no ping.
+        let fresh = linked.or_else(|| engine.down_history.fresh(&id.name)).filter(|it| *it > 0);
+        let reachable = linked.is_some();
+        Peer { incarnation: id.incarnation(), reachable, fresh, name: id.name.clone() }
+    });
+    peers.collect()
 }
 
 /// Returns the same as [`of`], for a query by the program. The program may ask again soon, so peers

@@ -126,10 +126,8 @@ pub(crate) struct Parts {
     pub(crate) common: Common,
     pub(crate) registry: Arc<Registry>,
     pub(crate) node: Node<Host>,
-    pub(crate) swim: Swim,
     pub(crate) throttle: Option<Throttle>,
     pub(crate) detector: Detector,
-    pub(crate) tasks: Arc<Tasks>,
     pub(crate) cleaning: Arc<Cleaning>,
 }
 
@@ -145,6 +143,8 @@ impl Engine {
     pub(crate) fn new(parts: Parts, runtime: tokio::runtime::Handle) -> (Arc<Engine>, Orders) {
         let (swim_timers, timers) = unbounded_channel();
         let (dials, addresses) = unbounded_channel();
+        let Local { id, address, .. } = &parts.local;
+        let swim = Swim::new(id, address, parts.detector.swim(), rand::random());
         let engine = Engine {
             me: parts.local.id.clone(),
             local: parts.local,
@@ -154,12 +154,12 @@ impl Engine {
             registry: parts.registry,
             lists: parts.common.lists,
             node: Mutex::new(parts.node),
-            swim: Mutex::new(parts.swim),
+            swim: Mutex::new(swim),
             callers: parts.common.callers,
             procedures: Procedures::default(),
             applied: Latencies::default(),
-            events: parts.tasks.events.clone(),
-            tasks: parts.tasks,
+            events: parts.common.functions.tasks.events.clone(),
+            tasks: Arc::clone(&parts.common.functions.tasks),
             cleaning: parts.cleaning,
             discovery: Arc::default(),
             down_history: DownHistory::default(),

@@ -263,7 +263,7 @@ fn on_frame(
         }
         Frame::Message(Message::Swim(packet)) => engine.on_swim(&packet)?,
         Frame::Taken { bytes } => {
-            if link.on_taken(bytes) {
+            if link.in_flight.taken(bytes) {
                 engine.mesh.room.notify_one();
             }
         }

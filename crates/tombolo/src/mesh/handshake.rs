@@ -23,7 +23,7 @@ use tombolo_core::{Member, Millis, NodeId};
 use tombolo_wire::hello::{
     self, Handshake, Hello, Identity, Lane, Proof, Refusal, Role, Secret, Welcome,
 };
-use tombolo_wire::{MAX_HELLO_FRAME, MAX_MEMBERS_FRAME};
+use tombolo_wire::{LENGTH_BYTES, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME};
 
 /// Time limit of a handshake.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(5);
@@ -33,9 +33,6 @@ const LINGER: Duration = Duration::from_millis(500);
 
 /// Maximum number of bytes that are read and discarded while waiting to close after a refusal.
 const LINGER_BYTES: u64 = 256 << 10;
-
-/// Size of the length prefix of each frame, in bytes.
-const LENGTH_BYTES: usize = 4;
 
 /// Size of the checksum after each frame, in bytes. The checksum covers the frame, and for the
 /// first frame also the magic bytes.
@@ -154,12 +151,7 @@ impl HandshakeError {
         match self {
             HandshakeError::RefusedByPeer { refusal, .. }
             | HandshakeError::Refused { refusal, .. } => Some(refusal),
-            HandshakeError::Io(_)
-            | HandshakeError::Tls(_)
-            | HandshakeError::LargePackets
-            | HandshakeError::Timeout
-            | HandshakeError::Unreachable(_)
-            | HandshakeError::Closed(_) => None,
+            _ => None,
         }
     }
 }
@@ -190,21 +182,12 @@ fn who(peer: &Option<NodeId>) -> String {
     peer.as_ref().map_or("the other side".to_owned(), |peer| format!("node {:?}", peer.name))
 }
 
-/// Performs the dialer's handshake for one lane of the link with the number `link`.
+/// Performs the dialer's handshake for one lane of the link with the number `link`, within
+/// the time `limit`.
 ///
 /// `confirm` is called once the acceptor has proved that it knows the secret, and agrees. It
 /// returns the members to tell the acceptor, this node first, or the reason for a refusal.
 pub(crate) async fn dial(
-    stream: &mut dyn Stream,
-    local: &Local,
-    lane: Lane,
-    link: u64,
-    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
-) -> Result<Peer, HandshakeError> {
-    dial_within(TIME_LIMIT, stream, local, lane, link, confirm).await
-}
-
-async fn dial_within(
     limit: Duration,
     stream: &mut dyn Stream,
     local: &Local,
@@ -220,20 +203,12 @@ async fn dial_within(
     talk.end(result.unwrap_or(Err(late))).await
 }
 
-/// Performs the acceptor's handshake on an incoming connection.
+/// Performs the acceptor's handshake on an incoming connection, within the time `limit`.
 ///
 /// `admit` is called once the dialer has proved that it knows the secret. It returns the members to
 /// tell the dialer, this node first, or the reason for a refusal. Its consent does not mean that
 /// there will be a link: the connection can still break.
 pub(crate) async fn accept(
-    stream: &mut dyn Stream,
-    local: &Local,
-    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
-) -> Result<Peer, HandshakeError> {
-    accept_within(TIME_LIMIT, stream, local, admit).await
-}
-
-async fn accept_within(
     limit: Duration,
     stream: &mut dyn Stream,
     local: &Local,
@@ -560,14 +535,9 @@ impl<'a> Talk<'a> {
 }
 
 /// Returns the number of bytes to read next for the frame at offset `prefix`: the rest of its
-/// length prefix, of its content, or of its checksum.
+/// length prefix, or of its content and checksum.
 fn missing(buffer: &[u8], prefix: usize) -> usize {
-    let whole = match buffer.get(prefix..).and_then(|frame| frame.first_chunk::<LENGTH_BYTES>()) {
-        Some(length) => prefix + LENGTH_BYTES + u32::from_le_bytes(*length) as usize,
-        None => prefix + LENGTH_BYTES,
-    };
-    match whole.saturating_sub(buffer.len()) {
-        0 => (whole + CHECKSUM_BYTES).saturating_sub(buffer.len()),
-        missing => missing,
-    }
+    let length = buffer.get(prefix..).and_then(|frame| frame.first_chunk::<LENGTH_BYTES>());
+    let rest = length.map_or(0, |length| u32::from_le_bytes(*length) as usize + CHECKSUM_BYTES);
+    (prefix + LENGTH_BYTES + rest).saturating_sub(buffer.len())
 }

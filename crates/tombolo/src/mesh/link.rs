@@ -304,12 +304,6 @@ impl Link {
         self.flush_control();
     }
 
-    /// Notes that the peer has taken in `bytes` bytes of pieces. Returns true if that makes room
-    /// for more.
-    pub(crate) fn on_taken(&self, bytes: u64) -> bool {
-        self.in_flight.taken(bytes)
-    }
-
     /// Queues the answer to a ping behind the waiting ops. After an overflow no answer is sent,
     /// because it would falsely imply that all earlier ops arrived.
     pub(crate) fn say_fresh(&self, sent: u64) {

@@ -88,10 +88,12 @@ pub(crate) async fn dial(
     if let Some(tls) = local.certificate.as_ref().filter(|_| local.secrets.is_empty()) {
         let connecting = timeout(TIME_LIMIT, tls.connect(stream)).await;
         let mut stream = connecting.map_err(|_| HandshakeError::Timeout)??;
-        let peer = handshake::dial(&mut stream, &within_tls(local), lane, link, confirm).await?;
+        let peer =
+            handshake::dial(TIME_LIMIT, &mut stream, &within_tls(local), lane, link, confirm)
+                .await?;
         return Ok(by_certificate(stream, peer));
     }
-    let peer = handshake::dial(&mut stream, local, lane, link, confirm).await?;
+    let peer = handshake::dial(TIME_LIMIT, &mut stream, local, lane, link, confirm).await?;
     Ok(by_secret(stream, peer))
 }
 
@@ -110,10 +112,10 @@ pub(crate) async fn accept(
     if let Some(tls) = local.certificate.as_ref().filter(|_| is_tls) {
         let accepting = timeout(TIME_LIMIT, tls.accept(stream)).await;
         let mut stream = accepting.map_err(|_| HandshakeError::Timeout)??;
-        let peer = handshake::accept(&mut stream, &within_tls(local), admit).await?;
+        let peer = handshake::accept(TIME_LIMIT, &mut stream, &within_tls(local), admit).await?;
         return Ok(by_certificate(stream, peer));
     }
-    let accepted = handshake::accept(&mut stream, local, admit).await;
+    let accepted = handshake::accept(TIME_LIMIT, &mut stream, local, admit).await;
     // If the other side uses TLS and this node does not, the refusal has already told it so.
     let peer = accepted.map_err(|error| if is_tls { no_certificate() } else { error })?;
     Ok(by_secret(stream, peer))

@@ -104,9 +104,8 @@ impl<'n> Admin<'n> {
     /// its declaration says. [`Status`](crate::Status) then previews each merge before it happens.
     /// The end of the drill merges the tables that are declared to merge by themselves.
     pub fn rehearse(self, on: bool) {
-        let done: Result<(), std::convert::Infallible> =
-            self.node.engine().command(|node, now| Ok(node.rehearse(now, on)));
-        let Ok(()) = done;
+        let rehearse = |node: &mut tombolo_core::Node<_>, now| Ok(node.rehearse(now, on));
+        let Ok::<_, Infallible>(()) = self.node.engine().command(rehearse);
     }
 
     /// Starts a drill: ends the link with the member `peer`, and refuses new links with it until
@@ -116,15 +115,11 @@ impl<'n> Admin<'n> {
     ///
     /// [`DrillError`] if there is no such member.
     pub fn cut(self, peer: &str) -> Result<(), DrillError> {
-        let engine = self.node.engine();
-        let known: Vec<String> = {
-            let node = engine.node.lock();
-            node.members().others().map(|known| known.member.id.name.clone()).collect()
-        };
+        let known = self.node.other_members(|_| true);
         if !known.iter().any(|name| name == peer) {
             return Err(DrillError { name: peer.to_owned(), known });
         }
-        engine.cut(peer);
+        self.node.engine().cut(peer);
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use crate::engine::freshness;
 use crate::mesh::link::Link;
 use crate::model::freshness::Freshness;
 use crate::model::node::NodeDown;
-use crate::model::receipt::{Ack, Receipt};
+use crate::model::receipt::Ack;
 use crate::node::Node;
 use crate::shared::acknowledged::{self};
 use crate::status::readiness;
@@ -76,7 +76,7 @@ impl Node {
         self.other_members(|state| state == MemberState::Up)
     }
 
-    fn other_members(&self, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
+    pub(super) fn other_members(&self, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
         let node = self.engine().node.lock();
         let others = node.members().others().filter(|known| counts(known.state));
         others.map(|known| known.member.id.name.clone()).collect()
@@ -154,8 +154,7 @@ impl Node {
         // acknowledgements.
         for (table, seq) in tables.iter().zip(written) {
             let left = timeout.saturating_sub(called.elapsed());
-            let receipt =
-                Receipt { origin: engine.me.incarnation(), fragment: table.fragment, seq };
+            let receipt = table.receipt(seq);
             let acked = acknowledged::acknowledged(table, receipt, Ack::All, left).await;
             missing.extend(acked.err().into_iter().flat_map(|late| late.missing));
         }

@@ -431,14 +431,8 @@ impl Node {
     /// Waits until the node has stopped, and returns the reason.
     pub async fn stopped(&self) -> StopReason {
         let mut stopped = self.engine().stopped.subscribe();
-        loop {
-            if let Some(reason) = stopped.borrow_and_update().clone() {
-                return reason;
-            }
-            if stopped.changed().await.is_err() {
-                return StopReason::Left;
-            }
-        }
+        let reason = stopped.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        reason.unwrap_or(StopReason::Left)
     }
 }
 

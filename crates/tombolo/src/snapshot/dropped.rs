@@ -2,7 +2,7 @@
 //! snapshots could bring a table back.
 
 use super::Keeper;
-use super::file::{Piece, Unfinished, Unusable, walk};
+use super::file::{Unfinished, Unusable, walk};
 use crate::engine::Engine;
 use std::fs;
 use std::io;
@@ -17,20 +17,15 @@ fn path(dir: &Path) -> PathBuf {
 /// Reads the list. It is empty if no table was ever dropped.
 pub(super) fn read(dir: &Path, clusters: &[String]) -> Result<Vec<Dropped>, Unusable> {
     let mut found = Vec::new();
-    let walked = walk(&path(dir), &mut |piece| {
-        match piece {
-            Piece::Header(of) if !clusters.contains(&of.cluster) => {
-                return Err(Unusable::OtherCluster(of.cluster));
-            }
-            Piece::Dropped(dropped) => found = dropped,
-            _ => {}
-        }
+    let walked = walk(&path(dir), clusters, &mut |message| {
+        let Message::Dropped(dropped) = message else { return Err(Unusable::Order) };
+        found = dropped;
         Ok(())
     });
     match walked {
         // No table was ever dropped.
         Err(Unusable::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        walked => walked.map(|()| found),
+        walked => walked.map(|_| found),
     }
 }
 

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use tombolo_core::{Declaration, Dropped, Epochs, Incarnation, Member, Message, SyncBody, TableId};
+use tombolo_core::{Declaration, Epochs, Incarnation, Member, Message, SyncBody, TableId};
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// File name ending of snapshots.
@@ -24,21 +24,6 @@ pub(super) struct Header {
     pub(super) started: u64,
     /// Time of writing, in milliseconds since the Unix epoch.
     pub(super) written: u64,
-}
-
-/// A piece of a snapshot. The variants are in the order of the file.
-pub(super) enum Piece {
-    Header(Header),
-    Table {
-        name: String,
-        declaration: Declaration,
-        epochs: Epochs,
-    },
-    Members(Vec<Member>),
-    /// The list of dropped tables, which is the whole content of its own file.
-    Dropped(Vec<Dropped>),
-    /// A step of the sync: its beginning, any number of chunks, its end.
-    Step(SyncBody),
 }
 
 /// Reason why a snapshot cannot be used.
@@ -124,10 +109,6 @@ impl Unfinished {
         tombolo_wire::encode_message(self.writer.raw(), message);
         self.writer.settle(&mut self.out);
         // Write each finished block at once, so that at most one is held in memory.
-        self.flush()
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
         self.file.write_all(&self.out)?;
         self.written += self.out.len() as u64;
         self.out.clear();
@@ -160,84 +141,9 @@ pub(super) struct Checked {
     pub(super) members: Vec<Member>,
 }
 
-/// Checks a snapshot from beginning to end. Nothing of it is used yet.
-pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusable> {
-    let mut header = None;
-    let mut table = None;
-    let mut members = None;
-    walk(path, &mut |piece| {
-        match piece {
-            Piece::Header(of) if !clusters.contains(&of.cluster) => {
-                return Err(Unusable::OtherCluster(of.cluster));
-            }
-            Piece::Header(of) => header = Some(of),
-            // A copy of a snapshot under another name would fill the table a second time.
-            Piece::Table { name, .. } if path.file_name() != path_of(path, &name).file_name() => {
-                return Err(Unusable::OtherTable(name));
-            }
-            Piece::Table { name, declaration, epochs } => {
-                table = Some((name, declaration, epochs));
-            }
-            Piece::Members(known) => members = Some(known),
-            Piece::Dropped(_) => return Err(Unusable::Order),
-            Piece::Step(_) => {}
-        }
-        Ok(())
-    })?;
-    match (header, table, members) {
-        (Some(header), Some((name, declaration, epochs)), Some(members)) => {
-            Ok(Checked { header, name, declaration, epochs, members })
-        }
-        _ => Err(Damage::Content("it holds no table".to_owned()).into()),
-    }
-}
-
-/// Passes every piece of a snapshot to `see`. An error may follow after any piece, for example if
-/// the file was cut off.
-pub(super) fn walk(
-    path: &Path,
-    see: &mut dyn FnMut(Piece) -> Result<(), Unusable>,
-) -> Result<(), Unusable> {
-    let mut file = File::open(path)?;
-    let mut reader = Reader::new(Content::Snapshot);
-    let mut piece = vec![0; 64 << 10];
-    let mut stage = Stage::Header;
-    loop {
-        let count = file.read(&mut piece)?;
-        if count == 0 {
-            break;
-        }
-        reader.push(&piece[..count]);
-        while let Some(block) = reader.next()? {
-            let mut rest = &block[..];
-            // The file begins with its header, which is not a message.
-            if stage == Stage::Header {
-                let (header, after) = postcard::take_from_bytes(rest).map_err(content)?;
-                see(Piece::Header(header))?;
-                stage = Stage::Table;
-                rest = after;
-            }
-            while let Some((message, after)) = message(rest)? {
-                let (piece, next) = stage.follow(message)?;
-                see(piece)?;
-                stage = next;
-                rest = after;
-            }
-        }
-    }
-    reader.end()?;
-    // Valid checksums do not prove that the sync is complete, so check that its last piece was
-    // read.
-    if stage == Stage::End {
-        return Ok(());
-    }
-    Err(Damage::Content("its sync has no end".to_owned()).into())
-}
-
-/// The piece that must come next in a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The message that must come next in a snapshot.
+#[derive(Clone, Copy, Debug)]
 enum Stage {
-    Header,
     Table,
     Members,
     Begin,
@@ -245,29 +151,71 @@ enum Stage {
     End,
 }
 
-impl Stage {
-    fn follow(self, message: Message) -> Result<(Piece, Stage), Damage> {
-        Ok(match (self, message) {
+/// Checks a snapshot from beginning to end. Nothing of it is used yet.
+pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusable> {
+    let mut table = None;
+    let mut members = Vec::new();
+    let mut stage = Stage::Table;
+    let header = walk(path, clusters, &mut |message| {
+        stage = match (stage, message) {
             (Stage::Table, Message::Declare { name, declaration, epochs }) => {
-                (Piece::Table { name, declaration, epochs }, Stage::Members)
+                // A copy of a snapshot under another name would fill the table a second time.
+                if path.file_name() != path_of(path, &name).file_name() {
+                    return Err(Unusable::OtherTable(name));
+                }
+                table = Some((name, declaration, epochs));
+                Stage::Members
             }
-            (Stage::Table, Message::Dropped(dropped)) => (Piece::Dropped(dropped), Stage::End),
-            (Stage::Members, Message::Members(members)) => (Piece::Members(members), Stage::Begin),
-            (Stage::Begin, Message::Sync { body: body @ SyncBody::Begin(_), .. }) => {
-                (Piece::Step(body), Stage::Walk)
+            (Stage::Members, Message::Members(known)) => {
+                members = known;
+                Stage::Begin
             }
-            (Stage::Walk, Message::Sync { body: body @ SyncBody::Chunk(_), .. }) => {
-                (Piece::Step(body), Stage::Walk)
-            }
-            (Stage::Walk, Message::Sync { body: body @ SyncBody::Done { .. }, .. }) => {
-                (Piece::Step(body), Stage::End)
-            }
-            (stage, _) => {
-                let text = format!("another message stands where its {stage:?} should");
-                return Err(Damage::Content(text));
-            }
-        })
+            (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
+            | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
+            (Stage::Walk, Message::Sync { body: SyncBody::Done { .. }, .. }) => Stage::End,
+            _ => Err(content(format!("another message stands where its {stage:?} should")))?,
+        };
+        Ok(())
+    })?;
+    // Valid checksums do not prove that the sync is complete.
+    let (Stage::End, Some((name, declaration, epochs))) = (stage, table) else {
+        return Err(content("its sync has no end").into());
+    };
+    Ok(Checked { header, name, declaration, epochs, members })
+}
+
+/// Passes every message of a file to `see`, if the file is of one of the `clusters`. An error may
+/// follow after any message, for example if the file was cut off.
+pub(super) fn walk(
+    path: &Path,
+    clusters: &[String],
+    see: &mut dyn FnMut(Message) -> Result<(), Unusable>,
+) -> Result<Header, Unusable> {
+    let mut file = File::open(path)?;
+    let mut reader = Reader::new(Content::Snapshot);
+    let mut piece = vec![0; 64 << 10];
+    let mut next_block = || loop {
+        if let Some(block) = reader.next()? {
+            return Ok::<_, Unusable>(Some(block));
+        }
+        match file.read(&mut piece)? {
+            0 => return Ok(reader.end().map(|()| None)?),
+            count => reader.push(&piece[..count]),
+        }
+    };
+    let header = next_block()?.unwrap_or_default();
+    let header: Header = postcard::from_bytes(&header).map_err(content)?;
+    if !clusters.contains(&header.cluster) {
+        return Err(Unusable::OtherCluster(header.cluster));
     }
+    while let Some(block) = next_block()? {
+        let mut rest = &block[..];
+        while let Some((message, after)) = message(rest)? {
+            see(message)?;
+            rest = after;
+        }
+    }
+    Ok(header)
 }
 
 /// Decodes the first message in a block. Returns it with the remaining bytes.

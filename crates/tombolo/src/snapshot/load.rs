@@ -1,6 +1,6 @@
 //! Filling the tables of a starting node from the snapshots of its previous process.
 
-use super::file::{Checked, ENDING, Piece, Unusable, check, walk};
+use super::file::{Checked, ENDING, Unusable, check, walk};
 use super::{Keeper, TableSnapshot, dropped, names};
 use crate::clock::{moment, now, steady};
 use crate::engine::Engine;
@@ -8,7 +8,7 @@ use crate::shared::SharedTable;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tombolo_core::{DeclareError, Dropped, Millis, Replayed};
+use tombolo_core::{DeclareError, Dropped, Message, Millis, Replayed};
 
 /// The snapshots that passed the check.
 pub(crate) struct Found {
@@ -92,7 +92,7 @@ fn load(
     path: &Path,
     checked: Checked,
 ) -> Result<(Arc<SharedTable>, u64), Unusable> {
-    let Checked { name, declaration, epochs, members, .. } = checked;
+    let Checked { name, declaration, epochs, members, header } = checked;
     let id = {
         let mut node = engine.node.lock();
         let restored = node.restore(steady(), &name, declaration, epochs, &members);
@@ -104,12 +104,12 @@ fn load(
         return Err(io::Error::other("the table was not made").into());
     };
     let mut complete = None;
-    let walked = walk(path, &mut |piece| {
+    let walked = walk(path, &[header.cluster], &mut |message| {
         // Out of memory: skip the rest. Returning an error would set aside an intact snapshot.
         if engine.gives_up() {
             return Ok(());
         }
-        if let Piece::Step(body) = piece {
+        if let Message::Sync { body, .. } = message {
             match table.with(|machine| machine.replay(steady(), body)) {
                 Replayed::More => {}
                 Replayed::Complete(report) => complete = Some(report.brought),
@@ -119,5 +119,5 @@ fn load(
         Ok(())
     });
     table.with(|machine| machine.drop_replay());
-    walked.map(|()| (table, complete.unwrap_or_default()))
+    walked.map(|_| (table, complete.unwrap_or_default()))
 }

@@ -69,13 +69,7 @@ impl Keeper {
         for name in names(&dir, file::UNFINISHED)? {
             std::fs::remove_file(name)?;
         }
-        let shown = SnapshotStatus {
-            dir: dir.clone(),
-            every,
-            error: None,
-            set_aside: Vec::new(),
-            tables: BTreeMap::new(),
-        };
+        let shown = SnapshotStatus { dir: dir.clone(), every, ..SnapshotStatus::default() };
         Ok(Keeper {
             dir,
             every,

@@ -67,10 +67,7 @@ fn join(table: &mut TableStatus, other: TableStatus) {
     table.hidden += hidden;
     table.siblings += siblings;
     table.ledger.add(&ledger);
-    table.progress = match (table.progress.take(), progress) {
-        (Some(one), Some(other)) => Some(both(one, other)),
-        (one, other) => one.or(other),
-    };
+    table.progress = table.progress.take().into_iter().chain(progress).reduce(both);
     for sync in syncs {
         match table.syncs.iter_mut().find(|known| known.peer == sync.peer) {
             Some(known) => add_sync(known, &sync),
@@ -93,7 +90,7 @@ fn unite(names: &mut Vec<String>, others: Vec<String>) {
     }
 }
 
-fn both(mut one: ProgressStatus, other: ProgressStatus) -> ProgressStatus {
+pub(super) fn both(mut one: ProgressStatus, other: ProgressStatus) -> ProgressStatus {
     unite(&mut one.from, other.from);
     ProgressStatus {
         expected: one.expected + other.expected,

@@ -158,12 +158,10 @@ fn links(
     views: &[LinkView],
     lags: &BTreeMap<Incarnation, u64>,
 ) -> Vec<LinkStatus> {
-    let since = views.iter().map(|view| (view.peer.incarnation(), view.since));
-    let since: BTreeMap<Incarnation, Millis> = since.collect();
     let links = engine.mesh.links();
     let links = links.iter().map(|link| {
         // The core may not know of a connection yet that came up a moment ago.
-        let since = since.get(&link.incarnation).copied();
+        let since = views.iter().find(|view| view.peer == link.peer).map(|view| view.since);
         let lag_ops = lags.get(&link.incarnation).copied();
         link_status(link, since.unwrap_or_else(steady), lag_ops.unwrap_or(0))
     });

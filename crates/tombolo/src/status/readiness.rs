@@ -73,12 +73,7 @@ fn progress(engine: &Engine, name: &str) -> Option<ProgressStatus> {
     let fragments = engine.registry.tables(&ids);
     let open =
         fragments.iter().filter_map(|table| table.with(|t| status::progress(t, |_| String::new())));
-    open.reduce(|one, other| ProgressStatus {
-        expected: one.expected + other.expected,
-        received: one.received + other.received,
-        remaining: one.remaining.max(other.remaining),
-        ..one
-    })
+    open.reduce(status::fragments::both)
 }
 
 /// Warns if the records that are still to come will not fit into the memory.

@@ -37,15 +37,14 @@ pub(crate) fn of(
         table.conflict.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
     }));
     // The most severe state comes first, because the first one with findings is the verdict.
-    let findings: [(Verdict, &str, Vec<String>); 4] = [
-        (Verdict::Split, "split", split.collect()),
-        (Verdict::Down, "down", ended.collect()),
-        (Verdict::Converging, "converging", incomplete.collect()),
-        (Verdict::Apart, "apart", apart.collect()),
+    let findings: [(Verdict, Vec<String>); 4] = [
+        (Verdict::Split, split.collect()),
+        (Verdict::Down, ended.collect()),
+        (Verdict::Converging, incomplete.collect()),
+        (Verdict::Apart, apart.collect()),
     ];
-    if let Some((verdict, word, found)) = findings.into_iter().find(|(.., found)| !found.is_empty())
-    {
-        return (verdict, format!("{word}: {}", some_of(&found)));
+    if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
+        return (verdict, format!("{verdict}: {}", some_of(&found)));
     }
     let nodes = here.len();
     let count = tables.len();

@@ -42,6 +42,7 @@ type Inboxes = BTreeMap<u64, Arc<Inbox>>;
 /// The subscriptions of this node and of its peers.
 ///
 /// Lock order: `local`, then `peers`, then the queue of a link or an inbox.
+#[derive(Default)]
 pub(crate) struct Topics {
     mesh: Arc<Mesh>,
     local: RwLock<Index<Inboxes>>,
@@ -54,13 +55,7 @@ pub(crate) struct Topics {
 
 impl Topics {
     pub(crate) fn new(mesh: Arc<Mesh>) -> Topics {
-        Topics {
-            mesh,
-            local: RwLock::default(),
-            peers: RwLock::default(),
-            subscribers: Mutex::default(),
-            latest: AtomicU64::new(0),
-        }
+        Topics { mesh, ..Topics::default() }
     }
 
     /// Publishes a message on all linked nodes. Returns the number of subscribers that it is sent

@@ -71,14 +71,8 @@ impl Peer {
                 self.link.topics.push_message(|out| tombolo_wire::encode_pong(out, *sent));
                 self.link.flush_topics();
             }
-            Frame::Pong { sent } => {
-                self.answered.send_if_modified(|latest| {
-                    // An older answer must not replace a newer one.
-                    let newer = *sent > *latest;
-                    *latest = (*latest).max(*sent);
-                    newer
-                });
-            }
+            // An older answer must not replace a newer one.
+            Frame::Pong { sent } => self.answered.send_modify(|it| *it = (*it).max(*sent)),
             _ => return false,
         }
         true

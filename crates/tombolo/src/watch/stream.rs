@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tombolo_core::{ChangeKind, Incarnation, KeyChange, Kind, TableId};
+use tombolo_core::{ChangeKind, KeyChange, Kind};
 use tombolo_data::{Aspect, CollectionType, Records, Subject};
 use tombolo_store::Kept;
 
@@ -30,8 +30,6 @@ pub struct Watch {
     span: Span,
     places: Vec<Place>,
     shape: Shape,
-    process: Incarnation,
-    table: TableId,
     /// Events that are ready to be emitted.
     told: VecDeque<WatchEvent>,
     /// True if the watch emits the table's content before the changes.
@@ -102,8 +100,6 @@ impl Watch {
             places,
             span,
             shape,
-            process: engine.me.incarnation(),
-            table: raw.parts()[0].id,
             told: VecDeque::new(),
             tells_content: !matches!(start, Start::Now),
             content: None,
@@ -159,7 +155,8 @@ impl Watch {
         if self.content.is_none() && self.told.is_empty() {
             numbers = (0..self.places.len()).map(|index| self.reach(index)).collect();
         }
-        Cursor { process: self.process, table: self.table, numbers }
+        let first = &self.places[0].table;
+        Cursor { process: first.me, table: first.id, numbers }
     }
 
     fn reach(&self, index: usize) -> u64 {
@@ -172,7 +169,8 @@ impl Watch {
     }
 
     fn goes_on_from(&mut self, cursor: &Cursor) -> bool {
-        let mine = cursor.process == self.process && cursor.table == self.table;
+        let first = &self.places[0].table;
+        let mine = cursor.process == first.me && cursor.table == first.id;
         // A cursor from before the first `Current` has no numbers.
         if !mine || cursor.numbers.len() != self.places.len() {
             return false;

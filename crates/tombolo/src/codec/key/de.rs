@@ -91,11 +91,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let bytes = self.bytes()?;
-        match str::from_utf8(&bytes) {
-            Ok(text) => visitor.visit_str(text),
-            Err(error) => Err(Error::custom(error)),
-        }
+        visitor.visit_str(str::from_utf8(&self.bytes()?).map_err(Error::custom)?)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -182,13 +178,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
         Err(Error::custom("the bytes do not tell their type, and the type has to"))
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.deserialize_any(visitor)
-    }
-
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.deserialize_any(visitor)
-    }
+    serde::forward_to_deserialize_any! { identifier ignored_any }
 
     fn is_human_readable(&self) -> bool {
         // Must match the serializer, or types with a text and a binary form would be misread.

@@ -4,30 +4,13 @@
 //! array of numbers, and half the time.
 
 use serde::de::{self, Deserializer, Visitor};
-use serde::ser::{self, Impossible, Serialize, Serializer};
+use serde::ser::{Impossible, Serialize, Serializer};
 use serde::{de::value::Error, forward_to_deserialize_any};
-use std::fmt::{self, Display};
+use std::fmt::{Display, Error as NotByte};
 
-/// Serializer that accepts a single `u8`, and refuses everything else at once.
+/// Serializer that accepts a single `u8`, and refuses everything else at once, with an error that
+/// has no content.
 pub(super) struct ByteOnly;
-
-/// Error for a value that is not a `u8`.
-#[derive(Debug)]
-pub(super) struct NotByte;
-
-impl Display for NotByte {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a byte")
-    }
-}
-
-impl std::error::Error for NotByte {}
-
-impl ser::Error for NotByte {
-    fn custom<T: Display>(_: T) -> NotByte {
-        NotByte
-    }
-}
 
 macro_rules! refuse {
     ($($name:ident($($argument:ty),*) $(-> $compound:ident)?;)*) => {

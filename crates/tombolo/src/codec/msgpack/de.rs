@@ -157,7 +157,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     ) -> Result<V::Value, Error> {
         match self.item()? {
             Item::Text(name) => visitor.visit_enum(BorrowedStrDeserializer::new(utf8(name)?)),
-            Item::Map(1) => self.nested(|decoder| visitor.visit_enum(Variant { decoder })),
+            Item::Map(1) => self.nested(|decoder| visitor.visit_enum(decoder)),
             _ => Err(Error::custom("an enum is the name of a variant, or a map with that name")),
         }
     }
@@ -269,33 +269,28 @@ impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
 }
 
 /// An enum that is a map from the name of its variant to the content.
-struct Variant<'d, 'de> {
-    decoder: &'d mut Decoder<'de>,
-}
-
-impl<'de> de::EnumAccess<'de> for Variant<'_, 'de> {
+impl<'de> de::EnumAccess<'de> for &mut Decoder<'de> {
     type Error = Error;
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        let name = seed.deserialize(&mut *self.decoder)?;
-        Ok((name, self))
+        Ok((seed.deserialize(&mut *self)?, self))
     }
 }
 
-impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
+impl<'de> de::VariantAccess<'de> for &mut Decoder<'de> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<(), Error> {
-        serde::Deserialize::deserialize(self.decoder)
+        serde::Deserialize::deserialize(self)
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
-        seed.deserialize(self.decoder)
+        seed.deserialize(self)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
-        self.decoder.deserialize_any(visitor)
+        self.deserialize_any(visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -303,7 +298,7 @@ impl<'de> de::VariantAccess<'de> for Variant<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.decoder.deserialize_struct("", fields, visitor)
+        self.deserialize_struct("", fields, visitor)
     }
 }
 

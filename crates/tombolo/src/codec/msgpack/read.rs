@@ -74,26 +74,26 @@ impl<'a> Reader<'a> {
             Marker::F32 => float(f32::from_be_bytes(self.array()?)),
             Marker::F64 => float(f64::from_be_bytes(self.array()?)),
             Marker::FixStr(length) => Item::Text(self.take(usize::from(length))?),
-            Marker::Str8 => self.length_8().and_then(|n| self.take(n)).map(Item::Text)?,
-            Marker::Str16 => self.length_16().and_then(|n| self.take(n)).map(Item::Text)?,
-            Marker::Str32 => self.length_32().and_then(|n| self.take(n)).map(Item::Text)?,
-            Marker::Bin8 => self.length_8().and_then(|n| self.take(n)).map(Item::Bytes)?,
-            Marker::Bin16 => self.length_16().and_then(|n| self.take(n)).map(Item::Bytes)?,
-            Marker::Bin32 => self.length_32().and_then(|n| self.take(n)).map(Item::Bytes)?,
+            Marker::Str8 => Item::Text(self.counted::<1>()?),
+            Marker::Str16 => Item::Text(self.counted::<2>()?),
+            Marker::Str32 => Item::Text(self.counted::<4>()?),
+            Marker::Bin8 => Item::Bytes(self.counted::<1>()?),
+            Marker::Bin16 => Item::Bytes(self.counted::<2>()?),
+            Marker::Bin32 => Item::Bytes(self.counted::<4>()?),
             Marker::FixArray(elements) => Item::Array(usize::from(elements)),
-            Marker::Array16 => Item::Array(self.length_16()?),
-            Marker::Array32 => Item::Array(self.length_32()?),
+            Marker::Array16 => Item::Array(self.length::<2>()?),
+            Marker::Array32 => Item::Array(self.length::<4>()?),
             Marker::FixMap(entries) => Item::Map(usize::from(entries)),
-            Marker::Map16 => Item::Map(self.length_16()?),
-            Marker::Map32 => Item::Map(self.length_32()?),
+            Marker::Map16 => Item::Map(self.length::<2>()?),
+            Marker::Map32 => Item::Map(self.length::<4>()?),
             Marker::FixExt1 => self.extension(1)?,
             Marker::FixExt2 => self.extension(2)?,
             Marker::FixExt4 => self.extension(4)?,
             Marker::FixExt8 => self.extension(8)?,
             Marker::FixExt16 => self.extension(16)?,
-            Marker::Ext8 => self.length_8().and_then(|n| self.extension(n))?,
-            Marker::Ext16 => self.length_16().and_then(|n| self.extension(n))?,
-            Marker::Ext32 => self.length_32().and_then(|n| self.extension(n))?,
+            Marker::Ext8 => self.length::<1>().and_then(|n| self.extension(n))?,
+            Marker::Ext16 => self.length::<2>().and_then(|n| self.extension(n))?,
+            Marker::Ext32 => self.length::<4>().and_then(|n| self.extension(n))?,
             // The only marker byte that MessagePack leaves undefined.
             Marker::Reserved => return None,
         })
@@ -104,16 +104,14 @@ impl<'a> Reader<'a> {
         Some(Item::Extension(kind, self.take(length)?))
     }
 
-    fn length_8(&mut self) -> Option<usize> {
-        self.array().map(|bytes| usize::from(u8::from_be_bytes(bytes)))
+    /// Reads a big-endian length of `N` bytes, at most four.
+    fn length<const N: usize>(&mut self) -> Option<usize> {
+        Some(self.array::<N>()?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
-    fn length_16(&mut self) -> Option<usize> {
-        self.array().map(|bytes| usize::from(u16::from_be_bytes(bytes)))
-    }
-
-    fn length_32(&mut self) -> Option<usize> {
-        usize::try_from(u32::from_be_bytes(self.array()?)).ok()
+    /// Reads a length of `N` bytes, and that many bytes.
+    fn counted<const N: usize>(&mut self) -> Option<&'a [u8]> {
+        self.length::<N>().and_then(|length| self.take(length))
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {

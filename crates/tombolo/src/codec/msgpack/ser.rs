@@ -3,9 +3,10 @@
 use super::byte::ByteOnly;
 use super::unordered::is_unordered;
 use super::{MAX_DEPTH, SOME_NIL, too_deep};
-use rmp::Marker;
+use rmp::{Marker, encode};
 use serde::de::value::Error;
 use serde::ser::{self, Error as _, Serialize, SerializeMap as _, Serializer};
+use std::fmt::Display;
 use std::ops::Range;
 
 pub(super) struct Writer {
@@ -21,30 +22,13 @@ impl Writer {
         Writer { out, is_doubtful: false, depth: 0 }
     }
 
-    fn mark(&mut self, marker: Marker) {
-        self.out.push(marker.to_u8());
-    }
-
-    fn put<const N: usize>(&mut self, marker: Marker, bytes: [u8; N]) {
-        self.mark(marker);
-        self.out.extend_from_slice(&bytes);
-    }
-
     fn header(&mut self, shape: Shape, count: usize) -> Written {
-        let [short, long] = match shape {
-            Shape::Array => [Marker::Array16, Marker::Array32],
-            Shape::Map => [Marker::Map16, Marker::Map32],
-            Shape::Bytes => [Marker::Bin16, Marker::Bin32],
-        };
-        // Each pattern bounds `count`, so no cast loses bits.
-        match (shape, count) {
-            (Shape::Array, ..=0xF) => self.mark(Marker::FixArray(count as u8)),
-            (Shape::Map, ..=0xF) => self.mark(Marker::FixMap(count as u8)),
-            (Shape::Bytes, ..=0xFF) => self.put(Marker::Bin8, [count as u8]),
-            (_, ..=0xFFFF) => self.put(short, (count as u16).to_be_bytes()),
-            _ => self.put(long, wide(count)?),
-        }
-        Ok(())
+        let count = u32::try_from(count).map_err(Error::custom)?;
+        written(match shape {
+            Shape::Array => encode::write_array_len(&mut self.out, count),
+            Shape::Map => encode::write_map_len(&mut self.out, count),
+            Shape::Bytes => encode::write_bin_len(&mut self.out, count),
+        })
     }
 
     fn descend(&mut self) -> Written {
@@ -61,7 +45,7 @@ impl Writer {
 
     /// Begins a variant: a map from its name to its content.
     fn variant(&mut self, name: &str) -> Written {
-        self.mark(Marker::FixMap(1));
+        self.header(Shape::Map, 1)?;
         self.serialize_str(name)
     }
 
@@ -100,9 +84,8 @@ impl Writer {
     }
 }
 
-/// Returns a length as four bytes.
-fn wide(length: usize) -> Result<[u8; 4], Error> {
-    u32::try_from(length).map(u32::to_be_bytes).map_err(Error::custom)
+fn written<T>(result: Result<T, impl Display>) -> Written {
+    result.map(drop).map_err(Error::custom)
 }
 
 impl<'w> Serializer for &'w mut Writer {
@@ -117,8 +100,7 @@ impl<'w> Serializer for &'w mut Writer {
     type SerializeStructVariant = Items<'w>;
 
     fn serialize_bool(self, truth: bool) -> Written {
-        self.mark(if truth { Marker::True } else { Marker::False });
-        Ok(())
+        written(encode::write_bool(&mut self.out, truth))
     }
 
     fn serialize_i8(self, number: i8) -> Written {
@@ -136,17 +118,7 @@ impl<'w> Serializer for &'w mut Writer {
     fn serialize_i64(self, number: i64) -> Written {
         // Equal numbers get equal bytes, whatever their type. So a field may become unsigned or
         // wider.
-        if let Ok(number) = u64::try_from(number) {
-            return self.serialize_u64(number);
-        }
-        match number {
-            -0x20..0 => self.out.push(number as u8),
-            -0x80..-0x20 => self.put(Marker::I8, [number as u8]),
-            -0x8000..-0x80 => self.put(Marker::I16, (number as i16).to_be_bytes()),
-            -0x8000_0000..-0x8000 => self.put(Marker::I32, (number as i32).to_be_bytes()),
-            _ => self.put(Marker::I64, number.to_be_bytes()),
-        }
-        Ok(())
+        written(encode::write_sint(&mut self.out, number))
     }
 
     fn serialize_i128(self, number: i128) -> Written {
@@ -172,14 +144,7 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_u64(self, number: u64) -> Written {
-        match number {
-            0..=0x7F => self.out.push(number as u8),
-            0x80..=0xFF => self.put(Marker::U8, [number as u8]),
-            0x100..=0xFFFF => self.put(Marker::U16, (number as u16).to_be_bytes()),
-            0x1_0000..=0xFFFF_FFFF => self.put(Marker::U32, (number as u32).to_be_bytes()),
-            _ => self.put(Marker::U64, number.to_be_bytes()),
-        }
-        Ok(())
+        written(encode::write_uint(&mut self.out, number))
     }
 
     fn serialize_u128(self, number: u128) -> Written {
@@ -191,13 +156,11 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_f32(self, number: f32) -> Written {
-        self.put(Marker::F32, number.to_be_bytes());
-        Ok(())
+        written(encode::write_f32(&mut self.out, number))
     }
 
     fn serialize_f64(self, number: f64) -> Written {
-        self.put(Marker::F64, number.to_be_bytes());
-        Ok(())
+        written(encode::write_f64(&mut self.out, number))
     }
 
     fn serialize_char(self, letter: char) -> Written {
@@ -205,12 +168,8 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_str(self, text: &str) -> Written {
-        match text.len() {
-            length @ 0..=0x1F => self.mark(Marker::FixStr(length as u8)),
-            length @ 0x20..=0xFF => self.put(Marker::Str8, [length as u8]),
-            length @ 0x100..=0xFFFF => self.put(Marker::Str16, (length as u16).to_be_bytes()),
-            length => self.put(Marker::Str32, wide(length)?),
-        }
+        let length = u32::try_from(text.len()).map_err(Error::custom)?;
+        written(encode::write_str_len(&mut self.out, length))?;
         self.out.extend_from_slice(text.as_bytes());
         Ok(())
     }
@@ -243,8 +202,7 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_unit(self) -> Written {
-        self.mark(Marker::Null);
-        Ok(())
+        written(encode::write_nil(&mut self.out))
     }
 
     fn serialize_unit_struct(self, _: &'static str) -> Written {

@@ -61,9 +61,10 @@ async fn shake_on(
     admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
 ) -> (Outcome, Outcome) {
     let told = || Ok(vec![member(dialer)]);
-    tokio::join!(async move { dial(&mut dialled, dialer, Lane::Data, 5, told).await }, async move {
-        accept(&mut accepted, acceptor, admit).await
-    },)
+    tokio::join!(
+        async move { dial(TIME_LIMIT, &mut dialled, dialer, Lane::Data, 5, told).await },
+        async move { accept(TIME_LIMIT, &mut accepted, acceptor, admit).await },
+    )
 }
 
 fn refused_by_peer(outcome: Outcome) -> Refusal {
@@ -86,7 +87,7 @@ async fn accept_after(bytes: &[u8]) -> Outcome {
     stranger.write_all(bytes).await.unwrap();
     stranger.shutdown().await.unwrap();
     let local = local("b");
-    accept(&mut accepted, &local, |_| panic!("a stranger is admitted")).await
+    accept(TIME_LIMIT, &mut accepted, &local, |_| panic!("a stranger is admitted")).await
 }
 
 fn hello_of(local: &Local) -> Hello {
@@ -118,12 +119,12 @@ async fn two_nodes_learn_of_each_other_on_both_lanes_and_no_byte_is_lost() {
         let (mut dialled, mut accepted) = connection().await;
         let dialling = async {
             let told = || Ok(vec![member(&a)]);
-            let peer = dial(&mut dialled, &a, lane, 5, told).await.unwrap();
+            let peer = dial(TIME_LIMIT, &mut dialled, &a, lane, 5, told).await.unwrap();
             dialled.write_all(b"to b").await.unwrap();
             peer
         };
         let accepting = async {
-            let peer = accept(&mut accepted, &b, admit_all(&b)).await.unwrap();
+            let peer = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await.unwrap();
             accepted.write_all(b"to a").await.unwrap();
             peer
         };
@@ -161,7 +162,7 @@ async fn bytes_that_arrive_with_the_confirmation_stay_in_the_stream() {
         bytes.extend_from_slice(b"the first op");
         talk.stream.write_all(&bytes).await.unwrap();
     };
-    let accepting = accept(&mut accepted, &b, admit_all(&b));
+    let accepting = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b));
     let ((), outcome) = tokio::join!(by_hand, accepting);
     assert_eq!(outcome.unwrap().id, a.id);
     let mut rest = [0; 12];
@@ -253,7 +254,7 @@ async fn an_acceptor_that_cannot_prove_itself_is_refused_and_told_of_nobody() {
         }
     };
     let told = || Ok(vec![member(&a)]);
-    let dialling = dial(&mut dialled, &a, Lane::Data, 5, told);
+    let dialling = dial(TIME_LIMIT, &mut dialled, &a, Lane::Data, 5, told);
     let (told, outcome) = tokio::join!(by_hand, dialling);
     assert_eq!((told, refused(outcome)), (Refusal::Secret, Refusal::Secret));
 }
@@ -269,7 +270,7 @@ async fn a_proof_that_went_over_the_wire_is_of_no_use_on_another_connection() {
     stranger.write_all(&replayed).await.unwrap();
     stranger.shutdown().await.unwrap();
     // The acceptor has a new key on each connection.
-    let outcome = accept(&mut accepted, &b, admit_all(&b)).await;
+    let outcome = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await;
     assert_eq!(refused(outcome), Refusal::Damaged);
 }
 
@@ -293,9 +294,9 @@ async fn a_stranger_between_two_nodes_cannot_pass_their_proofs_on() {
         far.say(&proofs).await.unwrap();
         refused_by_peer(far.hear(MAX_HELLO_FRAME).await.map(|heard| panic!("{heard:?}")))
     };
-    let dialling = dial(&mut dialled, &a, Lane::Data, 5, || Ok(Vec::new()));
+    let dialling = dial(TIME_LIMIT, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new()));
     let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
-    let accepting = accept(&mut accepted, &b, admit);
+    let accepting = accept(TIME_LIMIT, &mut accepted, &b, admit);
     let (told, dialling, accepting) = tokio::join!(between, dialling, accepting);
     assert_eq!((told, refused(accepting)), (Refusal::Secret, Refusal::Secret));
     assert!(dialling.is_err());
@@ -356,7 +357,8 @@ async fn a_node_without_checksums_is_told_that_its_version_differs() {
     let mut bytes = Vec::new();
     hello::encode_opening(&mut bytes, &Handshake::Refuse(refusal.clone()));
     accepted.write_all(&bytes).await.unwrap();
-    let outcome = dial(&mut dialled, &local("a"), Lane::Data, 5, || Ok(Vec::new())).await;
+    let outcome =
+        dial(TIME_LIMIT, &mut dialled, &local("a"), Lane::Data, 5, || Ok(Vec::new())).await;
     assert_eq!(refused_by_peer(outcome), refusal);
 }
 
@@ -418,7 +420,7 @@ async fn strangers_are_refused_at_their_first_wrong_byte() {
             }
         });
         let b = local("b");
-        let outcome = accept(&mut accepted, &b, admit_all(&b)).await;
+        let outcome = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await;
         assert_eq!(refused(outcome), Refusal::NotTombolo);
         drop(accepted);
         sender.await.unwrap();
@@ -440,7 +442,7 @@ async fn a_refusal_arrives_though_more_was_sent_than_was_read() {
     };
     let accepting = async move {
         let b = local("b");
-        accept(&mut accepted, &b, admit_all(&b)).await
+        accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await
     };
     let (answer, outcome) = tokio::join!(by_hand, accepting);
     assert_eq!(refused(outcome), Refusal::NotTombolo);
@@ -468,7 +470,7 @@ async fn a_silent_or_slow_peer_is_dropped_at_the_timeout() {
     for sent in [0, 4, 20, whole.len()] {
         let (mut stranger, mut accepted) = connection().await;
         stranger.write_all(&whole[..sent]).await.unwrap();
-        let outcome = accept_within(limit, &mut accepted, &b, admit_all(&b)).await;
+        let outcome = accept(limit, &mut accepted, &b, admit_all(&b)).await;
         assert!(matches!(outcome, Err(HandshakeError::Timeout)), "{sent} bytes: {outcome:?}");
     }
 }
@@ -528,10 +530,10 @@ async fn a_path_that_swallows_large_packets_makes_no_link_and_is_named() {
     let relay = tokio::spawn(without_large_packets(near, far));
     let accepting = tokio::spawn(async move {
         let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
-        accept(&mut accepted, &b, admit).await
+        accept(TIME_LIMIT, &mut accepted, &b, admit).await
     });
     let limit = Duration::from_secs(3);
-    let dialling = dial_within(limit, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new())).await;
+    let dialling = dial(limit, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new())).await;
     assert!(matches!(dialling, Err(HandshakeError::LargePackets)), "{dialling:?}");
     relay.abort();
     assert!(accepting.await.unwrap().is_err());
