@@ -1,13 +1,13 @@
 //! Busy nodes: a step that outlasts every timeout breaks no link and ends no wait.
 
-use crate::common::{builder, equal, start, tables, while_held, whole};
+use crate::common::{PATIENCE, builder, cluster, equal, start, tables, while_held, whole};
 use crate::inherited::freezing::on_own_runtime;
 use crate::relay::relayed;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::RawTable;
+use tombolo::raw::{Call, RawTable};
 use tombolo::{Ack, Node, NodeBuilder, NodeEvent};
 
 /// Longer than all limits of a link: 3 s of silence, 5 s of full sockets, 13 s without data.
@@ -110,4 +110,15 @@ async fn a_peer_is_waited_for_while_a_large_write_crosses_a_slow_path() {
     is_slow.store(false, Ordering::Relaxed);
     assert_eq!(writer.await.unwrap(), ["b"]);
     assert_ops_came(&nodes[1], "a");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_and_its_reply_may_be_larger_than_any_record() {
+    let (nodes, tables) = cluster(2).await;
+    // Only the leader has the procedure, so both the argument and the answer cross the link.
+    nodes[0].set_procedure("twice", |_, argument| argument.repeat(2));
+    let argument = vec![7; 70 << 20];
+    let call = Call { procedure: "twice", argument: &argument, ..Call::default() };
+    let (_, answer) = tables[1].call(call, Ack::All, PATIENCE).await.unwrap();
+    assert!(*answer == argument.repeat(2));
 }
