@@ -12,45 +12,46 @@ use std::fmt;
 /// Returns the field at the end of `steps` in the JSON text `value`.
 pub(super) fn find(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     // serde_json does not check the text that it skips for UTF-8.
-    let text = std::str::from_utf8(value).ok()?;
-    // Trim only JSON whitespace. `trim_start` would drop more, and so accept invalid JSON.
-    let mut text = text.trim_start_matches([' ', '\t', '\n', '\r']);
+    let mut text = std::str::from_utf8(value).ok()?;
     for step in steps {
         text = child(text, step)?.get();
     }
     scalar(text)
 }
 
-/// Returns the entry or element of `text` that `step` leads to. `text` must not begin with blanks.
+/// Returns the entry or element of `text` that `step` leads to.
 fn child<'a>(text: &'a str, step: &Step) -> Option<&'a RawValue> {
     let mut json = serde_json::Deserializer::from_str(text);
-    let found = match text.as_bytes().first()? {
-        b'{' => json.deserialize_map(Entry(step)),
-        b'[' => json.deserialize_seq(Element(step.index()?)),
-        _ => return None,
-    };
+    let found = json.deserialize_any(step).ok()?;
     // Trailing text makes the value invalid JSON, which has no fields.
-    json.end().ok()?;
-    found.ok()?
+    json.end().ok().and(found)
 }
 
-/// Finds the last entry of an object that has the name of the step.
-struct Entry<'s>(&'s Step);
-
-impl<'de> Visitor<'de> for Entry<'_> {
+/// Finds the child that the step names. It reads on after a match: the last entry of a name wins,
+/// and the rest must be valid JSON.
+impl<'de> Visitor<'de> for &Step {
     type Value = Option<&'de RawValue>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
+        formatter.write_str("an object or an array")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = None;
-        // Keep reading after a match: the last entry of that name wins, and the rest must be valid
-        // JSON.
         while let Some((key, value)) = map.next_entry::<&RawValue, &RawValue>()? {
-            if is_named(key.get(), &self.0.name) {
+            if is_named(key.get(), &self.name) {
                 found = Some(value);
+            }
+        }
+        Ok(found)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
+        let mut found = None;
+        for index in 0.. {
+            let Some(element) = elements.next_element::<&RawValue>()? else { break };
+            if self.integer == Some(index) {
+                found = Some(element);
             }
         }
         Ok(found)
@@ -65,30 +66,6 @@ fn is_named(key: &str, name: &str) -> bool {
         return serde_json::from_str::<String>(key).is_ok_and(|key| key == name);
     }
     key.strip_prefix('"').and_then(|key| key.strip_suffix('"')) == Some(name)
-}
-
-/// Finds the element of an array at an index.
-struct Element(usize);
-
-impl<'de> Visitor<'de> for Element {
-    type Value = Option<&'de RawValue>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an array")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let mut found = None;
-        let mut index = 0;
-        // The elements after the wanted one are read as well: they must be valid JSON.
-        while let Some(element) = elements.next_element::<&RawValue>()? {
-            if index == self.0 {
-                found = Some(element);
-            }
-            index += 1;
-        }
-        Ok(found)
-    }
 }
 
 /// Converts a value whose JSON is known to be valid.

@@ -104,25 +104,13 @@ impl Path {
 impl Step {
     /// Parses one step of a pointer. `None` if a `~` is not part of `~0` or `~1`.
     fn parse(text: &str) -> Option<Step> {
-        let mut parts = text.split('~');
-        let mut name = parts.next().unwrap_or_default().to_owned();
-        for part in parts {
-            // Slicing off the first byte is safe where that byte is an ASCII character.
-            let (letter, rest) = match part.as_bytes().first()? {
-                b'0' => ('~', &part[1..]),
-                b'1' => ('/', &part[1..]),
-                _ => return None,
-            };
-            name.push(letter);
-            name.push_str(rest);
+        if !text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1'])) {
+            return None;
         }
+        // In this order, or `~01` would become a slash.
+        let name = text.replace("~1", "/").replace("~0", "~");
         // Only the canonical text of an integer counts as one: `01`, `+1` and `-0` are mere names.
         let integer = name.parse().ok().filter(|integer: &i128| integer.to_string() == name);
         Some(Step { name, integer })
-    }
-
-    /// Returns the array index that the step stands for, if it is one.
-    fn index(&self) -> Option<usize> {
-        self.integer.and_then(|integer| usize::try_from(integer).ok())
     }
 }

@@ -25,45 +25,27 @@ pub(super) fn find(value: &[u8], steps: &[Step]) -> Option<Scalar> {
 fn child<'a>(value: &'a [u8], step: &Step) -> Option<&'a [u8]> {
     let mut reader = Reader { rest: value };
     let mut found = None;
-    match reader.item()? {
-        Item::Map(entries) => {
-            // Keep reading after a match: the last entry of that name wins, and the rest must be
-            // valid.
-            for _ in 0..entries {
-                let is_named = is_key(&mut reader, step)?;
-                let value = reader.value()?;
-                if is_named {
-                    found = Some(value);
-                }
-            }
-        }
-        Item::Array(elements) => {
-            let wanted = step.index();
-            for index in 0..elements {
-                let value = reader.value()?;
-                if Some(index) == wanted {
-                    found = Some(value);
-                }
-            }
-        }
+    let (children, has_keys) = match reader.item()? {
+        Item::Map(entries) => (entries, true),
+        Item::Array(elements) => (elements, false),
         _ => return None,
+    };
+    // Keep reading after a match: the last entry of a name wins, and the rest must be valid.
+    for index in 0..children {
+        let key = if has_keys {
+            Reader { rest: reader.value()? }.item()?
+        } else {
+            Item::Integer(index as i128)
+        };
+        let value = reader.value()?;
+        found = match key {
+            Item::Text(text) if text == step.name.as_bytes() => Some(value),
+            Item::Integer(integer) if step.integer == Some(integer) => Some(value),
+            _ => found,
+        };
     }
     reader.at_end()?;
     found
-}
-
-/// Skips the key of an entry. Returns true if `step` names it.
-fn is_key(reader: &mut Reader<'_>, step: &Step) -> Option<bool> {
-    match reader.item()? {
-        Item::Text(text) => return Some(text == step.name.as_bytes()),
-        Item::Integer(integer) => return Some(step.integer == Some(integer)),
-        // No step can match an array or map key. Skip its content, since `item` read only the
-        // length.
-        Item::Array(elements) => reader.skip(elements)?,
-        Item::Map(entries) => reader.skip(entries.checked_mul(2)?)?,
-        _ => {}
-    }
-    Some(false)
 }
 
 fn scalar(item: Item<'_>) -> Option<Scalar> {

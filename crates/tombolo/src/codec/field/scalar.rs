@@ -113,16 +113,8 @@ fn compare_mixed(integer: i128, float: f64) -> Ordering {
     }
     // Exact: within the limits, the integral part of a float fits an `i128`.
     let whole = float.trunc();
-    let fraction = float - whole;
-    integer.cmp(&(whole as i128)).then_with(|| {
-        if fraction > 0.0 {
-            Ordering::Less
-        } else if fraction < 0.0 {
-            Ordering::Greater
-        } else {
-            Ordering::Equal
-        }
-    })
+    let fraction = whole.partial_cmp(&float).expect("neither is NaN");
+    integer.cmp(&(whole as i128)).then(fraction)
 }
 
 impl PartialOrd for Number {
