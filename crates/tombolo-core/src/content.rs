@@ -154,7 +154,7 @@ impl<S: Store> Content<S> {
 
     /// Removes the siblings that lose under the current policy.
     pub fn judge_anew(&mut self) {
-        for key in self.conflicts.keys() {
+        for key in self.conflicts.siblings().keys() {
             self.replica.judge_anew(&key);
             self.follow(&key);
         }
@@ -163,7 +163,7 @@ impl<S: Store> Content<S> {
     /// Publishes each key that has siblings, because an altered policy may show another one of
     /// them.
     pub fn publish_siblings(&mut self) {
-        self.feed.on_new_policy(&self.conflicts.keys(), &self.replica);
+        self.feed.on_new_policy(&self.conflicts.siblings().keys(), &self.replica);
     }
 
     /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no

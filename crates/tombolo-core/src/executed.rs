@@ -70,11 +70,6 @@ impl Executed {
         self.next
     }
 
-    /// Number of remembered requests.
-    pub fn len(&self) -> usize {
-        self.askers.values().map(|asker| asker.done.len()).sum()
-    }
-
     /// Records the request that a peer's op executed, if there is one.
     pub fn on_op(&mut self, op: &OpRef<'_>) {
         if let Some(RequestRef { id, floor, told, lost }) = op.request {
@@ -194,6 +189,6 @@ mod tests {
             assert!(executed.find(id).is_none());
             now = now.plus(5 * REMEMBERED);
         }
-        assert_eq!(executed.len(), 0);
+        assert!(executed.askers.is_empty());
     }
 }

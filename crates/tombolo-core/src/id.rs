@@ -18,14 +18,8 @@ pub struct NodeId {
 impl NodeId {
     /// The hash that identifies this incarnation in dots and version vectors.
     pub fn incarnation(&self) -> Incarnation {
-        // FNV-1a, written out because the result must never change: version vectors on disk and on
-        // all nodes identify origins by this hash.
-        let mut hash = 0xcbf2_9ce4_8422_2325u64;
-        for byte in self.name.bytes() {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
         // 0 is `Incarnation::NOBODY`.
-        Incarnation(mix(mix(hash) ^ self.started).max(1))
+        Incarnation(mix(hash_of(&self.name) ^ self.started).max(1))
     }
 
     /// Returns true if this incarnation replaced `other`: the same name, started later.
@@ -59,12 +53,15 @@ pub struct TableId(pub u64);
 impl TableId {
     /// The id of the table called `name`.
     pub fn of(name: &str) -> TableId {
-        let mut hash = 0xcbf2_9ce4_8422_2325u64;
-        for byte in name.bytes() {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
-        TableId(mix(hash))
+        TableId(hash_of(name))
     }
+}
+
+/// FNV-1a, written out because the result must never change: nodes and snapshots identify origins
+/// and tables by this hash.
+fn hash_of(name: &str) -> u64 {
+    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    mix(name.bytes().fold(0xcbf2_9ce4_8422_2325, step))
 }
 
 /// Spreads the bits of `x` over the whole word (the finaliser of SplitMix64).

@@ -63,7 +63,7 @@ pub enum MemberState {
     Left,
 }
 
-words!(MemberState, "state of a member", "up, down or left",
+words!(MemberState, "state of a member",
     MemberState::Up => "up", MemberState::Down => "down", MemberState::Left => "left");
 
 /// Cause of a member being down.
@@ -93,7 +93,7 @@ pub enum Evidence {
     Answered,
 }
 
-words!(Evidence, "kind of evidence", "none, silence, closed, refused or answered",
+words!(Evidence, "kind of evidence",
     Evidence::None => "none", Evidence::Silence => "silence", Evidence::Closed => "closed",
     Evidence::Refused => "refused", Evidence::Answered => "answered");
 
@@ -156,16 +156,8 @@ const HEARSAY: usize = 2_000;
 impl Members {
     /// Creates a member list that contains only this node.
     pub fn new(id: NodeId, address: String, now: Millis) -> Members {
-        let member = Member {
-            id,
-            address,
-            left: false,
-            forgotten: 0,
-            linked_to: Vec::new(),
-            links_version: 0,
-        };
         Members {
-            me: Known::new(member, MemberState::Up, now),
+            me: Known::new(Member::unheard(id, address), MemberState::Up, now),
             others: BTreeMap::new(),
             former: Former::default(),
             superseded: BTreeSet::new(),

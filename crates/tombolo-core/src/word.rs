@@ -15,14 +15,16 @@ pub struct UnknownWord {
 }
 
 impl UnknownWord {
-    pub(crate) fn new(word: &str, what: &'static str, known: impl Into<String>) -> UnknownWord {
-        UnknownWord { word: word.into(), what, known: known.into() }
+    /// The error for a word that is none of `known`, which are at least two.
+    pub(crate) fn among(word: &str, what: &'static str, known: &[&str]) -> UnknownWord {
+        let (first, last) = known.split_at(known.len() - 1);
+        UnknownWord { word: word.into(), what, known: first.join(", ") + " or " + last[0] }
     }
 }
 
 /// Implements `Display` and `FromStr` for an enum, with one word for each variant.
 macro_rules! words {
-    ($type:ty, $what:literal, $known:literal, $($variant:path => $word:literal),+) => {
+    ($type:ty, $what:literal, $($variant:path => $word:literal),+) => {
         impl core::fmt::Display for $type {
             fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
                 f.write_str(match self { $($variant => $word),+ })
@@ -35,7 +37,7 @@ macro_rules! words {
             fn from_str(word: &str) -> Result<Self, $crate::word::UnknownWord> {
                 match word {
                     $($word => Ok($variant),)+
-                    _ => Err($crate::word::UnknownWord::new(word, $what, $known)),
+                    _ => Err($crate::word::UnknownWord::among(word, $what, &[$($word),+])),
                 }
             }
         }

@@ -158,7 +158,10 @@ impl World {
         let serving = std::mem::take(&mut self.procs[process].serving);
         for one in serving {
             let me = &self.procs[process];
-            let there = me.look(one.table, |t| (t.has_taken_in(one.dot), t.is_everywhere(one.dot)));
+            let there = me.look(one.table, |t| {
+                let is_here = t.has_taken_in(one.dot);
+                (is_here, is_here && t.contacts().all(|(peer, _)| t.peer_has(peer, one.dot)))
+            });
             match there {
                 Some((true, true)) => {}
                 Some((true, false)) => {

@@ -216,9 +216,6 @@ impl Config {
                 after_closed: 20,
                 ..BeginRule::default()
             },
-            // The limit is 10,000 in production (rule 13). It is low here, so that a short schedule
-            // reaches it.
-            removed_ahead: 6,
             max_drift: self.max_drift,
             clock_interval: 15,
             ..Settings::new(id, address)
@@ -235,6 +232,8 @@ impl Config {
     pub fn limits(&self) -> Limits {
         Limits {
             max_drift: self.max_drift,
+            // The limit is 10,000 in production (rule 13). It is low here, so that a short schedule
+            // reaches it.
             removed_ahead: 6,
             chunk_bytes: 1,
             ledger_bytes: self.ledger_bytes,

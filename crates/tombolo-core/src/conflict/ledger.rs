@@ -23,7 +23,7 @@ pub enum Outcome {
     Overruled,
 }
 
-words!(Outcome, "outcome of a conflict", "discarded, collapsed, undecided or overruled",
+words!(Outcome, "outcome of a conflict",
     Outcome::Discarded => "discarded", Outcome::Collapsed => "collapsed",
     Outcome::Undecided => "undecided", Outcome::Overruled => "overruled");
 
@@ -62,11 +62,11 @@ impl Conflict {
 }
 
 /// The newest conflicts of one table, up to a memory limit.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Ledger {
     limit: usize,
     bytes: usize,
-    next: u64,
+    /// Number of conflicts ever noted, and so the position of the next one.
     noted: u64,
     dropped: u64,
     retracted: u64,
@@ -78,16 +78,7 @@ pub struct Ledger {
 
 impl Ledger {
     pub(crate) fn new(limit: usize) -> Ledger {
-        Ledger {
-            limit,
-            bytes: 0,
-            next: 0,
-            noted: 0,
-            dropped: 0,
-            retracted: 0,
-            entries: BTreeMap::new(),
-            discarded: BTreeMap::new(),
-        }
+        Ledger { limit, ..Ledger::default() }
     }
 
     /// The conflicts, oldest first.
@@ -133,14 +124,13 @@ impl Ledger {
 
     pub(crate) fn note(&mut self, mut conflict: Conflict) {
         conflict.id = conflict.name();
-        self.noted += 1;
         self.bytes += conflict.bytes();
         // Only discards can be retracted later. An outcome replaced its siblings on purpose.
         if conflict.outcome == Outcome::Discarded {
-            self.discarded.extend(conflict.lost.iter().map(|lost| (lost.dot, self.next)));
+            self.discarded.extend(conflict.lost.iter().map(|lost| (lost.dot, self.noted)));
         }
-        self.entries.insert(self.next, conflict);
-        self.next += 1;
+        self.entries.insert(self.noted, conflict);
+        self.noted += 1;
         // The newest conflicts are of most use to an operator.
         while self.bytes > self.limit {
             let Some(oldest) = self.entries.keys().next().copied() else { break };

@@ -14,7 +14,6 @@ use crate::message::OpRef;
 use crate::replica::{Discarded, Replica};
 use crate::store::Store;
 use crate::time::Millis;
-use alloc::boxed::Box;
 use alloc::string::ToString;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -58,23 +57,8 @@ impl Conflicts {
     }
 
     /// The keys that hold more than one value.
-    pub fn keys(&self) -> Vec<Box<[u8]>> {
-        self.siblings.keys()
-    }
-
-    /// Number of keys that hold more than one value.
-    pub fn len(&self) -> usize {
-        self.siblings.len()
-    }
-
-    /// Number of keys that wait for a decision.
-    pub fn alarms(&self) -> usize {
-        self.siblings.alarms()
-    }
-
-    /// At most `most` keys that wait for a decision, starting at the key `from`.
-    pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
-        self.siblings.undecided(from, most)
+    pub fn siblings(&self) -> &Siblings {
+        &self.siblings
     }
 
     /// Returns the next keys whose siblings can be resolved. See [`Siblings::resolvable`].

@@ -12,7 +12,7 @@ use core::ops::Bound;
 
 /// The keys that hold more than one value.
 #[derive(Default, Debug)]
-pub(super) struct Siblings {
+pub struct Siblings {
     keys: BTreeMap<Box<[u8]>, Alarm>,
     /// The last key that [`Siblings::resolvable`] examined; `None` to start from the first key.
     cursor: Option<Box<[u8]>>,
@@ -77,15 +77,16 @@ impl<'a> Resolved<'a> {
 }
 
 impl Siblings {
-    pub(super) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    pub(super) fn keys(&self) -> Vec<Box<[u8]>> {
+    pub fn keys(&self) -> Vec<Box<[u8]>> {
         self.keys.keys().cloned().collect()
     }
 
-    pub(super) fn alarms(&self) -> usize {
+    /// Number of keys that wait for a decision.
+    pub fn alarms(&self) -> usize {
         self.alarms
     }
 
@@ -121,7 +122,8 @@ impl Siblings {
         Some(is_new)
     }
 
-    pub(super) fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
+    /// At most `most` keys that wait for a decision, starting at the key `from`.
+    pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
         let range = (Bound::Included(from), Bound::Unbounded);
         let found = self.keys.range::<[u8], _>(range).filter_map(|(key, alarm)| {
             let (since, cause) = alarm.clone()?;

@@ -324,16 +324,14 @@ impl fmt::Display for Declaration {
     }
 }
 
-words!(Kind, "kind", "set, ordered_set or bag",
+words!(Kind, "kind",
     Kind::Set => "set", Kind::OrderedSet => "ordered_set", Kind::Bag => "bag");
-words!(OwnerDown, "choice for owner_down", "keep or hide",
+words!(OwnerDown, "choice for owner_down",
     OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
-words!(Merge, "choice for merge", "auto or hold", Merge::Auto => "auto", Merge::Hold => "hold");
-words!(Consistency, "consistency", "eventual or ordered",
+words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Hold => "hold");
+words!(Consistency, "consistency",
     Consistency::Eventual => "eventual", Consistency::Ordered => "ordered");
 words!(Evict, "eviction policy",
-    "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
-     volatile-random or volatile-ttl",
     Evict::NoEviction => "noeviction", Evict::AllKeysLru => "allkeys-lru",
     Evict::AllKeysLfu => "allkeys-lfu", Evict::AllKeysRandom => "allkeys-random",
     Evict::VolatileLru => "volatile-lru", Evict::VolatileLfu => "volatile-lfu",

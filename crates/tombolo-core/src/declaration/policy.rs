@@ -172,7 +172,7 @@ impl FromStr for Policy {
     type Err = UnknownWord;
 
     fn from_str(text: &str) -> Result<Policy, UnknownWord> {
-        parse(text).ok_or_else(|| UnknownWord::new(text, "policy", known()))
+        parse(text).ok_or_else(|| UnknownWord { word: text.into(), what: "policy", known: known() })
     }
 }
 

@@ -4,7 +4,6 @@ use super::Member;
 use crate::id::NodeId;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
-use alloc::vec::Vec;
 
 /// Number of the most recent former members that are sent to peers. An older former member is sent
 /// again if a node gossips stale information about it.
@@ -128,16 +127,8 @@ impl Former {
         newest.filter_map(|name| {
             let End { started, left, forgotten, .. } = *self.ends.get(name)?;
             let id = NodeId { name: name.clone(), started };
-            Some(Member {
-                id,
-                // The address is empty, so that no node dials a former member because of this
-                // entry.
-                address: String::new(),
-                left,
-                forgotten,
-                linked_to: Vec::new(),
-                links_version: 0,
-            })
+            // The address is empty, so that no node dials a former member because of this entry.
+            Some(Member { left, forgotten, ..Member::unheard(id, String::new()) })
         })
     }
 }

@@ -393,12 +393,8 @@ impl<T: Tables> Holding<'_, T> {
             Stage::Overriding => Aim::Override,
             _ => return,
         };
-        self.cx.catalog.with(id, |table| {
-            let is_stuck = |heard| self.now.since(heard) >= self.cx.settings.ask_timeout;
-            if table.asking(peer).is_some_and(is_stuck) && !table.is_finishing(peer) {
-                table.abandon(peer);
-            }
-        });
+        let timeout = self.cx.settings.ask_timeout;
+        self.cx.catalog.with(id, |table| table.abandon_silent(peer, self.now, timeout));
         self.cx.ask_for(self.now, peer, id, aim);
     }
 

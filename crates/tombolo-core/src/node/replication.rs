@@ -101,21 +101,17 @@ impl Replicated {
         now: Millis,
         id: TableId,
     ) -> Vec<Incarnation> {
-        let Settings { removed_ahead, ask_timeout, sync_interval, .. } = cx.settings;
+        let Settings { ask_timeout, sync_interval, .. } = cx.settings;
         let Replicated { peers, filling, differs, .. } = self;
         let mut due = Vec::new();
         cx.catalog.with(id, |table| {
             // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
-            let too_far = table.origins().removed_ahead_len() > removed_ahead;
+            let too_far = table.origins().removed_ahead_len() > table.limits().removed_ahead;
             let is_first = !filling.has_synced();
             let is_busy = is_first && peers.keys().any(|peer| table.asking(*peer).is_some());
             for (&peer, synced) in peers.iter().filter(|(peer, _)| cx.feeds(**peer)) {
-                let silent = table.asking(peer).map(|heard| now.since(heard));
-                let stuck = silent.is_some_and(|ms| ms >= ask_timeout);
-                // A sync in its final phase needs no more messages, so it cannot time out.
-                if stuck && !table.is_finishing(peer) {
-                    table.abandon(peer);
-                }
+                let was_idle = table.asking(peer).is_none();
+                let stuck = table.abandon_silent(peer, now, ask_timeout);
                 if table.asking(peer).is_none() {
                     filling.end_part(peer);
                 }
@@ -128,7 +124,7 @@ impl Replicated {
                 let behind = lag >= sync_interval || too_far && lag > 0;
                 // During its first filling, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !filling.has_begun() || !due.is_empty());
-                if silent.is_none() && (behind || !synced) && !waits || stuck {
+                if was_idle && (behind || !synced) && !waits || stuck {
                     due.push(peer);
                 }
             }

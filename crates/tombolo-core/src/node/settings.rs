@@ -31,8 +31,6 @@ pub struct Settings {
     pub steady_after: u64,
     /// The conditions on which the node begins a cluster if it finds none.
     pub begin: BeginRule,
-    /// Number of dots that a table may have removed ahead before it requests the missing ones.
-    pub removed_ahead: usize,
     /// By how much right clocks may differ.
     pub max_drift: u64,
     /// The pause between two measurements of a peer's clock.
@@ -53,7 +51,6 @@ impl Settings {
             patience: 1_500,
             steady_after: 60_000,
             begin: BeginRule::default(),
-            removed_ahead: 10_000,
             max_drift: 1_000,
             clock_interval: 1_000,
         }

@@ -48,7 +48,7 @@ impl Join {
         // Record the requests before the entries: an interrupted sync must leave no write whose
         // request is unknown.
         content.executed_mut().learn_all(&chunk.requests);
-        let siblings = content.conflicts().len();
+        let siblings = content.conflicts().siblings().len();
         let mut replaced: BTreeMap<usize, Vec<Dot>> = BTreeMap::new();
         for (number, dots) in chunk.batches.iter().flat_map(|batch| &batch.keys) {
             replaced.entry(*number as usize).or_default().extend(dots);
@@ -71,7 +71,8 @@ impl Join {
             content.replica_mut().commit();
         }
         content.batches_mut().remember_sent(chunk);
-        self.report.conflicts += content.conflicts().len().saturating_sub(siblings) as u64;
+        self.report.conflicts +=
+            content.conflicts().siblings().len().saturating_sub(siblings) as u64;
     }
 
     /// Removes events that are dead at the responder.

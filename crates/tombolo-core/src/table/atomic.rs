@@ -28,11 +28,6 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Number of executed requests that are remembered.
-    pub fn remembered_requests(&self) -> usize {
-        self.content.executed().len()
-    }
-
     /// Returns the result of a request that has an answer already, or must not be executed here.
     /// `None` if the request is to be executed here and now.
     pub fn early_result(&self, request: &Request) -> Option<Served> {

@@ -30,17 +30,17 @@ impl<S: Store> Table<S> {
 
     /// Number of keys that hold more than one value.
     pub fn sibling_keys(&self) -> usize {
-        self.content.conflicts().len()
+        self.content.conflicts().siblings().len()
     }
 
     /// Number of keys that wait for a decision.
     pub fn alarms(&self) -> usize {
-        self.content.conflicts().alarms()
+        self.content.conflicts().siblings().alarms()
     }
 
     /// At most `most` keys that wait for a decision, starting at the key `from`.
     pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
-        self.content.conflicts().undecided(from, most)
+        self.content.conflicts().siblings().undecided(from, most)
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,

@@ -90,11 +90,6 @@ impl<S: Store> Table<S> {
         self.peers.has_taken_in(dot, self.content.replica())
     }
 
-    /// Returns true if this node and every linked peer are known to have the write `dot`.
-    pub fn is_everywhere(&self, dot: Dot) -> bool {
-        self.has_taken_in(dot) && self.peers.iter().all(|(peer, _)| self.peer_has(peer, dot))
-    }
-
     /// Returns true if a linked peer is known to have the write `dot`, of whatever origin.
     pub fn peer_has(&self, peer: Incarnation, dot: Dot) -> bool {
         if dot.origin == self.me() {

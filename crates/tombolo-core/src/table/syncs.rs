@@ -57,6 +57,16 @@ impl<S: Store> Table<S> {
         self.syncs.abandon(peer);
     }
 
+    /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
+    /// abandons it. A sync in its final phase needs no more messages, so it goes on.
+    pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
+        let is_silent = self.asking(peer).is_some_and(|heard| now.since(heard) >= timeout);
+        if is_silent && !self.syncs.is_finishing(peer) {
+            self.abandon(peer);
+        }
+        is_silent
+    }
+
     /// Takes in the first message of a response: the peer's `seen` as a difference from ours at the
     /// request, the peer's clock, and the number of entries to come.
     pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &Begin, now: Millis) {
