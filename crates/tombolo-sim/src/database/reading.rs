@@ -84,7 +84,7 @@ impl World {
         for process in self.alive() {
             let me = &self.procs[process];
             let reader = me.node.tables().reader(table).filter(|_| me.writable.contains(&table));
-            let Some(changes) = reader.map(|reader| reader.changes()) else { continue };
+            let Some(changes) = reader.and_then(|reader| reader.changes()) else { continue };
             if self.clients.checked_at.insert(process, changes) != Some(changes) {
                 let time = self.local(process);
                 self.check_shown(process, time.0)?;
