@@ -1,13 +1,12 @@
 //! Requests over sockets while some links are cut.
 
 use crate::common::{PATIENCE, cluster, equal, heal_all, until, value, whole};
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, RawTable};
+use tombolo::raw::{AtomicOp, AtomicResult, Edit, RawTable};
 use tombolo::{Ack, Node};
 
 /// Adds 1 to a counter. Returns the sum, which the node must show at once.
 async fn count(table: &RawTable, ack: Ack) -> u64 {
-    let edit = Edit::Add(1);
-    let add = AtomicOp { key: b"n".to_vec(), expect: Expect::Anything, edit, tell_previous: false };
+    let add = AtomicOp::new("n", Edit::Add(1));
     let (_, AtomicResult::Done(Some(sum))) = table.execute(add, ack, PATIENCE).await.unwrap()
     else {
         panic!("an addition tells its sum");
