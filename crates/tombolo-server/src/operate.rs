@@ -35,8 +35,8 @@ pub(crate) enum OperationError {
     Bad(String),
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The leader has not made the write, or has not confirmed it within this time. Unlike the other
-    /// variants, this one says itself whether something has changed.
+    /// The leader has not made the write, or has not confirmed it within this time. Unlike the
+    /// other variants, this one says itself whether something has changed.
     #[error("{0}")]
     Leader(AtomicError, Duration),
 }

@@ -1,8 +1,8 @@
 //! The Redis protocol: Redis clients read and write Tombolo's tables.
 //!
 //! [`run`] accepts connections. On each, `connection` finds the commands in the input without
-//! copying them, and gives each to `dispatch`. That checks rights and pauses, and hands a command on
-//! data to `data`, which runs it here or on the leader. The commands about the server are in
+//! copying them, and gives each to `dispatch`. That checks rights and pauses, and hands a command
+//! on data to `data`, which runs it here or on the leader. The commands about the server are in
 //! `commands`. Once per batch, the connection waits until the writes are acknowledged and sends all
 //! replies. Commands never access the socket, and reads of a table never wait.
 

@@ -285,3 +285,14 @@ fn a_client_can_ignore_the_write_of_its_own_script() {
     other.ask("set named 1", "+OK|");
     client.expect(stale("named"));
 }
+
+#[test]
+fn a_flush_in_a_transaction_tells_that_everything_has_changed() {
+    let server = Server::start(Settings::default());
+    let mut other = server.connect();
+    let mut client = tracking(&server, "");
+    other.ask("set k 1", "+OK|");
+    client.ask("get k", "$1|1|");
+    other.ask("multi\r\nflushdb\r\nexec", "+OK|+QUEUED|*1|+OK|");
+    client.expect(">2\r\n$10\r\ninvalidate\r\n_\r\n");
+}

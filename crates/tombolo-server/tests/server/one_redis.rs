@@ -6,7 +6,10 @@ use serde_json::{Value, json};
 use tombolo::Consistency;
 use tombolo_server::resp::Settings;
 
-use crate::support::{Client, Server, encode, pair, server, trio, trio_with, until};
+use crate::support::web::post;
+use crate::support::{
+    Client, Server, cut, encode, heal, pair, server, trio, trio_with, until, whole,
+};
 
 /// Number of times that a race is run.
 const ROUNDS: usize = 12;
@@ -220,4 +223,52 @@ fn an_eventual_database_takes_plain_writes_where_they_are_asked() {
     let replies = at_once(&mut clients, ["set lock me nx"; 3]);
     assert_eq!(replies.iter().filter(|reply| **reply == "OK").count(), 1);
     clients[2].ask("multi\r\nincr n\r\nget k\r\nexec", "+OK|+QUEUED|+QUEUED|*2|:4|$1|v|");
+}
+
+#[test]
+fn a_write_that_finds_no_room_fails_alone_in_its_pipeline() {
+    let servers = pair();
+    for mut client in servers.each_ref().map(Server::connect) {
+        client.ask("tombolo create t policy newest consistency ordered max_memory 5000", "+OK|");
+        client.ask("select t", "+OK|");
+        client.send(format!("set a 1\r\nset b {}\r\nget a\r\ndel a b\r\n", "v".repeat(9_000)));
+        client.expect("+OK\r\n-OOM ");
+        client.line();
+        client.expect("$1\r\n1\r\n:1\r\n");
+    }
+}
+
+#[test]
+fn a_transaction_stops_growing_when_the_memory_is_full() {
+    let (_server, mut client) = server();
+    client.ask("set k v\r\nconfig set maxmemory 1\r\nmulti", "+OK|+OK|+OK|");
+    client.command(&[b"set", b"large", &vec![b'v'; 2 << 20]]);
+    assert!(client.line().starts_with("-OOM "));
+    client.refused("exec", &["EXECABORT"]);
+}
+
+#[test]
+fn an_operator_writes_and_resolves_through_a_follower() {
+    let servers = pair();
+    let [mut leader, mut follower] = servers.each_ref().map(Server::connect);
+    let through = |path: &str, body| post(servers[1].http, &format!("/api/v1/{path}"), body).0;
+    let record = json!({ "table": "default", "key": "k" });
+    assert_eq!(
+        through("records/set", json!({ "table": "default", "key": "k", "value": "v" })),
+        200
+    );
+    leader.ask("get k", "$1|v|");
+    assert_eq!(through("records/delete", record.clone()), 200);
+    assert_eq!(through("records/delete", record), 404);
+
+    cut(&servers);
+    leader.ask("set k earlier", "+OK|");
+    follower.ask("set k later", "+OK|");
+    heal(&servers);
+    whole(&servers);
+    follower.ask("tombolo resolve default k value mine", "+OK|");
+    leader.ask("get k", "$4|mine|");
+    let resolution = json!({ "table": "default", "key": "k", "value": "theirs" });
+    assert_eq!(through("conflicts/resolve", resolution), 200);
+    leader.ask("get k", "$6|theirs|");
 }

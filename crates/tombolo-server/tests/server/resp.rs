@@ -493,7 +493,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     let mut client = server.connect();
     let refusal = "-NOACK applied here, but acknowledged only by [] within 1000 ms, missing []; \
                    3 nodes are wanted and 1 is there, counting this one; replication continues\r\n";
-    // After its first write the node leads. Before, a pipeline would be one request, with one answer.
+    // After its first write the node leads. Before, a pipeline would be one request, with one
+    // answer.
     client.ask("set a 0", refusal);
     client.send("set a 1\r\nget a\r\nset b 2\r\ndel nothing\r\nmset c 3 d 4\r\nget d\r\n");
     client.expect(refusal);

@@ -182,24 +182,16 @@ fn between(value: &[u8], range: RangeInclusive<u64>) -> Result<u64, String> {
 }
 
 fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let wanted = |setting: &&Setting| {
-        let name = setting.name.as_bytes();
-        args.from(2).any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name))
-    };
-    let found: Vec<_> = SETTINGS.iter().filter(wanted).collect();
-    // These settings have no effect, but test suites read back what they have set.
-    let tuning = session.shared.tuning.find(|name| {
+    let is_wanted = |name: &str| {
         args.from(2).any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
-    });
-    reply.map(found.len() + tuning.len());
-    for setting in found {
-        reply.text(setting.name);
-        reply.text(&(setting.get)(session));
-    }
-    for (name, value) in tuning {
-        reply.text(name);
-        reply.text(&value);
-    }
+    };
+    let settings = SETTINGS.iter().filter(|setting| is_wanted(setting.name));
+    let mut found: Vec<_> =
+        settings.map(|setting| (setting.name, (setting.get)(session))).collect();
+    // These settings have no effect, but test suites read back what they have set.
+    found.extend(session.shared.tuning.find(is_wanted));
+    reply.map(found.len());
+    found.iter().for_each(|(name, value)| reply.field(name).text(value));
     Ok(())
 }
 

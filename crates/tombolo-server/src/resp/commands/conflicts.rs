@@ -111,36 +111,24 @@ fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// New content of a key, as given to RESOLVE.
-enum Decision<'a> {
-    Take(String),
-    Value(&'a [u8]),
-    Delete,
-}
-
-impl<'a> Decision<'a> {
-    fn parse(args: Args<'a>) -> Result<Decision<'a>, Failure> {
-        let is = |name: &[u8]| args.at(4).eq_ignore_ascii_case(name);
-        match (args.get(5), args.len()) {
-            (Some(dot), 6) if is(b"take") => Ok(Decision::Take(quoted(dot, 512))),
-            (Some(value), 6) if is(b"value") => Ok(Decision::Value(value)),
-            (None, _) if is(b"delete") => Ok(Decision::Delete),
-            _ => Err(Failure::other(
-                "ERR give the new content of the key: TAKE dot, VALUE value or DELETE",
-            )),
+/// Parses the new content of a key, as given to RESOLVE.
+fn parse_choice(args: Args<'_>) -> Result<Choice<'_>, Failure> {
+    let is = |name: &[u8]| args.at(4).eq_ignore_ascii_case(name);
+    let choice = match (args.get(5), args.len()) {
+        (Some(dot), 6) if is(b"take") && dot.len() <= 512 => {
+            str::from_utf8(dot).ok().map(Choice::Take)
         }
-    }
+        (Some(value), 6) if is(b"value") => Some(Choice::Value(value)),
+        (None, _) if is(b"delete") => Some(Choice::Delete),
+        _ => None,
+    };
+    let text = "ERR give the new content of the key: TAKE dot, VALUE value or DELETE";
+    choice.ok_or_else(|| Failure::other(text))
 }
 
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let decision = Decision::parse(args)?;
+    let choice = parse_choice(args)?;
     let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
-    // `Choice` borrows the text of the dot, which `decision` owns.
-    let choice = match &decision {
-        Decision::Take(dot) => Choice::Take(dot),
-        Decision::Value(value) => Choice::Value(value),
-        Decision::Delete => Choice::Delete,
-    };
     let Settings { ack, ack_timeout, .. } = session.shared.settings;
     let receipt = operate::resolve(&table, args.at(3), choice, ack, ack_timeout).await?;
     session.writes.settled(&table, receipt);
@@ -161,7 +149,7 @@ async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 
 #[cfg(test)]
 mod tests {
-    use super::{Decision, LISTED, Wanted};
+    use super::{LISTED, Wanted, parse_choice};
     use crate::resp::commands::row::with_args;
 
     #[test]
@@ -186,7 +174,7 @@ mod tests {
         }
         for words in ["take", "value", "delete now", "keep", "take a b"] {
             let line = format!("tombolo resolve t k {words}");
-            let refusal = with_args(&line, |args| Decision::parse(args).err().unwrap().to_string());
+            let refusal = with_args(&line, |args| parse_choice(args).err().unwrap().to_string());
             assert!(refusal.contains("TAKE dot, VALUE value or DELETE"), "{words}: {refusal}");
         }
     }

@@ -188,8 +188,8 @@ impl Connection {
         received
     }
 
-    /// Executes every complete command that has arrived, and sends the replies. Returns false if the
-    /// connection has to close.
+    /// Executes every complete command that has arrived, and sends the replies. Returns false if
+    /// the connection has to close.
     async fn answer(&mut self) -> io::Result<bool> {
         if self.session.tracking.is_some() {
             // Send pending invalidations first, so that the reply to a PING follows all earlier

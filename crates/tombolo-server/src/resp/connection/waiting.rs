@@ -91,7 +91,8 @@ impl Connection {
     ) -> io::Result<Step> {
         let woken = self.block(pop.wait(), blocked).await?;
         if let Ok(true) = woken {
-            // An element may have come together with the end of the input. It must stay in its list.
+            // An element may have come together with the end of the input. It must stay in its
+            // list.
             let Connection { stream, read_buffer, session, .. } = self;
             return tokio::select! {
                 biased;
@@ -120,7 +121,8 @@ impl Connection {
             hung_up(stream, read_buffer, &session.shared.counters).await
         };
         let result = tokio::select! {
-            // Polled first, so that the client counts as blocked only once it has its place in line.
+            // Polled first, so that the client counts as blocked only once it has its place in
+            // line.
             biased;
             result = until => result,
             error = left => return Err(error),
@@ -146,8 +148,8 @@ impl Connection {
         Ok(self.conclude(done, start))
     }
 
-    /// Sends the current command to the leader, with those behind it that may join. If the result is
-    /// [`Step::Done`], all commands that have run are consumed.
+    /// Sends the current command to the leader, with those behind it that may join. If the result
+    /// is [`Step::Done`], all commands that have run are consumed.
     ///
     /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
     async fn travel(&mut self, size: usize) -> Step {

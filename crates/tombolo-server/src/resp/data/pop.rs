@@ -50,7 +50,8 @@ impl Pop {
                 if self.table.is_withdrawn() {
                     return Err(dropped(&self.table));
                 }
-                // Neither a string nor an element that is gone already is worth a way to the leader.
+                // Neither a string nor an element that is gone already is worth a way to the
+                // leader.
                 if self.keys.iter().any(|key| members(&self.table, key).is_some()) {
                     return Ok(());
                 }

@@ -1,8 +1,8 @@
 //! MOVE, and COPY to another database.
 //!
 //! No transaction spans two tables, so a move has two steps. The copy is written and acknowledged
-//! first, so that no failure can lose the value. Then the original is deleted, unless it has changed.
-//! That delete decides between rivals: the loser takes its copy back, and begins again.
+//! first, so that no failure can lose the value. Then the original is deleted, unless it has
+//! changed. That delete decides between rivals: the loser takes its copy back, and begins again.
 
 use tokio::task::spawn_blocking;
 use tombolo::raw::RawTable;

@@ -39,10 +39,8 @@ pub(super) fn check(
 /// that the pause can be ended, and nor do those that end or reset the connection.
 #[inline]
 pub(super) fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-    let counts = || match spec.has(WRITE) {
-        true => may_write(session, spec, args),
-        false => spec.counts_as_write() || may_write(session, spec, args),
-    };
+    // A script counts as a write only if it may write.
+    let counts = || may_write(session, spec, args) || spec.counts_as_write() && !spec.has(WRITE);
     session.shared.client_pause.holds(counts)
         && !spec.has(ADMIN)
         && !(spec.has(NO_AUTH) && spec.has(AT_ONCE))
@@ -65,8 +63,8 @@ pub(super) fn is_table_paused(
         return Ok(false);
     }
     if session.holds_pause(table) {
-        let text = "ERR this connection has paused the table: UNPAUSE it first, or write on another \
-                    connection";
+        let text = "ERR this connection has paused the table: UNPAUSE it first, or write on \
+                    another connection";
         return Err(Failure::other(text));
     }
     Ok(true)

@@ -1,5 +1,5 @@
-//! Consecutive commands of one connection that travel to the leader as one call. Otherwise each write
-//! of a pipeline would cost a round trip.
+//! Consecutive commands of one connection that travel to the leader as one call. Otherwise each
+//! write of a pipeline would cost a round trip.
 //!
 //! The leader runs them in their order, and each fails alone. So the replies are those that the
 //! commands would get one by one.
@@ -89,8 +89,8 @@ impl Pipeline {
         }
     }
 
-    /// Notes the keys of a write. Returns true if another kind of command in the pipeline has one of
-    /// them: notifications would then tell only the result of both.
+    /// Notes the keys of a write. Returns true if another kind of command in the pipeline has one
+    /// of them: notifications would then tell only the result of both.
     fn hides_event(&mut self, session: &Session, spec: &Spec, args: Args<'_>) -> bool {
         let mut is_other =
             |key: &[u8]| *self.notified.entry(key.to_vec()).or_insert(spec.number) != spec.number;

@@ -62,7 +62,8 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
     queue.bytes += OVERHEAD + args.from(0).map(<[u8]>::len).sum::<usize>();
     let is_due = before / CHECKED_EVERY != queue.bytes / CHECKED_EVERY;
     if is_due && shared.node.memory().percent().is_some_and(|percent| percent >= 100) {
-        *queue = Box::new(Queue::new(queue.home.clone()));
+        // The transaction is lost anyway, so its memory is freed at once.
+        **queue = Queue::new(queue.home.clone());
         return Err(Failure::MemoryFull);
     }
     let script_at = match spec.run {

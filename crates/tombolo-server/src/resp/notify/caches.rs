@@ -23,8 +23,8 @@ pub(crate) struct Caches {
     count: AtomicUsize,
     /// Maximum number of tracked keys per table. Excess keys are invalidated to make room.
     most: AtomicUsize,
-    /// Prefixes of the connections in broadcast mode. These get invalidations for all matching keys,
-    /// even for those that they have not read.
+    /// Prefixes of the connections in broadcast mode. These get invalidations for all matching
+    /// keys, even for those that they have not read.
     broadcasts: Mutex<BTreeMap<u64, Vec<Vec<u8>>>>,
     registry: Arc<Registry>,
 }

@@ -23,7 +23,8 @@ pub(super) struct Endings {
 }
 
 impl Endings {
-    /// Returns the Redis event names for a change of `key`, or of the part of it that `subject` names.
+    /// Returns the Redis event names for a change of `key`, or of the part of it that `subject`
+    /// names.
     pub(super) fn names(
         &mut self,
         table: &RawTable,
@@ -70,7 +71,8 @@ impl Endings {
             return &[];
         };
         if subject.is_removal(value) {
-            // The lifetime of a deleted collection ends too. Report an expiry only if records remain.
+            // The lifetime of a deleted collection ends too. Report an expiry only if records
+            // remain.
             if !table.look(|at| at.has_remains(key)) {
                 return &[];
             }

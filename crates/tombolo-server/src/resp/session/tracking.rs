@@ -24,8 +24,8 @@ pub(crate) struct Tracking {
     writing: Option<Writing>,
 }
 
-/// The keys that the current command of a NOLOOP client may write. Their invalidations are held back
-/// until it is known whose write they tell of.
+/// The keys that the current command of a NOLOOP client may write. Their invalidations are held
+/// back until it is known whose write they tell of.
 struct Writing {
     keys: Vec<Vec<u8>>,
     is_script: bool,
@@ -47,7 +47,8 @@ impl Tracking {
         table: &RawTable,
         options: Options,
     ) {
-        // Count the client first. Otherwise the table's task could see no interested client and stop.
+        // Count the client first. Otherwise the table's task could see no interested client and
+        // stop.
         notifier.caches.enter();
         // Drop the old state first, because dropping it removes the client's prefixes.
         *old = None;
@@ -91,8 +92,8 @@ impl Tracking {
         }
     }
 
-    /// Notes a key that was read before this call. The client gets an invalidation if `has_changed`,
-    /// which is asked once the key is tracked, so that no change is missed.
+    /// Notes a key that was read before this call. The client gets an invalidation if
+    /// `has_changed`, which is asked once the key is tracked, so that no change is missed.
     pub(crate) fn has_read(&self, key: &[u8], has_changed: impl FnOnce() -> bool) {
         self.reads([key].into_iter());
         if self.caches() && has_changed() {

@@ -1,5 +1,5 @@
-//! The writes of a connection, and the replies that wait for their acknowledgements. If these do not
-//! come in time, a reply is replaced by an error.
+//! The writes of a connection, and the replies that wait for their acknowledgements. If these do
+//! not come in time, a reply is replaced by an error.
 
 use std::mem::take;
 use std::ops::Range;
@@ -39,8 +39,8 @@ pub(crate) struct Writes {
 struct Latest {
     table: RawTable,
     receipt: Receipt,
-    /// True for writes that were waited for already. They have a separate entry, because a leader may
-    /// have made them, and receipts of different processes are not comparable.
+    /// True for writes that were waited for already. They have a separate entry, because a leader
+    /// may have made them, and receipts of different processes are not comparable.
     is_settled: bool,
     /// True if the write has to be acknowledged before the next replies are sent.
     is_awaited: bool,
@@ -163,8 +163,8 @@ impl Writes {
         self.latest.iter().map(|latest| (&latest.table, latest.receipt))
     }
 
-    /// Waits once for all pending writes. In `reply`, an error replaces the reply to each write that
-    /// is not acknowledged in time.
+    /// Waits once for all pending writes. In `reply`, an error replaces the reply to each write
+    /// that is not acknowledged in time.
     pub(crate) async fn settle(&mut self, settings: &Settings, reply: &mut Reply) {
         let began = Instant::now();
         let deadline = began + settings.ack_timeout;
