@@ -1,6 +1,9 @@
 //! The library `bit`: operations on the 32 bits of a number.
 
-use std::ops::RangeInclusive;
+use std::{
+    convert::identity,
+    ops::{Not, RangeInclusive},
+};
 
 use mlua::{Lua, Table, Value, Variadic};
 
@@ -29,8 +32,8 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     add("arshift", 2..=2, |bits, by| (bits as i32).wrapping_shr(by) as u32)?;
     add("rol", 2..=2, u32::rotate_left)?;
     add("ror", 2..=2, u32::rotate_right)?;
-    let unary: [(_, fn(u32) -> u32); 3] =
-        [("tobit", |bits| bits), ("bnot", |bits| !bits), ("bswap", u32::swap_bytes)];
+    let unary =
+        [("tobit", identity as fn(u32) -> u32), ("bnot", u32::not), ("bswap", u32::swap_bytes)];
     for (name, operate) in unary {
         let function = move |lua: &Lua, numbers: Variadic<Value>| {
             Ok(operate(bits_of(lua, name, &numbers, 0)?) as i32)

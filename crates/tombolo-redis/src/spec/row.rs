@@ -64,7 +64,7 @@ pub struct Spec {
     store: Option<Store>,
     channels: Option<Channels>,
     needs: Needs,
-    needs_on_all: fn(Args<'_>) -> Option<Access>,
+    needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
     route: Option<fn(Args<'_>) -> Route>,
 }
@@ -103,7 +103,7 @@ pub(crate) const fn row(
         store: None,
         channels: None,
         needs: Needs::Always([access; 2]),
-        needs_on_all: |_| None,
+        needs_on_all: None,
         scope: None,
         route: None,
     }
@@ -175,7 +175,7 @@ impl Spec {
 
     /// Sets the rights on all keys, for a command that may access keys that it does not name.
     pub const fn needs_on_all(self, needs_on_all: fn(Args<'_>) -> Option<Access>) -> Spec {
-        Spec { needs_on_all, ..self }
+        Spec { needs_on_all: Some(needs_on_all), ..self }
     }
 
     /// Sets the tables that the command accesses. By default they follow from the flags.
@@ -257,9 +257,11 @@ impl Spec {
         self.fixed_keys() != NONE || self.count_at.is_some()
     }
 
-    /// True if the positions of some keys depend on the arguments.
+    /// True if arguments besides those at the fixed positions may name keys.
     pub fn has_movable_keys(&self) -> bool {
-        self.count_at.is_some() || self.store.is_some()
+        self.count_at.is_some()
+            || self.store.is_some()
+            || self.needs_on_all.is_some() && self.keys != NONE
     }
 
     fn fixed_keys(&self) -> Keys {
@@ -304,7 +306,7 @@ impl Spec {
 
     /// Returns the rights that the command needs on keys that it does not name, if it accesses any.
     pub(crate) fn access_to_all(&self, args: Args<'_>) -> Option<Access> {
-        (self.needs_on_all)(args)
+        self.needs_on_all?(args)
     }
 
     /// Returns the tables that the command accesses.

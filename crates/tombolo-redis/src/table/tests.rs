@@ -74,6 +74,13 @@ fn a_row_says_where_its_number_of_keys_stands() {
 }
 
 #[test]
+fn keys_are_movable_as_in_redis() {
+    let is_movable = |name: &str| named(name.as_bytes()).unwrap().has_movable_keys();
+    assert!(["zunionstore", "eval", "sort", "sort_ro", "georadius"].into_iter().all(is_movable));
+    assert!(!["set", "blpop", "georadius_ro", "tombolo|first"].into_iter().any(is_movable));
+}
+
+#[test]
 fn every_key_is_found() {
     let cases: &[(&str, &[usize])] = &[
         ("get k", &[1]),
