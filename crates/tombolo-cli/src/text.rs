@@ -1,15 +1,12 @@
 //! Human-readable output: lines, colours, numbers and tables.
 
-use std::fmt::Write as _;
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write as _};
 use std::time::{Duration, SystemTime};
 
 /// Prints a line. Ignores a closed pipe (`tombolo status | head -1`), on which `println!` panics.
 pub fn print_line(line: impl AsRef<str>) {
-    let mut out = io::stdout().lock();
-    let _ = out.write_all(line.as_ref().as_bytes());
-    let _ = out.write_all(b"\n");
-    let _ = out.flush();
+    let _ = writeln!(io::stdout(), "{}", line.as_ref());
 }
 
 /// Prints an error line to stderr.
@@ -42,6 +39,11 @@ pub enum Tone {
 }
 
 impl Tone {
+    /// This tone for a count above 0, and none for 0.
+    pub fn unless_zero(self, count: u64) -> Tone {
+        if count == 0 { Tone::Plain } else { self }
+    }
+
     /// Colours `text`, if `colours` is set.
     pub fn paint(self, text: &str, colours: bool) -> String {
         let code = match self {
@@ -102,6 +104,11 @@ pub fn grouped(count: u64) -> String {
     text
 }
 
+/// A count for a cell, with `tone` unless it is 0.
+pub fn counted(count: u64, tone: Tone) -> (String, Tone) {
+    (grouped(count), tone.unless_zero(count))
+}
+
 /// A number of bytes in a unit that keeps it short: `96 B`, `1.5 KiB`, `12 MiB`.
 pub fn bytes(count: u64) -> String {
     if count < 1024 {
@@ -152,61 +159,56 @@ pub fn shell_word(text: &str) -> String {
     format!("'{}'", printable(text).replace('\'', "'\\''"))
 }
 
-/// A table for the terminal. Each column is as wide as its widest cell.
-pub struct Grid {
-    rows: Vec<Vec<(String, Tone)>>,
-    right: Vec<bool>,
+/// A table for the terminal, with a row for each item. Each column is as wide as its widest cell.
+pub struct Grid<T> {
+    items: Vec<T>,
+    columns: Vec<Column>,
 }
 
-impl Grid {
-    /// Creates a table with these headings. A `>` in front of a heading aligns its column to the
-    /// right.
-    pub fn new(headings: &[&str]) -> Self {
-        let right = headings.iter().map(|heading| heading.starts_with('>')).collect();
-        let cell = |heading: &&str| (heading.trim_start_matches('>').to_owned(), Tone::Faint);
-        Self { rows: vec![headings.iter().map(cell).collect()], right }
+struct Column {
+    /// The cells, beginning with the heading.
+    cells: Vec<(String, Tone)>,
+    width: usize,
+    is_right: bool,
+}
+
+impl<T: Copy> Grid<T> {
+    /// Creates a table without columns.
+    pub fn of(items: impl IntoIterator<Item = T>) -> Self {
+        Self { items: items.into_iter().collect(), columns: Vec::new() }
     }
 
-    /// Adds a row. Each cell is a text with its tone.
-    pub fn row<const N: usize>(&mut self, cells: [(String, Tone); N]) {
-        self.rows.push(cells.into_iter().map(|(text, tone)| (printable(&text), tone)).collect());
+    /// Adds a column. A `>` in front of the heading aligns it to the right.
+    pub fn column<D: Display>(self, heading: &str, text: impl Fn(T) -> D) -> Self {
+        self.toned(heading, |item| (text(item), Tone::Plain))
+    }
+
+    /// Adds a column like [`Grid::column`]. Each cell is a text with its tone.
+    pub fn toned<D: Display>(mut self, heading: &str, cell: impl Fn(T) -> (D, Tone)) -> Self {
+        let mut cells = vec![(heading.trim_start_matches('>').to_owned(), Tone::Faint)];
+        for (text, tone) in self.items.iter().copied().map(cell) {
+            cells.push((printable(&text.to_string()), tone));
+        }
+        let width = cells.iter().map(|(text, _)| text.chars().count()).max().unwrap_or(0);
+        self.columns.push(Column { cells, width, is_right: heading.starts_with('>') });
+        self
     }
 
     /// Renders the table, with `indent` at the beginning of each line.
     pub fn render(&self, indent: &str, colours: bool) -> String {
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(|(text, _)| text.chars().count()).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..self.right.len()).map(width).collect();
-        let mut lines = String::new();
-        for row in &self.rows {
-            let mut line = indent.to_owned();
-            // The last column gets no padding, so that no line ends with spaces.
-            let last = row.len().saturating_sub(1);
-            for (column, (text, tone)) in row.iter().enumerate() {
+        let line = |row: usize| {
+            let cell = |column: &Column| {
+                let (text, tone) = &column.cells[row];
                 // Padding stays outside of the colour codes, which have no width on the terminal.
-                let gap = widths[column].saturating_sub(text.chars().count());
+                let gap = " ".repeat(column.width - text.chars().count());
                 let painted = tone.paint(text, colours);
-                let _ = match (self.right[column], column == last) {
-                    (true, _) => write!(line, "{}{painted}", " ".repeat(gap)),
-                    (false, true) => write!(line, "{painted}"),
-                    (false, false) => write!(line, "{painted}{}", " ".repeat(gap)),
-                };
-                if column != last {
-                    line.push_str("  ");
-                }
-            }
-            lines.push_str(line.trim_end());
-            lines.push('\n');
-        }
-        lines
+                if column.is_right { gap + &painted } else { painted + &gap }
+            };
+            let cells: Vec<String> = self.columns.iter().map(cell).collect();
+            format!("{indent}{}\n", cells.join("  ").trim_end())
+        };
+        (0..=self.items.len()).map(line).collect()
     }
-}
-
-/// A cell without a colour.
-pub fn cell(text: impl Into<String>) -> (String, Tone) {
-    (text.into(), Tone::Plain)
 }
 
 #[cfg(test)]
@@ -236,8 +238,10 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_with_and_without_colours() {
-        let mut grid = Grid::new(&["NAME", ">COUNT", "END"]);
-        grid.row([cell("long name"), cell("7"), ("a\x1b[2J".to_owned(), Tone::Bad)]);
+        let grid = Grid::of([7])
+            .column("NAME", |_| "long name")
+            .column(">COUNT", |count| count)
+            .toned("END", |_| ("a\x1b[2J", Tone::Bad));
         let plain = "  NAME       COUNT  END\n  long name      7  a?[2J\n";
         assert_eq!(grid.render("  ", false), plain);
         let painted = grid.render("  ", true);

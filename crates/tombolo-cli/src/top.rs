@@ -1,5 +1,6 @@
 //! `tombolo top`: the cluster, its links and its busiest tables, drawn anew every second.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -7,11 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use tombolo::Status;
+use tombolo::status::{LinkStatus, TableStatus};
 
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::Exit;
 use crate::status::verdict_line;
-use crate::text::{Grid, Tone, cell, grouped, measured, print_line, wants_colours};
+use crate::text::{Grid, Tone, counted, grouped, measured, print_line, wants_colours};
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Number of tables that are shown when the height of the terminal is not known.
@@ -55,43 +57,27 @@ fn render(before: &Status, now: &Status, most: usize, colours: bool) -> String {
     let passed = now.now.duration_since(before.now).unwrap_or_default();
     let seconds = passed.max(Duration::from_millis(1)).as_secs_f64();
     let rate = |now: u64, before: u64| (now.saturating_sub(before) as f64 / seconds).round() as u64;
-    let mut links = Grid::new(&["LINK", ">BEHIND", ">ROUND TRIP", ">SENT/S", ">RECEIVED/S"]);
-    for link in &now.links {
+    // A link or a table that was not there before has no rate yet.
+    let traffic = |link: &LinkStatus, ops: fn(&LinkStatus) -> u64| {
         let old = before.links.iter().find(|old| old.peer == link.peer).unwrap_or(link);
-        links.row([
-            cell(&link.peer),
-            (grouped(link.lag_ops), if link.lag_ops > 0 { Tone::Busy } else { Tone::Plain }),
-            cell(measured(link.round_trip)),
-            cell(grouped(rate(link.ops_out, old.ops_out))),
-            cell(grouped(rate(link.ops_in, old.ops_in))),
-        ]);
-    }
-    let written = |status: &Status| -> BTreeMap<String, u64> {
-        let count = |seen: &[(String, u64)]| seen.iter().map(|(_, count)| count).sum();
-        status.tables.iter().map(|table| (table.name.clone(), count(&table.seen))).collect()
+        grouped(rate(ops(link), ops(old)))
     };
-    let old = written(before);
-    let new = written(now);
-    let mut busiest: Vec<_> = now
-        .tables
-        .iter()
-        .map(|table| {
-            let count = new[&table.name];
-            // A table that was not there before has no rate yet.
-            (rate(count, old.get(&table.name).copied().unwrap_or(count)), table)
-        })
-        .collect();
-    busiest.sort_by(|(one, a), (other, b)| other.cmp(one).then_with(|| a.name.cmp(&b.name)));
-    let mut tables = Grid::new(&["TABLE", ">WRITES/S", ">RECORDS", ">TO DECIDE"]);
-    for (rate, table) in busiest.into_iter().take(most) {
-        let undecided = table.ledger.undecided as u64;
-        tables.row([
-            cell(&table.name),
-            cell(grouped(rate)),
-            cell(grouped(table.records as u64)),
-            (grouped(undecided), if undecided > 0 { Tone::Bad } else { Tone::Plain }),
-        ]);
-    }
+    let links = Grid::of(&now.links)
+        .column("LINK", |link| &link.peer)
+        .toned(">BEHIND", |link| counted(link.lag_ops, Tone::Busy))
+        .column(">ROUND TRIP", |link| measured(link.round_trip))
+        .column(">SENT/S", |link| traffic(link, |link| link.ops_out))
+        .column(">RECEIVED/S", |link| traffic(link, |link| link.ops_in));
+    let written = |table: &TableStatus| table.seen.iter().map(|(_, count)| count).sum::<u64>();
+    let old: BTreeMap<_, _> = before.tables.iter().map(|it| (&it.name, written(it))).collect();
+    let writes = |it: &TableStatus| old.get(&it.name).map_or(0, |old| rate(written(it), *old));
+    let mut busiest: Vec<_> = now.tables.iter().collect();
+    busiest.sort_by_cached_key(|table| (Reverse(writes(table)), &table.name));
+    let tables = Grid::of(busiest.into_iter().take(most))
+        .column("TABLE", |table| &table.name)
+        .column(">WRITES/S", |table| grouped(writes(table)))
+        .column(">RECORDS", |table| grouped(table.records as u64))
+        .toned(">TO DECIDE", |table| counted(table.ledger.undecided as u64, Tone::Bad));
     let verdict = verdict_line(now, colours);
     format!("{verdict}\n\n{}\n{}", links.render("", colours), tables.render("", colours))
 }

@@ -46,11 +46,11 @@ impl Load<'_> {
     }
 
     /// Sends requests over one connection until the load is over. An error ends the load.
-    pub(super) fn run(&self, client: u16) -> io::Result<Times> {
-        self.requests(client).inspect_err(|_| self.stop())
+    pub(super) fn run(&self) -> io::Result<Times> {
+        self.requests().inspect_err(|_| self.stop())
     }
 
-    fn requests(&self, client: u16) -> io::Result<Times> {
+    fn requests(&self) -> io::Result<Times> {
         let BenchArgs { resp, table, keys, pipeline, .. } = self.args;
         let mut connection = Client::connect(&dialled(resp), PATIENCE)?;
         if let Some((user, password)) = credentials() {
@@ -58,16 +58,10 @@ impl Load<'_> {
         }
         accepted(connection.call(&["SELECT", table])?)?;
         let mut times = Times { reads: histogram(), writes: histogram() };
-        // Seed each client differently, or all would request the same keys.
-        let mut dice = u64::from(client);
         while !self.is_over() {
-            // A cheap generator is enough to spread keys (the constants are Knuth's).
-            dice = dice
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            // The low bits of such a generator repeat soon, so the high ones are used.
-            let reads = (dice >> 33) % 100 < self.args.reads.into();
-            let key = |at: u16| format!("tombolo-bench:{}", ((dice >> 20) + u64::from(at)) % keys);
+            let reads = rand::random_ratio(self.args.reads.into(), 100);
+            let first = rand::random_range(0..*keys);
+            let key = |at: u16| format!("tombolo-bench:{}", first.wrapping_add(at.into()) % keys);
             let request = |at| match reads {
                 true => vec!["GET".to_owned(), key(at)],
                 false => {

@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 
 use crate::args::BenchArgs;
 use crate::exit::{Exit, Misuse};
-use crate::text::{Grid, cell, grouped, measured, print_line, wants_colours};
+use crate::text::{Grid, grouped, measured, print_line, wants_colours};
 use load::Load;
 
 /// Runs `tombolo bench`.
@@ -19,8 +19,7 @@ pub fn run(args: &BenchArgs) -> Exit {
     let load = &Load::new(args);
     let began = Instant::now();
     let ended: Vec<_> = thread::scope(|scope| {
-        let start = |number| scope.spawn(move || load.run(number));
-        let clients: Vec<_> = (0..args.clients).map(start).collect();
+        let clients: Vec<_> = (0..args.clients).map(|_| scope.spawn(|| load.run())).collect();
         follow(load, began, args.time);
         clients.into_iter().map(|client| client.join()).collect()
     });
@@ -70,19 +69,15 @@ fn histogram() -> Histogram<u64> {
 }
 
 fn summary(reads: &Histogram<u64>, writes: &Histogram<u64>, took: Duration) -> String {
-    let mut grid = Grid::new(&["", ">A SECOND", ">HALF", ">99 %", ">99.9 %", ">LONGEST"]);
-    for (name, times) in
-        [("GET", reads), ("SET", writes)].into_iter().filter(|(_, it)| !it.is_empty())
+    let rows = [("GET", reads), ("SET", writes)].into_iter().filter(|(_, times)| !times.is_empty());
+    let mut grid = Grid::of(rows).column("", |(name, _)| name).column(">A SECOND", |(_, times)| {
+        grouped((times.len() as f64 / took.as_secs_f64()) as u64)
+    });
+    for (heading, share) in [(">HALF", 0.5), (">99 %", 0.99), (">99.9 %", 0.999), (">LONGEST", 1.0)]
     {
-        let within = |share| cell(measured(Duration::from_micros(times.value_at_quantile(share))));
-        grid.row([
-            cell(name),
-            cell(grouped((times.len() as f64 / took.as_secs_f64()) as u64)),
-            within(0.5),
-            within(0.99),
-            within(0.999),
-            within(1.0),
-        ]);
+        grid = grid.column(heading, |(_, times)| {
+            measured(Duration::from_micros(times.value_at_quantile(share)))
+        });
     }
     format!("\n{}", grid.render("", wants_colours()).trim_end())
 }

@@ -68,10 +68,9 @@ impl Config {
     /// Checks values that are valid alone, but may contradict each other.
     fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
         self.check_doors()?;
-        let origin = |name| sources.find(name).map(|(_, origin)| origin).unwrap_or_default();
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
-            let wrong = |reason| Misuse(format!("{}: {reason}", origin("discovery")));
+            let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));
             tombolo_discovery::parse(description).map_err(wrong)?;
         }
         if self.tls_cert.is_some() != self.tls_key.is_some() {
@@ -88,7 +87,7 @@ impl Config {
             return Err(Misuse(format!(
                 "{}: {} is every address of this machine, so other nodes must be told one that \
                  they can dial. Add --advertise HOST:PORT",
-                origin("listen"),
+                sources.origin("listen"),
                 self.listen
             )));
         }

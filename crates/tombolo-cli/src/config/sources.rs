@@ -109,18 +109,13 @@ impl<const N: usize> From<[(&'static str, &str); N]> for Flags {
     }
 }
 
-/// The values as they were given, by source. `Debug` prints none, because some are secret.
-#[derive(Default)]
-pub struct Sources {
-    flags: Written,
-    variables: Written,
-    file: Written,
-    path: PathBuf,
-}
+/// The texts of each setting, from the source with the highest priority, and the name of that
+/// source for messages. `Debug` prints none, because some are secret.
+pub struct Sources(BTreeMap<&'static str, (Vec<String>, String)>);
 
 impl fmt::Debug for Sources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sources").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("Sources").finish_non_exhaustive()
     }
 }
 
@@ -142,38 +137,35 @@ impl Sources {
         // Many tools can only set a variable to the empty string, not unset it.
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let values = |setting| variables_of(setting).filter_map(|name| variable(&name)).collect();
-        let variables = written(values);
         let named = || variable("TOMBOLO_CONFIG").map(PathBuf::from);
         let path = path.map(Path::to_owned).or_else(named);
-        let file = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        Ok(Self { flags: flags.0.clone(), variables, file, path: path.unwrap_or_default() })
+        // Each source replaces what the ones before it have given.
+        let mut given = BTreeMap::new();
+        let mut add = |texts: Written, origin: &dyn Fn(&str) -> String| {
+            given.extend(texts.into_iter().map(|(name, texts)| (name, (texts, origin(name)))));
+        };
+        if let Some(path) = path {
+            add(read_file(&path)?, &|name| in_file(name, &path));
+        }
+        add(written(values), &variable_of);
+        add(flags.0.clone(), &|name| format!("--{name}"));
+        Ok(Self(given))
     }
 
-    /// Returns a setting's texts from the source with the highest priority, and the name of that
-    /// source for messages.
-    pub fn find(&self, name: &'static str) -> Option<(&[String], String)> {
-        if let Some(texts) = self.flags.get(name) {
-            return Some((texts, format!("--{name}")));
-        }
-        if let Some(texts) = self.variables.get(name) {
-            return Some((texts, variable_of(name)));
-        }
-        self.file.get(name).map(|texts| (&texts[..], in_file(name, &self.path)))
+    /// Returns the name of the source that a setting was given by.
+    pub(super) fn origin(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", |(_, origin)| origin)
     }
 
     /// Parses the value of a setting, if one was given.
-    pub(super) fn read<T>(
-        &self,
-        name: &'static str,
-        value: &Value<T>,
-    ) -> Result<Option<T>, Misuse> {
-        self.find(name).map(|(texts, origin)| parse(name, texts, &origin, value)).transpose()
+    pub(super) fn read<T>(&self, name: &str, value: &Value<T>) -> Result<Option<T>, Misuse> {
+        self.0.get(name).map(|(texts, origin)| parse(name, texts, origin, value)).transpose()
     }
 
     /// Parses the value of a setting, or its default value.
     pub(super) fn read_or<T>(
         &self,
-        name: &'static str,
+        name: &str,
         value: &Value<T>,
         default: &str,
     ) -> Result<T, Misuse> {

@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use tombolo::conflict::{Conflict, KeyEvent, Outcome, Undecided};
 use tombolo_server::http::view::ConflictsView;
 
-use crate::text::{Grid, Tone, age, bytes, cell, grouped, printable, shell_word, shortened};
+use crate::text::{Grid, Tone, age, bytes, grouped, printable, shell_word, shortened};
 
 /// Longest part of a key or value that is shown.
 const SHOWN: usize = 32;
@@ -68,21 +68,17 @@ fn undecided(waiting: &Undecided, now: SystemTime, hint: &str, colours: bool) ->
         age(waiting.since, now),
         printable(&waiting.cause)
     );
-    let mut grid = Grid::new(&["WRITE", ">WRITTEN", "VALUE"]);
-    for (index, sibling) in waiting.siblings.iter().enumerate() {
-        // Siblings come in the order of their stamps, the newest last.
-        let newest = index + 1 == waiting.siblings.len();
-        let read = if newest { "  (the newest: it is read)" } else { "" };
-        grid.row([
-            cell(&sibling.dot),
-            cell(age(sibling.written, now) + " ago"),
-            cell(value(sibling) + read),
-        ]);
-    }
-    text += &grid.render("  ", colours);
-    // Suggests the newest value, which readers see already.
+    // Siblings come in the order of their stamps, the newest last.
     let dot = waiting.siblings.last().map_or("NODE:N", |sibling| sibling.dot.as_str());
+    let read =
+        |sibling: &KeyEvent| if sibling.dot == dot { "  (the newest: it is read)" } else { "" };
+    let grid = Grid::of(&waiting.siblings)
+        .column("WRITE", |sibling| &sibling.dot)
+        .column(">WRITTEN", |sibling| age(sibling.written, now) + " ago")
+        .column("VALUE", |sibling| value(sibling) + read(sibling));
+    text += &grid.render("  ", colours);
     let (key, flag) = key_words(waiting);
+    // Suggests the newest value, which readers see already.
     let command = format!(
         "tombolo resolve {} {key} --take {}{flag}{hint}",
         shell_word(&waiting.table),
@@ -105,31 +101,24 @@ fn key_words(waiting: &Undecided) -> (String, &'static str) {
     }
 }
 
-fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid {
-    let mut grid = Grid::new(&["ID", ">AGE", "TABLE", "KEY", "POLICY", "OUTCOME", "KEPT", "LOST"]);
+fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
     let open = |one: &&Conflict| one.outcome == Outcome::Undecided && one.settled.is_none();
     // Open conflicts come first, whatever their age, because they need a decision.
     let first = conflicts.iter().filter(open);
     let rest = conflicts.iter().filter(|one| !open(one));
-    for one in first.chain(rest) {
-        let outcome = match (one.outcome, one.settled) {
+    Grid::of(first.chain(rest))
+        .column("ID", |one| &one.id)
+        .column(">AGE", |one| age(one.at, now))
+        .column("TABLE", |one| &one.table)
+        .column("KEY", |one| shortened(&one.key_text, SHOWN))
+        .column("POLICY", |one| &one.policy)
+        .toned("OUTCOME", |one| match (one.outcome, one.settled) {
             (Outcome::Undecided, Some(_)) => ("undecided, settled since".to_owned(), Tone::Faint),
             (Outcome::Undecided, None) => ("undecided".to_owned(), Tone::Bad),
             (other, _) => (other.to_string(), Tone::Plain),
-        };
-        let lost: Vec<String> = one.lost.iter().map(event).collect();
-        grid.row([
-            cell(&one.id),
-            cell(age(one.at, now)),
-            cell(&one.table),
-            cell(shortened(&one.key_text, SHOWN)),
-            cell(&one.policy),
-            outcome,
-            cell(one.kept.as_ref().map_or_else(|| "-".to_owned(), event)),
-            cell(lost.join(", ")),
-        ]);
-    }
-    grid
+        })
+        .column("KEPT", |one| one.kept.as_ref().map_or_else(|| "-".to_owned(), event))
+        .column("LOST", |one| one.lost.iter().map(event).collect::<Vec<_>>().join(", "))
 }
 
 fn event(event: &KeyEvent) -> String {

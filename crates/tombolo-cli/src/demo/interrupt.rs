@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit status after Ctrl-C, by the shells' convention.
 pub(super) const INTERRUPTED: u8 = 130;
@@ -18,21 +18,25 @@ impl Interrupt {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // Signals can only be registered inside a runtime.
         let inside = runtime.enter();
-        let mut signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]
-            .into_iter()
-            .map(signal)
-            .collect::<std::io::Result<Vec<Signal>>>()?;
+        let mut interrupts = signal(SignalKind::interrupt())?;
+        let mut terminations = signal(SignalKind::terminate())?;
+        let mut hangups = signal(SignalKind::hangup())?;
         drop(inside);
         let interrupt = Interrupt(Arc::default());
         let mark = interrupt.clone();
         // Listen on a separate thread, because the demo's thread blocks in sleeps and requests.
         let listen = move || {
-            runtime.block_on(async {
-                next(&mut signals).await;
-                mark.0.store(true, Ordering::Relaxed);
-                next(&mut signals).await;
-                std::process::exit(i32::from(INTERRUPTED));
-            });
+            let mut next = async || {
+                tokio::select! {
+                    _ = interrupts.recv() => {}
+                    _ = terminations.recv() => {}
+                    _ = hangups.recv() => {}
+                }
+            };
+            runtime.block_on(next());
+            mark.0.store(true, Ordering::Relaxed);
+            runtime.block_on(next());
+            std::process::exit(i32::from(INTERRUPTED));
         };
         thread::Builder::new().name("signals".to_owned()).spawn(listen)?;
         Ok(interrupt)
@@ -41,12 +45,4 @@ impl Interrupt {
     pub(super) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
-}
-
-async fn next(signals: &mut [Signal]) {
-    std::future::poll_fn(|context| {
-        let came = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
-        if came { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-    })
-    .await;
 }

@@ -8,7 +8,8 @@ use tombolo::status::{ProgressStatus, TableStatus};
 use crate::args::ProgressArgs;
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::{Exit, status_of};
-use crate::text::{grouped, print_line, printable, shortened, span};
+use crate::status::{held, how_far, in_order};
+use crate::text::{grouped, print_line, printable, shortened};
 
 /// Interval for redrawing the progress on a terminal.
 const DRAW_EVERY: Duration = Duration::from_millis(200);
@@ -58,13 +59,12 @@ pub(super) fn lines(view: &Status, bars: bool) -> Vec<String> {
     if view.tables.is_empty() {
         return vec![format!("{}: no table is there yet", printable(&view.name))];
     }
-    let mut tables: Vec<&TableStatus> = view.tables.iter().collect();
-    tables.sort_by(|one, other| one.name.cmp(&other.name));
+    let tables = in_order(view);
     let width = tables.iter().map(|table| table.name.chars().count()).max().unwrap_or(0).min(32);
     let line = |table: &&TableStatus| {
         let name = shortened(&table.name, 32);
         let bar = if bars { bar(table) + "  " } else { String::new() };
-        format!("{name:width$}  {bar}{}", state(table))
+        format!("{name:width$}  {bar}{}", printable(&state(table)))
     };
     tables.iter().map(line).collect()
 }
@@ -87,28 +87,17 @@ fn bar(table: &TableStatus) -> String {
 }
 
 fn state(table: &TableStatus) -> String {
-    let peers: Vec<&str> = table.held.iter().map(|held| held.peer.as_str()).collect();
-    let apart = match peers.is_empty() {
-        true => String::new(),
-        false => printable(&format!(", kept apart from {}", peers.join(", "))),
+    let apart = if table.held.is_empty() {
+        String::new()
+    } else {
+        format!(", kept apart from {}", held(table))
     };
     if table.complete && table.writable {
         return format!("complete, {} records{apart}", grouped(table.records as u64));
     }
     let Some(progress) = &table.progress else {
         let whom = if table.missing.is_empty() { "its peers" } else { &table.missing.join(", ") };
-        return printable(&format!("waits for {whom}{apart}"));
+        return format!("waits for {whom}{apart}");
     };
-    let rest = match progress.remaining {
-        // `span` would show less than a second as 0 s, as if nothing were left.
-        Some(rest) => format!(", about {} to go", span(rest.max(Duration::from_secs(1)))),
-        None => String::new(),
-    };
-    let from = printable(&progress.from.join(", "));
-    format!(
-        "{:2} %, {} of {} records from {from}{rest}{apart}",
-        percent(progress),
-        grouped(progress.received),
-        grouped(progress.expected)
-    )
+    format!("{:2} %, {}{apart}", percent(progress), how_far(progress))
 }

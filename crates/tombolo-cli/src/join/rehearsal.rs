@@ -4,7 +4,7 @@ use std::time::SystemTime;
 use tombolo::status::{HeldStatus, PreviewStatus, TableStatus};
 use tombolo::{Policy, Status};
 
-use crate::text::{Grid, Tone, age, cell, grouped, printable, shell_word, shortened};
+use crate::text::{Grid, Tone, age, counted, printable, shell_word, shortened};
 
 /// Number of keys that are listed for each kind of change.
 const NAMED: usize = 8;
@@ -50,32 +50,21 @@ fn nothing(view: &Status) -> String {
     text
 }
 
-fn counts(table: &TableStatus, now: SystemTime) -> Grid {
-    let mut grid =
-        Grid::new(&["PEER", ">FOR", ">LOOKED", ">ADD", ">UPDATE", ">DELETE", ">CONFLICT", "NOTE"]);
-    for held in &table.held {
-        let number = |count: fn(&PreviewStatus) -> u64| match &held.preview {
-            Some(preview) => grouped(count(preview)),
-            None => "-".to_owned(),
-        };
-        // Without a preview the counts are not known yet, which is not the same as 0.
-        let looked = held.preview.as_ref().map(|preview| age(preview.looked, now));
-        let conflicts = match &held.preview {
-            Some(preview) if preview.conflicts > 0 => Tone::Busy,
-            _ => Tone::Plain,
-        };
-        grid.row([
-            cell(&held.peer),
-            cell(age(held.since, now)),
-            cell(looked.map_or_else(|| "-".to_owned(), |age| age + " ago")),
-            cell(number(|preview| preview.adds)),
-            cell(number(|preview| preview.updates)),
-            cell(number(|preview| preview.deletes)),
-            (number(|preview| preview.conflicts), conflicts),
-            cell(note(held, &table.declaration.policy)),
-        ]);
-    }
-    grid
+fn counts(table: &TableStatus, now: SystemTime) -> Grid<&HeldStatus> {
+    // Without a preview the counts are not known yet, which is not the same as 0.
+    let number = |held: &HeldStatus, count: fn(&PreviewStatus) -> u64, tone| {
+        held.preview.as_ref().map_or(("-".to_owned(), Tone::Plain), |it| counted(count(it), tone))
+    };
+    let looked = |preview: &PreviewStatus| age(preview.looked, now) + " ago";
+    Grid::of(&table.held)
+        .column("PEER", |held| &held.peer)
+        .column(">FOR", |held| age(held.since, now))
+        .column(">LOOKED", |held| held.preview.as_ref().map_or("-".to_owned(), looked))
+        .toned(">ADD", |held| number(held, |it| it.adds, Tone::Plain))
+        .toned(">UPDATE", |held| number(held, |it| it.updates, Tone::Plain))
+        .toned(">DELETE", |held| number(held, |it| it.deletes, Tone::Plain))
+        .toned(">CONFLICT", |held| number(held, |it| it.conflicts, Tone::Busy))
+        .column("NOTE", |held| note(held, &table.declaration.policy))
 }
 
 fn note(held: &HeldStatus, policy: &Policy) -> String {

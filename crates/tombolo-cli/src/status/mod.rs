@@ -12,7 +12,7 @@ use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::{Exit, status_of};
 use crate::text::{print_line, wants_colours};
 
-pub use render::{render, verdict_line};
+pub use render::{held, how_far, in_order, render, verdict_line};
 
 /// Runs `tombolo status`. Exit status: 0 for a cluster that is whole or a node that is alone, 1 for
 /// any other state of the cluster, 2 if no node answers.

@@ -6,7 +6,7 @@ use tombolo::status::{
     LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, SyncStatus, TableStatus, Verdict,
 };
 
-use crate::text::{Grid, Tone, age, bytes, cell, grouped, measured, span};
+use crate::text::{Grid, Tone, age, bytes, counted, grouped, measured, span};
 
 /// Number of refusals shown. The log has all of them.
 const SHOWN_REFUSALS: usize = 3;
@@ -217,148 +217,102 @@ fn attention(table: &TableStatus) -> Vec<String> {
     lines
 }
 
-fn members(view: &Status) -> Grid {
-    let mut grid = Grid::new(&["MEMBER", "ADDRESS", "STATE", ">SINCE", ">STARTED", "HEARS"]);
+fn members(view: &Status) -> Grid<&MemberStatus> {
     let mut members: Vec<&MemberStatus> = view.members.iter().collect();
     // Earlier processes of a name come before later ones.
-    members.sort_by(|a, b| (&a.name, a.started).cmp(&(&b.name, b.started)));
-    for member in members {
-        let tone = match member.state {
-            MemberState::Up => Tone::Good,
-            MemberState::Left => Tone::Faint,
-            MemberState::Down => Tone::Bad,
-        };
-        let name = if member.is_self { format!("{} *", member.name) } else { member.name.clone() };
+    members.sort_by_key(|member| (&member.name, member.started));
+    let hears = |member: &MemberStatus| {
         let mut hears = member.linked_to.clone();
         hears.sort();
-        let hears = if hears.is_empty() { "nobody".to_owned() } else { hears.join(" ") };
-        grid.row([
-            cell(name),
-            cell(&member.address),
-            (member.state.to_string(), tone),
-            cell(age(member.since, view.now)),
-            cell(age(member.started, view.now) + " ago"),
-            cell(if member.state == MemberState::Up { hears } else { "-".to_owned() }),
-        ]);
-    }
-    grid
+        match member.state {
+            MemberState::Up if hears.is_empty() => "nobody".to_owned(),
+            MemberState::Up => hears.join(" "),
+            _ => "-".to_owned(),
+        }
+    };
+    Grid::of(members)
+        .column("MEMBER", |member| member.name.clone() + if member.is_self { " *" } else { "" })
+        .column("ADDRESS", |member| &member.address)
+        .toned("STATE", |member| match member.state {
+            MemberState::Up => (member.state, Tone::Good),
+            MemberState::Left => (member.state, Tone::Faint),
+            MemberState::Down => (member.state, Tone::Bad),
+        })
+        .column(">SINCE", |member| age(member.since, view.now))
+        .column(">STARTED", |member| age(member.started, view.now) + " ago")
+        .column("HEARS", hears)
 }
 
-fn links(view: &Status) -> Grid {
-    let mut grid = Grid::new(&[
-        "LINK",
-        ">LAG OPS",
-        ">LAG BYTES",
-        ">ROUND TRIP",
-        ">LAST HEARD",
-        ">OPS SENT",
-        ">OPS RECEIVED",
-        ">OVERFLOWS",
-    ]);
+fn links(view: &Status) -> Grid<&LinkStatus> {
     let mut links: Vec<&LinkStatus> = view.links.iter().collect();
-    links.sort_by(|a, b| a.peer.cmp(&b.peer));
-    for link in links {
+    links.sort_by_key(|link| &link.peer);
+    Grid::of(links)
+        .column("LINK", |link| &link.peer)
         // Some lag is normal during writes, so the colour marks the link as busy, not as faulty.
-        let lag = if link.lag_ops == 0 { Tone::Plain } else { Tone::Busy };
-        let round_trip = link.round_trip;
-        grid.row([
-            cell(&link.peer),
-            (grouped(link.lag_ops), lag),
-            (bytes(link.lag_bytes), lag),
-            cell(measured(round_trip)),
-            cell(age(link.last_heard, view.now) + " ago"),
-            cell(grouped(link.ops_out)),
-            cell(grouped(link.ops_in)),
-            cell(grouped(link.overflows)),
-        ]);
-    }
-    grid
+        .toned(">LAG OPS", |link| counted(link.lag_ops, Tone::Busy))
+        .toned(">LAG BYTES", |link| (bytes(link.lag_bytes), Tone::Busy.unless_zero(link.lag_ops)))
+        .column(">ROUND TRIP", |link| measured(link.round_trip))
+        .column(">LAST HEARD", |link| age(link.last_heard, view.now) + " ago")
+        .column(">OPS SENT", |link| grouped(link.ops_out))
+        .column(">OPS RECEIVED", |link| grouped(link.ops_in))
+        .column(">OVERFLOWS", |link| grouped(link.overflows))
 }
 
-fn tables(view: &Status) -> Grid {
-    let mut grid = Grid::new(&[
-        "TABLE",
-        ">RECORDS",
-        ">SIZE",
-        ">TOMBSTONES",
-        ">HIDDEN",
-        ">SIBLINGS",
-        ">UNDECIDED",
-        "FINGERPRINT",
-        "STATE",
-    ]);
-    for table in in_order(view) {
-        let undecided = table.ledger.undecided as u64;
-        let alarm = if undecided == 0 { Tone::Plain } else { Tone::Bad };
-        grid.row([
-            cell(&table.name),
-            cell(grouped(table.records as u64)),
-            cell(bytes(table.bytes as u64)),
-            cell(grouped(table.tombstones as u64)),
-            cell(grouped(table.hidden)),
-            cell(grouped(table.siblings as u64)),
-            (grouped(undecided), alarm),
-            cell(format!("{:016x}", table.fingerprint)),
-            state(table),
-        ]);
-    }
-    grid
+fn tables(view: &Status) -> Grid<&TableStatus> {
+    Grid::of(in_order(view))
+        .column("TABLE", |table| &table.name)
+        .column(">RECORDS", |table| grouped(table.records as u64))
+        .column(">SIZE", |table| bytes(table.bytes as u64))
+        .column(">TOMBSTONES", |table| grouped(table.tombstones as u64))
+        .column(">HIDDEN", |table| grouped(table.hidden))
+        .column(">SIBLINGS", |table| grouped(table.siblings as u64))
+        .toned(">UNDECIDED", |table| counted(table.ledger.undecided as u64, Tone::Bad))
+        .column("FINGERPRINT", |table| format!("{:016x}", table.fingerprint))
+        .toned("STATE", state)
 }
 
 /// Declarations of the tables.
-fn declarations(view: &Status) -> Grid {
-    let columns = ["TABLE", "KIND", "POLICY", "OWNER DOWN", "MERGE", "EVICT", ">TTL", ">EPOCH"];
-    let mut grid = Grid::new(&columns);
-    for table in in_order(view) {
-        let declaration = &table.declaration;
-        let ttl = match declaration.ttl_millis() {
+fn declarations(view: &Status) -> Grid<&TableStatus> {
+    Grid::of(in_order(view))
+        .column("TABLE", |table| &table.name)
+        .column("KIND", |table| match table.declaration.fragments {
+            // A count of 0 comes from a node whose version has no fragments.
+            0 | 1 => table.declaration.kind.to_string(),
+            count => format!("{} fragments={count}", table.declaration.kind),
+        })
+        .column("POLICY", |table| &table.declaration.policy)
+        .column("OWNER DOWN", |table| table.declaration.owner_down)
+        .column("MERGE", |table| table.declaration.merge)
+        .column("EVICT", |table| table.declaration.evict)
+        .column(">TTL", |table| match table.declaration.ttl_millis() {
             None => "-".to_owned(),
             // `span` rounds to seconds, so shorter times are shown in milliseconds.
             Some(millis @ ..1_000) => format!("{millis} ms"),
             Some(millis) => span(Duration::from_millis(millis)),
-        };
-        let kind = match declaration.fragments {
-            // A count of 0 comes from a node whose version has no fragments.
-            0 | 1 => declaration.kind.to_string(),
-            count => format!("{} fragments={count}", declaration.kind),
-        };
-        grid.row([
-            cell(&table.name),
-            cell(kind),
-            cell(declaration.policy.to_string()),
-            cell(declaration.owner_down.to_string()),
-            cell(declaration.merge.to_string()),
-            cell(declaration.evict.to_string()),
-            cell(ttl),
-            cell(table.epoch.to_string()),
-        ]);
-    }
-    grid
+        })
+        .column(">EPOCH", |table| table.epoch)
 }
 
 /// Changes made by the last syncs. Syncs without changes are left out.
-fn syncs(view: &Status) -> Option<Grid> {
-    let mut grid =
-        Grid::new(&["TABLE", "LAST SYNC WITH", ">WHEN", ">BROUGHT", ">REMOVED", ">IN CONFLICT"]);
-    let mut any = false;
-    for table in in_order(view) {
-        let changed = |sync: &&SyncStatus| sync.brought + sync.removed + sync.conflicts > 0;
-        for sync in table.syncs.iter().filter(changed) {
-            any = true;
-            grid.row([
-                cell(&table.name),
-                cell(&sync.peer),
-                cell(age(sync.at, view.now) + " ago"),
-                cell(grouped(sync.brought)),
-                cell(grouped(sync.removed)),
-                cell(grouped(sync.conflicts)),
-            ]);
-        }
-    }
-    any.then_some(grid)
+fn syncs(view: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
+    let mut syncs = in_order(view)
+        .into_iter()
+        .flat_map(|table| table.syncs.iter().map(move |sync| (table, sync)))
+        .filter(|(_, sync)| sync.brought + sync.removed + sync.conflicts > 0)
+        .peekable();
+    syncs.peek()?;
+    let grid = Grid::of(syncs)
+        .column("TABLE", |(table, _)| &table.name)
+        .column("LAST SYNC WITH", |(_, sync)| &sync.peer)
+        .column(">WHEN", |(_, sync)| age(sync.at, view.now) + " ago")
+        .column(">BROUGHT", |(_, sync)| grouped(sync.brought))
+        .column(">REMOVED", |(_, sync)| grouped(sync.removed))
+        .column(">IN CONFLICT", |(_, sync)| grouped(sync.conflicts));
+    Some(grid)
 }
 
-fn in_order(view: &Status) -> Vec<&TableStatus> {
+/// The tables by their names.
+pub fn in_order(view: &Status) -> Vec<&TableStatus> {
     let mut tables: Vec<&TableStatus> = view.tables.iter().collect();
     tables.sort_by(|a, b| a.name.cmp(&b.name));
     tables
@@ -381,21 +335,24 @@ fn state(table: &TableStatus) -> (String, Tone) {
         return (format!("syncing with {}", table.missing.join(", ")), Tone::Busy);
     }
     if !table.held.is_empty() {
-        return (format!("kept apart from {}", held(table).join(", ")), Tone::Busy);
+        return (format!("kept apart from {}", held(table)), Tone::Busy);
     }
     ("complete".to_owned(), Tone::Good)
 }
 
-fn how_far(progress: &ProgressStatus) -> String {
+/// The records that a first sync has brought, and the time that it still needs.
+pub fn how_far(progress: &ProgressStatus) -> String {
     let received = grouped(progress.received);
     let expected = grouped(progress.expected);
     let rest = match progress.remaining {
+        // `span` would show less than a second as 0 s, as if nothing were left.
         Some(rest) => format!(", about {} to go", span(rest.max(Duration::from_secs(1)))),
         None => String::new(),
     };
     format!("{received} of {expected} records from {}{rest}", progress.from.join(", "))
 }
 
-fn held(table: &TableStatus) -> Vec<&str> {
-    table.held.iter().map(|held| held.peer.as_str()).collect()
+/// The peers that a table is kept apart from.
+pub fn held(table: &TableStatus) -> String {
+    table.held.iter().map(|held| held.peer.as_str()).collect::<Vec<_>>().join(", ")
 }

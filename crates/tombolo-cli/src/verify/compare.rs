@@ -7,6 +7,7 @@ use tombolo_server::http::view::{DigestPartView, DigestView, SumView};
 
 use super::nodes::Peer;
 use crate::client::{ApiError, STATUS_WITHIN, escaped};
+use crate::status::held;
 
 /// Time limit of the search for the first different key. Each part that differs costs every node a
 /// walk over its table.
@@ -152,11 +153,8 @@ impl<'a> Round<'a> {
         for node in self.nodes {
             // A node that does not answer is reported as such elsewhere.
             let Ok(view) = node.api.status(STATUS_WITHIN) else { continue };
-            let held = view.tables.into_iter().filter(|table| table.name == self.table);
-            let held: Vec<String> =
-                held.flat_map(|table| table.held).map(|held| held.peer).collect();
-            if !held.is_empty() {
-                let peers = held.join(", ");
+            let table = view.tables.iter().find(|table| table.name == self.table);
+            if let Some(peers) = table.filter(|table| !table.held.is_empty()).map(held) {
                 lines.push(format!(
                     "{} keeps it apart from {peers}: see `tombolo join --dry-run --http {}`",
                     node.name,

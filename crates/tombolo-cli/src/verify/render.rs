@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::Report;
 use super::compare::{Finding, FirstKey};
-use crate::text::{Grid, Tone, cell, grouped, printable, shortened};
+use crate::text::{Grid, Tone, grouped, printable, shortened};
 
 /// Longest part of a key that is shown.
 const SHOWN: usize = 48;
@@ -15,17 +15,18 @@ pub(super) fn render(report: &Report, colours: bool) -> String {
         text += &(Tone::Busy.paint(&printable(&line), colours) + "\n");
     }
     if !report.tables.is_empty() {
-        let mut grid = Grid::new(&["TABLE", "RESULT", ""]);
-        for (table, finding) in &report.tables {
-            let (word, tone, more) = match finding {
-                Finding::Equal { fingerprint } => {
-                    ("equal", Tone::Good, format!("fingerprint {fingerprint}"))
-                }
-                Finding::NotComparable { why } => ("not comparable", Tone::Busy, why.join("; ")),
-                Finding::Different { first } => ("DIFFERENT", Tone::Bad, place(first.as_ref())),
-            };
-            grid.row([cell(table), (word.to_owned(), tone), cell(more)]);
-        }
+        let grid = Grid::of(&report.tables)
+            .column("TABLE", |(table, _)| table)
+            .toned("RESULT", |(_, finding)| match finding {
+                Finding::Equal { .. } => ("equal", Tone::Good),
+                Finding::NotComparable { .. } => ("not comparable", Tone::Busy),
+                Finding::Different { .. } => ("DIFFERENT", Tone::Bad),
+            })
+            .column("", |(_, finding)| match finding {
+                Finding::Equal { fingerprint } => format!("fingerprint {fingerprint}"),
+                Finding::NotComparable { why } => why.join("; "),
+                Finding::Different { first } => place(first.as_ref()),
+            });
         text += &format!("\n{}", grid.render("", colours));
     }
     text

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use super::split::TOLD;
 use super::stage::{Tour, are_equal, default_table, tell};
-use crate::text::{Grid, Tone, cell, grouped, measured, wants_colours};
+use crate::text::{Grid, Tone, grouped, measured, print_line, wants_colours};
 
 /// Time limit for tombstones to be dropped. After it, the tour continues.
 const STABLE_WITHIN: Duration = Duration::from_secs(10);
@@ -42,24 +42,15 @@ fn bytes_received(tour: &Tour<'_>) -> Result<u64> {
 /// Prints the outcome for the keys of the split. The caller has already checked it against the
 /// nodes.
 fn tell_fates(tour: &Tour<'_>) {
-    let [left, right] = tour.sides();
-    let headings = [tour.names(left), tour.names(right)];
+    let headings = tour.sides().map(|side| tour.names(side));
     let fates = tour.story.fates(&TOLD, |node| tour.name(node).to_owned());
-    let mut grid = Grid::new(&["KEY", &headings[0], &headings[1], "NOW", "WHY"]);
-    for fate in fates {
-        let [one, other] = fate.sides.map(|side| side.unwrap_or_else(|| "-".to_owned()));
-        grid.row([
-            cell(fate.key),
-            cell(one),
-            cell(other),
-            match fate.now {
-                Some(value) => (value.to_owned(), Tone::Good),
-                None => ("deleted".to_owned(), Tone::Busy),
-            },
-            cell(fate.why),
-        ]);
-    }
-    crate::text::print_line(format!("\n{}", grid.render("   ", wants_colours())));
+    let grid = Grid::of(&fates)
+        .column("KEY", |fate| &fate.key)
+        .column(&headings[0], |fate| fate.sides[0].as_deref().unwrap_or("-"))
+        .column(&headings[1], |fate| fate.sides[1].as_deref().unwrap_or("-"))
+        .toned("NOW", |fate| fate.now.map_or(("deleted", Tone::Busy), |now| (now, Tone::Good)))
+        .column("WHY", |fate| &fate.why);
+    print_line(format!("\n{}", grid.render("   ", wants_colours())));
 }
 
 /// Waits until all deletes are stable and their tombstones are dropped.

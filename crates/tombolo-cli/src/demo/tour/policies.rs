@@ -9,7 +9,7 @@ use super::split;
 use super::stage::{Tour, tell};
 use crate::client::Reply;
 use crate::demo::cluster::PATIENCE;
-use crate::text::{Grid, Tone, cell, measured, print_line, wants_colours};
+use crate::text::{Grid, Tone, measured, print_line, wants_colours};
 
 /// The key that both sides write, in every table.
 pub(super) const KEY: &str = "colour";
@@ -124,16 +124,12 @@ fn heal(tour: &mut Tour<'_>) -> Result<()> {
     tour.cluster.wait_until_whole("whole cluster")?;
     tell(format!("healed: every node reads the same after {}", measured(began.elapsed())));
     let headings = tour.sides().map(|side| tour.names(side));
-    let mut grid = Grid::new(&["POLICY", &headings[0], &headings[1], "NOW", "WHY"]);
-    for case in &CASES {
-        grid.row([
-            cell(case.policy),
-            cell(case.sides[0]),
-            cell(case.sides[1]),
-            (case.now.to_owned(), Tone::Good),
-            cell(case.why),
-        ]);
-    }
+    let grid = Grid::of(&CASES)
+        .column("POLICY", |case| case.policy)
+        .column(&headings[0], |case| case.sides[0])
+        .column(&headings[1], |case| case.sides[1])
+        .toned("NOW", |case| (case.now, Tone::Good))
+        .column("WHY", |case| case.why);
     print_line(format!("\n{}", grid.render("   ", wants_colours())));
     Ok(())
 }
