@@ -231,7 +231,7 @@ fn a_write_that_finds_no_room_fails_alone_in_its_pipeline() {
     for mut client in servers.each_ref().map(Server::connect) {
         client.ask("tombolo create t policy newest consistency ordered max_memory 5000", "+OK|");
         client.ask("select t", "+OK|");
-        client.send(format!("set a 1\r\nset b {}\r\nget a\r\ndel a b\r\n", "v".repeat(9_000)));
+        client.send(format!("set a 1\r\nset b {}\r\nget a\r\ndel a\r\n", "v".repeat(9_000)));
         client.expect("+OK\r\n-OOM ");
         client.line();
         client.expect("$1\r\n1\r\n:1\r\n");
