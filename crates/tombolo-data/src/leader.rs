@@ -113,14 +113,18 @@ impl<S: Store> Writer<'_, '_, S> {
     fn clean(&mut self, max_drift: u64) -> Vec<Box<[u8]>> {
         let mut transaction = self.begin();
         let table = &*self.table;
+        let is_stable_write = |dot: Dot| table.stable(dot.origin) >= dot.seq;
         let is_stable = |record: &[u8]| {
             let mut all = true;
-            table.store().entries(record, &mut |entry| {
-                all &= table.stable(entry.dot.origin) >= entry.dot.seq;
-            });
+            table.store().entries(record, &mut |entry| all &= is_stable_write(entry.dot));
             all
         };
-        let knowledge = Knowledge { max_drift, step: table.limits().step, is_stable: &is_stable };
+        let knowledge = Knowledge {
+            max_drift,
+            step: table.limits().step,
+            is_stable: &is_stable,
+            is_stable_write: &is_stable_write,
+        };
         let Ok(losers) = self.keyspace.cleaner.step(&mut transaction, &knowledge) else {
             return Vec::new();
         };

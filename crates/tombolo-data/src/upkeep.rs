@@ -4,13 +4,13 @@
 //! another type. The leader deletes them once every member of the cluster has the write that hides
 //! them. Until then, another island may turn out to have renewed the collection in time.
 
-use crate::encoding::PartKey;
+use crate::encoding::{Lifetime, PartKey};
 use crate::error::TransactionError;
 use crate::records::{Collection, Records};
 use crate::transaction::Transaction;
 use crate::value::shown_type;
-use std::collections::BTreeSet;
-use tombolo_core::{Entry, Millis};
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::{Dot, Entry, EntryRef, Millis};
 
 /// Longest time between two rounds, in milliseconds. It is shorter if clocks differ by less.
 const ROUND: u64 = 1_000;
@@ -41,6 +41,8 @@ pub(crate) struct Knowledge<'k> {
     pub(crate) step: usize,
     /// Returns true if every member of the cluster has what a record holds here.
     pub(crate) is_stable: &'k dyn Fn(&[u8]) -> bool,
+    /// Returns true if every member of the cluster has a write.
+    pub(crate) is_stable_write: &'k dyn Fn(Dot) -> bool,
 }
 
 /// Members that a step dropped because their key shows another type, with their records' keys.
@@ -56,6 +58,33 @@ pub(crate) struct Cleaner {
     last_round: Millis,
     /// The cursor at which the next round goes on searching.
     cursor: u64,
+    floors: Floors,
+}
+
+/// Earlier floors of collections whose lifetime is written too often to ever be stable.
+#[derive(Default)]
+struct Floors(BTreeMap<Box<[u8]>, Floor>);
+
+struct Floor {
+    /// The floor of a lifetime that every member of the cluster has.
+    stable: Millis,
+    /// A later write of the lifetime, with its floor.
+    next: (Dot, Millis),
+}
+
+impl Floors {
+    /// Notes the present write of a lifetime with its floor, and returns the latest stable floor.
+    fn note(&mut self, key: &[u8], present: (Dot, Millis), knowledge: &Knowledge<'_>) -> Millis {
+        // Keys that have calmed down are never removed one by one. The busy ones return.
+        if self.0.len() >= SEARCHED {
+            self.0.clear();
+        }
+        let floor = self.0.entry(key.into()).or_insert(Floor { stable: Millis(0), next: present });
+        if (knowledge.is_stable_write)(floor.next.0) {
+            *floor = Floor { stable: floor.next.1, next: present };
+        }
+        floor.stable
+    }
 }
 
 impl Cleaner {
@@ -96,7 +125,7 @@ impl Cleaner {
             let Some(key) = self.keys.pop_first() else { break };
             let Some(found) = transaction.collection(&key) else { continue };
             let before = transaction.writes.iter().len();
-            let is_unfinished = drop_remains(transaction, &*found, knowledge)?;
+            let is_unfinished = drop_remains(transaction, &*found, knowledge, &mut self.floors)?;
             drop_losers(transaction, &*found, knowledge, &mut losers)?;
             let after = transaction.writes.iter().len();
             if is_unfinished {
@@ -118,6 +147,7 @@ fn drop_remains(
     transaction: &mut Transaction<'_>,
     found: &dyn Collection,
     knowledge: &Knowledge<'_>,
+    floors: &mut Floors,
 ) -> Result<bool, TransactionError> {
     let now = transaction.start.now;
     let record = PartKey::lifetime(found.key());
@@ -129,17 +159,32 @@ fn drop_remains(
         }
         return Ok(false);
     }
+    let is_stable = |part: PartKey<'_>| (knowledge.is_stable)(&part.to_bytes());
+    let is_settled = is_stable(record);
+    let busy = lifetime.filter(|lifetime| !is_settled && lifetime.expires().is_some());
+    let floor = busy.and_then(|Lifetime { floor, .. }| {
+        let dot = transaction.record(&record.to_bytes(), |entry| Some(entry?.dot))?;
+        Some(floors.note(found.key(), (dot, floor), knowledge))
+    });
     let remains: Vec<PartKey<'_>> = found.remains().take(knowledge.step).collect();
-    if !remains.iter().chain([&record]).all(|part| (knowledge.is_stable)(&part.to_bytes())) {
-        return Ok(false);
+    let mut dropped = 0;
+    for part in remains.iter().copied().filter(|part| is_stable(*part)) {
+        // No lifetime brings back a reset, or a member below a stable floor.
+        let is_over = |entry: EntryRef<'_>| {
+            Some(entry.stamp.millis()) < floor || entry.value.is_some_and(|it| part.is_reset(it))
+        };
+        if is_settled || transaction.record(&part.to_bytes(), |entry| entry.is_some_and(is_over)) {
+            transaction.delete_part(part)?;
+            dropped += 1;
+        }
     }
-    remains.iter().try_for_each(|part| transaction.delete_part(*part))?;
     // The lifetime hides the remains, so it goes with the last of them.
-    let is_last = remains.len() < knowledge.step;
+    let is_last = is_settled && dropped == remains.len() && dropped < knowledge.step;
     if is_last && lifetime.is_some_and(|lifetime| lifetime.expires().is_none()) {
         transaction.delete_part(record)?;
     }
-    Ok(!is_last)
+    // A busy key always has some remains that are too young.
+    Ok(remains.len() == knowledge.step && 2 * dropped > remains.len())
 }
 
 /// Deletes the members that readers cannot see, because the key shows a string or another type.

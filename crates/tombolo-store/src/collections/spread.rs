@@ -122,7 +122,7 @@ impl Spread {
         if self.cutoff == cutoff {
             return;
         }
-        self.cutoff = cutoff;
+        let has_risen = std::mem::replace(&mut self.cutoff, cutoff) < cutoff;
         // Fast path: usually a collection expires as a whole.
         if self.hidden.is_empty() && self.newest < self.cutoff {
             self.hidden = std::mem::take(&mut self.shown);
@@ -133,9 +133,8 @@ impl Spread {
             self.shown = std::mem::take(&mut self.hidden);
             return;
         }
-        let all =
-            std::mem::take(&mut self.shown).into_iter().chain(std::mem::take(&mut self.hidden));
-        for members in all {
+        let moving = if has_risen { &mut self.shown } else { &mut self.hidden };
+        for members in std::mem::take(moving) {
             for record in members.records() {
                 let Some(PartKey { role, name, .. }) = PartKey::parse(record.key()) else {
                     continue;

@@ -1,10 +1,10 @@
 //! Upkeep of collections in clusters of Rust programs alone.
 
-use crate::common::{PATIENCE, cut_apart, heal_all, until, whole};
+use crate::common::{PATIENCE, cut_apart, heal_all, transact, until, whole};
 use crate::database::pair;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
-use tombolo::raw::{Call, Transaction};
+use tombolo::raw::{Call, Transaction, TransactionError};
 use tombolo::{Ack, Consistency, Database, DatabaseError};
 
 /// Writes counters and sets that expire at once, and counters that are deleted.
@@ -48,6 +48,37 @@ async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
     databases[1].counter("k").add(1).await.unwrap();
     databases[0].delete("k").await.unwrap();
     until("no record is left", || databases.iter().all(|it| it.raw().is_empty())).await;
+}
+
+/// Repeats `write` until upkeep has freed some records meanwhile.
+async fn write_until_freed(write: fn(&mut Transaction<'_>) -> Result<(), TransactionError>) {
+    let (_nodes, [leader, _follower]) = pair(Consistency::Eventual).await;
+    let mut most = 0;
+    until("remains are freed", || {
+        transact(leader.raw(), write).unwrap();
+        most = leader.raw().len().max(most);
+        leader.raw().len() + 5 < most
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_counter_that_expires_again_and_again_is_freed_meanwhile() {
+    write_until_freed(|at| match at.add(b"k", 1)? {
+        1 => at.set_expiry(b"k", Some(at.now() + Duration::from_millis(40))),
+        _ => Ok(()),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_counter_that_is_deleted_again_and_again_is_freed_meanwhile() {
+    write_until_freed(|at| {
+        at.delete(b"k")?;
+        at.add(b"k", 1)?;
+        at.set_expiry(b"k", Some(at.now() + Duration::from_secs(3_600)))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
