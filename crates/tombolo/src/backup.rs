@@ -298,7 +298,9 @@ impl Restore {
             // Only a dry run has no table here: a restore would create it.
             None => records.iter().map(|saved| saved.in_new_table(now())).collect(),
             Some(table) if self.dry_run => {
-                table.look(|at| records.iter().map(|saved| saved.compare(at)).collect())
+                let compare =
+                    |saved: &Saved<'_>| table.part(saved.record).look(|at| saved.compare(at));
+                records.iter().map(compare).collect()
             }
             Some(table) => write(table, records)
                 .await

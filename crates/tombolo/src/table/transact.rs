@@ -27,7 +27,7 @@ pub struct Call<'a> {
     /// its own, and the call is not sent to another leader if the first one ends. Otherwise it runs
     /// under the table's lock, on a thread that serves links.
     pub long: bool,
-    /// Keys that must not have changed. Otherwise the call is refused with [`Refused::Changed`].
+    /// Keys of this table that must not have changed, or the call gets [`Refused::Changed`].
     pub unless_changed: &'a [&'a KeyWatch],
 }
 

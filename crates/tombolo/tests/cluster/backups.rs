@@ -197,3 +197,14 @@ async fn a_restore_revives_no_expired_collection() {
     let expires = |key: &[u8]| shop.raw().look(|at| at.value(key, |value| value.expires()));
     assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
 }
+
+#[tokio::test]
+async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
+    let node = start("n1", &[]).await;
+    let bag = Declaration { kind: Kind::Bag, fragments: 4, ..Declaration::default() };
+    let bag = node.create_table("bag", bag).await.unwrap();
+    for key in 0..50 {
+        bag.add(&[key], b"object", None).unwrap();
+    }
+    assert_eq!(counts(&restored(&node, &file(&node, None), true).await[0]), [0, 0, 50, 0]);
+}
