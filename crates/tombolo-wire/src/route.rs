@@ -13,8 +13,8 @@ pub(crate) const RELAYED: u8 = 24;
 const STANDINGS: Tags<Standing> =
     &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
 
-/// Returns the packet that passes on ops of the leader `origin`. `frames` are as they arrived: single
-/// ops, or one batch.
+/// Returns the packet that passes on ops of the leader `origin`. `frames` are as they arrived:
+/// single ops, or one batch.
 pub fn relayed_ops(origin: Incarnation, frames: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     packet(&mut out, |out| {
