@@ -3,11 +3,11 @@
 use crate::subject::Subject;
 use std::collections::BTreeMap;
 
-/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch. The store
-/// reports every value that it takes in, whoever wrote it.
+/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch. The
+/// store reports every value that it takes in, whoever wrote it.
 ///
-/// A key can return to an earlier state only if something arrived in between. So a watcher that sees
-/// the same fingerprints and no arrival knows that nothing has happened.
+/// A key can return to an earlier state only if something arrived in between. So a watcher that
+/// sees the same fingerprints and no arrival knows that nothing has happened.
 #[derive(Default, Debug)]
 pub struct Arrivals {
     watched: BTreeMap<Box<[u8]>, Watched>,

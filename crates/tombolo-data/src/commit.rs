@@ -340,12 +340,13 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
     }
 
-    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Returns false
-    /// if there was nothing to evict.
+    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Returns
+    /// false if there was nothing to evict.
     fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let goal = self.held().saturating_sub(wanted);
         let mut evicted = 0;
-        // A round may find only spared keys, or keys that are gone. Several in a row end the search.
+        // A round may find only spared keys, or keys that are gone. Several in a row end the
+        // search.
         let mut fruitless = 0;
         for _ in 0..ROUNDS {
             let missing = self.held().saturating_sub(goal).max(self.excess(bytes));

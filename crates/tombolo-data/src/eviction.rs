@@ -46,8 +46,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the candidate for a record. Only the first record of a collection yields one, so that
-    /// the collection counts once.
+    /// Returns the candidate for a record. Only the first record of a collection yields one, so
+    /// that the collection counts once.
     fn of(records: &dyn Records, key: &[u8], entry: EntryRef<'_>, now: Millis) -> Option<Self> {
         let size = OVERHEAD + key.len() + entry.value.map_or(0, <[u8]>::len);
         let Some(part) = PartKey::parse(key) else {

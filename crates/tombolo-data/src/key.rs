@@ -27,8 +27,8 @@ impl Transaction<'_> {
         self.value(key, |value| !value.is_missing())
     }
 
-    /// Deletes a key, whatever it holds. Returns true if it held something. Costs one write for each
-    /// member.
+    /// Deletes a key, whatever it holds. Returns true if it held something. Costs one write for
+    /// each member.
     ///
     /// # Errors
     ///
@@ -85,8 +85,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Copies the value and the expiry of `from` in place of whatever `to` holds. Returns false, and
-    /// does nothing, if `from` is missing. Costs one write for each member.
+    /// Copies the value and the expiry of `from` in place of whatever `to` holds. Returns false,
+    /// and does nothing, if `from` is missing. Costs one write for each member.
     ///
     /// # Errors
     ///

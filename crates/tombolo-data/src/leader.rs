@@ -24,8 +24,8 @@ impl<S: Store> Writer<'_, '_, S> {
 
     /// Returns the result of a request that has an answer already, or must not be executed here.
     ///
-    /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass an
-    /// optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
+    /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass
+    /// an optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
         let changed = Served::Reply(Reply::Refused(Refused::Changed));
         let early = self.table.early_result(request);
@@ -44,8 +44,8 @@ impl<S: Store> Writer<'_, '_, S> {
             || !self.keyspace.recent.spares(condition.keys(), checked)
     }
 
-    /// Commits the transaction that has executed a request, and returns the request's result. `None`
-    /// if a key that the transaction read has changed: run it again.
+    /// Commits the transaction that has executed a request, and returns the request's result.
+    /// `None` if a key that the transaction read has changed: run it again.
     pub fn answer(
         &mut self,
         request: &Request,

@@ -28,8 +28,8 @@ struct Seen {
 impl Reads {
     /// Adds a key that must keep the value that it has at `now`.
     ///
-    /// The lifetime of a collection is left out, because upkeep changes it. A client that changes it
-    /// causes an [arrival](crate::Subject::arrival).
+    /// The lifetime of a collection is left out, because upkeep changes it. A client that changes
+    /// it causes an [arrival](crate::Subject::arrival).
     pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
         let members = Some(of_members(records.collection(key, now).as_deref()));
@@ -96,13 +96,13 @@ impl Reads {
 
     /// Returns true if every key holds at `now` what was read.
     pub(crate) fn hold(&self, records: &dyn Records, now: Millis) -> bool {
-        let is_same = |(key, seen): (&Box<[u8]>, &Seen)| {
+        let is_same = |key: &[u8], seen: &Seen| {
             let found = seen.members.and_then(|_| records.collection(key, now));
             seen.record.is_none_or(|record| record == stored_record(records, key, now))
                 && seen.members.is_none_or(|members| members == of_members(found.as_deref()))
                 && seen.lifetime.is_none_or(|lifetime| lifetime == of_lifetime(found.as_deref()))
         };
-        !self.is_torn && self.keys.iter().all(is_same)
+        !self.is_torn && self.keys.iter().all(|(key, seen)| is_same(key, seen))
     }
 }
 

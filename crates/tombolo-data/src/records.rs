@@ -19,8 +19,8 @@ pub trait Records {
     /// A collection without records, to apply a transaction's writes to.
     fn new_collection(&self, key: &[u8]) -> Arc<dyn Collection>;
 
-    /// Notes that a client has used a collection, if the table evicts by use. [`Records::read`] does
-    /// that for a string.
+    /// Notes that a client has used a collection, if the table evicts by use. [`Records::read`]
+    /// does that for a string.
     fn note_use(&self, found: &dyn Collection);
 
     /// Passes the keys of about `count` visible records that belong to no collection to `see`.
@@ -46,8 +46,8 @@ pub trait Records {
     fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>>;
 
     /// Passes the next few hundred visible records to `see` with their usage level, and lowers that
-    /// level by `fade`. The level is 0 for an unused record, plus one for each doubling of the uses.
-    /// Of a collection at least the first record is passed. Returns the next cursor.
+    /// level by `fade`. The level is 0 for an unused record, plus one for each doubling of the
+    /// uses. Of a collection at least the first record is passed. Returns the next cursor.
     fn sample(
         &self,
         cursor: u64,
@@ -127,8 +127,8 @@ pub trait Collection: Send + Sync {
     /// Raises the collection's usage level: see [`Records::note_use`].
     fn note_use(&self);
 
-    /// Returns the collection as it is at `now` if the record `part` holds `entry`. Copies as little
-    /// as it can: nothing if this is the only reference.
+    /// Returns the collection as it is at `now` if the record `part` holds `entry`. Copies as
+    /// little as it can: nothing if this is the only reference.
     fn with(
         self: Arc<Self>,
         part: PartKey<'_>,

@@ -80,8 +80,8 @@ pub struct Saved<'a> {
     pub value: &'a [u8],
     /// The record's own expiry.
     pub expires: Option<Millis>,
-    /// The deadline of the collection that the record is a member of. Each member carries it, because
-    /// the records of a collection lie anywhere in a backup.
+    /// The deadline of the collection that the record is a member of. Each member carries it,
+    /// because the records of a collection lie anywhere in a backup.
     pub deadline: Option<Millis>,
 }
 
@@ -99,8 +99,8 @@ pub enum Found {
 }
 
 impl<'a> Saved<'a> {
-    /// Returns what a backup saves of a [folded](fold) record. `None` for lifetimes, and for members
-    /// that readers do not see.
+    /// Returns what a backup saves of a [folded](fold) record. `None` for lifetimes, and for
+    /// members that readers do not see.
     pub fn of(
         transaction: &mut Transaction<'_>,
         record: &'a [u8],

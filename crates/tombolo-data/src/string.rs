@@ -35,8 +35,8 @@ impl Transaction<'_> {
         self.string(key, |text| text.map(|text| text.bytes().to_vec()))
     }
 
-    /// Writes a string in place of whatever `key` holds. Without `expires`, the table's time to live
-    /// applies, if it has one.
+    /// Writes a string in place of whatever `key` holds. Without `expires`, the table's time to
+    /// live applies, if it has one.
     ///
     /// # Errors
     ///
@@ -55,7 +55,8 @@ impl Transaction<'_> {
     }
 
     /// Changes the string under `key`, which is empty if the key is missing. The expiry stays.
-    /// Returns the result of `change`. For merges this is a [`Transaction::put`] of the whole string.
+    /// Returns the result of `change`. For merges this is a [`Transaction::put`] of the whole
+    /// string.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Looks at the stored collections for statistics, browsers and notifications. Unlike a read, such a
-//! look counts as no use of a key, sees no write of the transaction, and is never validated.
+//! Looks at the stored collections for statistics, browsers and notifications. Unlike a read, such
+//! a look counts as no use of a key, sees no write of the transaction, and is never validated.
 
 use crate::encoding::CollectionType;
 use crate::members::Members;
@@ -7,8 +7,8 @@ use crate::transaction::Transaction;
 
 impl Transaction<'_> {
     /// Continues a scan of the hashes, sets, sorted sets and lists at `cursor`, or starts one at 0.
-    /// Passes about `count` keys with their members to `see`. Returns the next cursor, which is 0 at
-    /// the end.
+    /// Passes about `count` keys with their members to `see`. Returns the next cursor, which is 0
+    /// at the end.
     pub fn survey(&self, cursor: u64, count: usize, mut see: impl FnMut(&[u8], Members)) -> u64 {
         let now = self.start.now;
         self.records.scan_collections(cursor, count, &mut |found| {

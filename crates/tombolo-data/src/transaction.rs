@@ -31,8 +31,8 @@ pub struct Start {
 }
 
 impl Start {
-    /// The conditions of a transaction that only reads, at the time `now`. Its random numbers follow
-    /// from `seed`.
+    /// The conditions of a transaction that only reads, at the time `now`. Its random numbers
+    /// follow from `seed`.
     #[inline]
     pub fn reading(rules: Rules, now: Millis, seed: u64) -> Start {
         Start { rules, now, stamp: Stamp(0), writer: Incarnation(0), unique: 0, room: None, seed }

@@ -1,8 +1,9 @@
-//! Watched keys, as with WATCH in Redis: a request is executed only if nothing has happened to them.
+//! Watched keys, as with WATCH in Redis: a request is executed only if nothing has happened to
+//! them.
 //!
 //! Fingerprints tell if a key holds something else. They miss a key that came and went, which takes
-//! an arrival. The watcher's node counts the arrivals among the writes that it has taken in, and the
-//! leader checks its own later writes.
+//! an arrival. The watcher's node counts the arrivals among the writes that it has taken in, and
+//! the leader checks its own later writes.
 
 use crate::arrivals::Arrivals;
 use crate::reads::Reads;
@@ -45,8 +46,8 @@ impl Watched {
         self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
     }
 
-    /// Returns the condition for a request. `None` if this node knows already that a key has changed
-    /// or expired.
+    /// Returns the condition for a request. `None` if this node knows already that a key has
+    /// changed or expired.
     pub fn condition<S: Store + AsMut<Arrivals>>(
         &self,
         table: &mut Table<S>,

@@ -293,8 +293,8 @@ impl Reader {
         if next == 0 { 0 } else { next << 1 | 1 }
     }
 
-    /// Continues a scan of the visible records that belong to no collection. Passes the keys of about
-    /// `count` of them to `see`, and returns the next cursor, 0 at the end.
+    /// Continues a scan of the visible records that belong to no collection. Passes the keys of
+    /// about `count` of them to `see`, and returns the next cursor, 0 at the end.
     pub(crate) fn scan_strings(
         &self,
         cursor: u64,

@@ -176,7 +176,7 @@ pub enum RestoreError {
         /// Name of the table.
         table: String,
         /// Reason why the write failed.
-        error: AtomicError,
+        error: Box<AtomicError>,
     },
 }
 
@@ -304,6 +304,7 @@ impl Restore {
             }
             Some(table) => write(table, records)
                 .await
+                .map_err(Box::new)
                 .map_err(|error| RestoreError::Write { table: table.name().to_owned(), error })?,
         };
         for found in found {

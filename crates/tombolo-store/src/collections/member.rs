@@ -179,7 +179,8 @@ impl Members {
         members
     }
 
-    /// Passes the name and the entry of each sum of a member to `see`. In a counter all are its sums.
+    /// Passes the name and the entry of each sum of a member to `see`. In a counter all are its
+    /// sums.
     pub(crate) fn sums<'m>(&'m self, name: &[u8], see: &mut dyn FnMut(&'m [u8], EntryRef<'m>)) {
         if self.of == CollectionType::Counter {
             self.by_name.iter().for_each(|sum| see(sum.name(), sum.record.entry()));

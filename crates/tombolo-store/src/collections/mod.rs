@@ -1,9 +1,9 @@
 //! The collections of a table: for each key, the count, order and lifetime of its members.
 //!
-//! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`). The records of a small
-//! collection lie in one page (`page.rs`), which is all that readers need. The records of a large
-//! one are among those of the table, and have an index, which changes in the same write. Readers
-//! get a collection as a consistent snapshot, and can keep it for as long as they like.
+//! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`). The records of a
+//! small collection lie in one page (`page.rs`), which is all that readers need. The records of a
+//! large one are among those of the table, and have an index, which changes in the same write.
+//! Readers get a collection as a consistent snapshot, and can keep it for as long as they like.
 
 mod collection;
 mod member;

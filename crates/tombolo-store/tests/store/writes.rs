@@ -103,7 +103,8 @@ proptest! {
             Declaration { ttl: Some(std::time::Duration::from_secs(1)), ..Declaration::default() },
         ]),
     ) {
-        let strings = writes.iter().map(|(key, value)| (KEYS[*key], value.as_ref().map(|it| &it[..])));
+        let strings =
+            writes.iter().map(|(key, value)| (KEYS[*key], value.as_ref().map(|it| &it[..])));
         let mut short = filled(&declaration);
         let put = short.at(START).put(strings.clone(), expires).map(|done| assert!(done.is_ok()));
         let mut long = filled(&declaration);

@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Time between two rounds.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// Cleans the tables that have collections, in short steps, until the node ends. A table with more to
-/// do goes to the end of the queue, so that it does not hold up the others.
+/// Cleans the tables that have collections, in short steps, until the node ends. A table with more
+/// to do goes to the end of the queue, so that it does not hold up the others.
 pub(crate) async fn run(engine: Arc<Engine>) {
     loop {
         engine.lists.collected.filled().await;

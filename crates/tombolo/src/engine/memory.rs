@@ -141,7 +141,8 @@ impl Engine {
         // The shares add up to the 1/128 of the limit that `Memory::is_very_short` requires to be
         // free.
         let share = self.memory.limit().unwrap_or_default() / 128 / tables.len().max(1) as u64;
-        // A joining node may be the only one that is short of memory, and a delete reaches every node.
+        // A joining node may be the only one that is short of memory, and a delete reaches every
+        // node.
         for table in tables.iter().filter(|table| table.is_writable()) {
             table.write(|writer| writer.evict(share as usize));
         }

@@ -26,7 +26,8 @@ impl Drop for UnderWay<'_> {
 
 impl Engine {
     /// Has the leader of `table` execute an operation. When this returns, this node has the write
-    /// that the reply names. [`Reply::Uncertain`] comes with the name of the leader, if it is known.
+    /// that the reply names. [`Reply::Uncertain`] comes with the name of the leader, if it is
+    /// known.
     ///
     /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Again`], and the
     /// wait for acknowledgements. It does not limit the leader's work. For `may_kill`, see

@@ -105,8 +105,8 @@ impl Node {
     }
 
     /// Sets the procedure with this name, which [`RawTable::call`](crate::raw::RawTable::call) runs
-    /// on the leader of a table. It gets a transaction and the argument of the call, and returns the
-    /// answer. Set the same one on every node of the program, right after the start. Names that
+    /// on the leader of a table. It gets a transaction and the argument of the call, and returns
+    /// the answer. Set the same one on every node of the program, right after the start. Names that
     /// begin with `tombolo.` are reserved.
     ///
     /// The other requests of the table wait for the procedure. If another writer changes a key that

@@ -64,8 +64,8 @@ impl Memory {
         }
     }
 
-    /// Returns the number of bytes that a single transaction, request or answer may take. A peer with
-    /// the same limit closes a link that brings more.
+    /// Returns the number of bytes that a single transaction, request or answer may take. A peer
+    /// with the same limit closes a link that brings more.
     #[inline]
     pub(crate) fn room(&self) -> usize {
         usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)

@@ -233,7 +233,8 @@ impl SharedTable {
             let result = (!part.has_strayed()).then_some(result);
             let draft = transaction.finish();
             let settled = self.write(|writer| {
-                // Siblings that the resolver has not seen are a change, whatever stands in for them.
+                // Siblings that the resolver has not seen are a change, whatever stands in for
+                // them.
                 let validate = || asks_the_program && draft.holds(writer.records);
                 let (_, is_judged) = prepared::without_asking(&mut verdicts, validate);
                 let settle = || is_judged.then(|| settle(writer, draft, result));

@@ -188,8 +188,8 @@ impl RawTable {
         self.rewrite(key, value, chosen, || Ok(()), ack, timeout).await
     }
 
-    /// Writes `value` to a record, or deletes it, if `check` passes. The value is that of `original`,
-    /// if there is one.
+    /// Writes `value` to a record, or deletes it, if `check` passes. The value is that of
+    /// `original`, if there is one.
     async fn rewrite(
         &self,
         record: &[u8],

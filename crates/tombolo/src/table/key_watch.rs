@@ -25,8 +25,8 @@ impl RawTable {
     /// Begins to watch keys. Pass the watch to [`RawTable::call`], to have the call refused if one
     /// of them has changed since.
     ///
-    /// Every write counts, and so does an expiry, even if the key ends up as it was. In an `eventual`
-    /// table, writes that have reached neither this node nor the leader are missed.
+    /// Every write counts, and so does an expiry, even if the key ends up as it was. In an
+    /// `eventual` table, writes that have reached neither this node nor the leader are missed.
     pub fn watch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> KeyWatch {
         let mut keys: Vec<_> = keys.into_iter().map(|key| (self.part_of_key(key), key)).collect();
         keys.sort_by_key(|(part, _)| part.fragment);

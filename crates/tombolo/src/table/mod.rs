@@ -273,7 +273,8 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; nothing is changed then. An `ordered` table takes [`RawTable::write`] instead.
+    /// [`WriteError`]; nothing is changed then. An `ordered` table takes [`RawTable::write`]
+    /// instead.
     pub fn put(
         &self,
         key: &[u8],
@@ -329,7 +330,8 @@ impl RawTable {
         }
         let mut last = LastWrites::default();
         for part in self.parts() {
-            // Load the next keys into the CPU cache together, so that the writes wait for memory once.
+            // Load the next keys into the CPU cache together, so that the writes wait for memory
+            // once.
             let prefetched = of(part).enumerate().map(|(at, record)| {
                 if at % PREFETCHED == 0 && self.fragments.is_none() {
                     part.records.touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));

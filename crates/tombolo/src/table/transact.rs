@@ -35,9 +35,9 @@ pub struct Call<'a> {
 const LONGEST: Duration = Duration::from_secs(300);
 
 impl RawTable {
-    /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at one
-    /// moment. It takes no lock. If writers come in between, `look` is called again, at last under
-    /// the table's lock; so it must have no other effects.
+    /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at
+    /// one moment. It takes no lock. If writers come in between, `look` is called again, at last
+    /// under the table's lock; so it must have no other effects.
     ///
     /// In a table of several fragments, each key is read at a moment of its own.
     #[inline]
@@ -104,9 +104,9 @@ impl RawTable {
     /// acknowledgements.
     ///
     /// The requests of a table are executed one after the other, each as a transaction. Within one
-    /// island a call is executed at most once, as [`RawTable::execute`] explains. If the leader lacks
-    /// the procedure and this node has it, it runs on a thread of this node, under the rules of
-    /// [`RawTable::transaction`].
+    /// island a call is executed at most once, as [`RawTable::execute`] explains. If the leader
+    /// lacks the procedure and this node has it, it runs on a thread of this node, under the rules
+    /// of [`RawTable::transaction`].
     ///
     /// # Errors
     ///
@@ -142,9 +142,10 @@ impl RawTable {
         }
     }
 
-    /// Runs a transaction that the leader of the island orders among all its other requests. Returns
-    /// the result of `run` once this node and those that `ack` asks for have its writes. `timeout`
-    /// limits the waits for a leader and for acknowledgements, and the time for further runs.
+    /// Runs a transaction that the leader of the island orders among all its other requests.
+    /// Returns the result of `run` once this node and those that `ack` asks for have its writes.
+    /// `timeout` limits the waits for a leader and for acknowledgements, and the time for further
+    /// runs.
     ///
     /// `run` reads this node's copy, without a lock. The leader makes the writes as one batch if
     /// every key that `run` read is unchanged on the leader. Otherwise `run` is called again, so it
@@ -186,8 +187,8 @@ impl RawTable {
         }
     }
 
-    /// Asks the leader to commit a run of a transaction, whose first run has `begun` earlier. `None`
-    /// if another run is needed.
+    /// Asks the leader to commit a run of a transaction, whose first run has `begun` earlier.
+    /// `None` if another run is needed.
     async fn submit<R, E: From<AtomicError>>(
         &self,
         part: &SharedTable,
@@ -260,8 +261,8 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`AtomicError`]; each variant says whether the operations were executed. If one of them fails,
-    /// none is.
+    /// [`AtomicError`]; each variant says whether the operations were executed. If one of them
+    /// fails, none is.
     pub async fn write(
         &self,
         ops: &[AtomicOp],
@@ -271,15 +272,16 @@ impl RawTable {
         self.operate(ops, Order::Table, ack, timeout).await
     }
 
-    /// Executes an atomic operation on the leader of this island, and waits until this node and those
-    /// that `ack` asks for have its write. On the leader it costs as much as a write; on other nodes
-    /// a round trip to the leader is added. `timeout` limits the waits for a leader and for
-    /// acknowledgements.
+    /// Executes an atomic operation on the leader of this island, and waits until this node and
+    /// those that `ack` asks for have its write. On the leader it costs as much as a write; on
+    /// other nodes a round trip to the leader is added. `timeout` limits the waits for a leader and
+    /// for acknowledgements.
     ///
     /// An operation is executed at most once, however often the leader changes. No other request of
-    /// the island comes between its read and its write. During a split each island has a leader, and
-    /// the join merges what both wrote like any concurrent writes. If the leader is cut off before it
-    /// answers, no other one is asked. In an `eventual` table, plain writes do not ask the leader.
+    /// the island comes between its read and its write. During a split each island has a leader,
+    /// and the join merges what both wrote like any concurrent writes. If the leader is cut off
+    /// before it answers, no other one is asked. In an `eventual` table, plain writes do not ask
+    /// the leader.
     ///
     /// Dropping the future leaves the operation undone, done or under way, never half-done.
     ///

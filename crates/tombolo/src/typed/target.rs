@@ -8,8 +8,8 @@ use crate::table::fragments::LastWrites;
 use std::time::{Duration, SystemTime};
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Order, Transaction};
 
-/// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go to
-/// the leader as operations, which no other writer can make fail.
+/// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go
+/// to the leader as operations, which no other writer can make fail.
 pub(super) struct Target<'t> {
     pub(super) raw: &'t RawTable,
     /// The operations for the leader. `None` in an `eventual` table.

@@ -60,7 +60,9 @@ async fn transfers(table: RawTable, from: usize, over: Arc<AtomicBool>) -> (Vec<
     let mut unsure = 0;
     let argument = [ACCOUNTS[from % 4], ACCOUNTS[(from + 1) % 4]].concat();
     while !over.load(Ordering::Relaxed) {
-        match table.call(Call { long: from % 2 == 0, ..long(&argument) }, Ack::All, PATIENCE).await
+        match table
+            .call(Call { long: from.is_multiple_of(2), ..long(&argument) }, Ack::All, PATIENCE)
+            .await
         {
             Ok((_, answer)) => done.push(String::from_utf8_lossy(&answer).parse().unwrap()),
             Err(AtomicError::Uncertain { .. } | AtomicError::Timeout(_)) => unsure += 1,
