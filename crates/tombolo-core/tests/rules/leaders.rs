@@ -235,6 +235,7 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
     effects.extend(tick(&mut node, NOW.0));
     syncs(&mut node, &peer(), effects, Begin::default());
     node.collect_leases(NOW, table());
+    assert!(!leads(&node), "the peer may follow another leader");
     let effects = receives(&mut node, &peer(), follows(&[&me(), &peer()], true));
     assert!(!leads(&node));
     syncs(&mut node, &peer(), effects, Begin::default());
@@ -279,4 +280,16 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
         leads
     };
     assert_eq!([(); 3].map(|()| leads_after_a_second()), [false, false, true]);
+}
+
+#[test]
+fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
+    let mut node = begun();
+    let leader = named("a");
+    links(&mut node, &peer());
+    receives(&mut node, &peer(), atomic(AtomicMessage::Ready));
+    receives(&mut node, &peer(), follows(&[&leader, &peer()], true));
+    let way = [&me(), &peer(), &leader].map(NodeId::incarnation);
+    let sent = bodies(asks(&mut node, false), &peer());
+    assert!(matches!(&sent[..], [AtomicMessage::Relayed { path, .. }] if *path == way), "{sent:?}");
 }
