@@ -174,7 +174,8 @@ pub const TOLD_BYTES: usize = 4_096;
 
 impl Reply {
     /// The write that the asker must have before it hands the reply to its caller. A reply that
-    /// reports missing acknowledgements promises no write, because the asker may be what is missing.
+    /// reports missing acknowledgements promises no write, because the asker may be what is
+    /// missing.
     pub fn dot(&self) -> Option<Dot> {
         match self {
             Reply::Done(done) if done.missing.is_empty() => done.dot.or(done.read),

@@ -35,7 +35,8 @@ pub struct Relay {
 /// The result of a request at the leader.
 #[derive(Debug)]
 pub enum Served {
-    /// The request was executed, now or earlier. The reply must wait until the write is acknowledged.
+    /// The request was executed, now or earlier. The reply must wait until the write is
+    /// acknowledged.
     Done {
         /// The write that executed the request.
         dot: Dot,

@@ -500,8 +500,8 @@ impl Members {
         })
     }
 
-    /// Returns true if a process has ended, and no cut can explain the signs of that. A firewall may
-    /// refuse connections, but the link that it cuts falls silent first.
+    /// Returns true if a process has ended, and no cut can explain the signs of that. A firewall
+    /// may refuse connections, but the link that it cuts falls silent first.
     pub(crate) fn has_stopped(&self, process: Incarnation) -> bool {
         let was_heard = self.find(process).is_none_or(|known| known.closed || known.member.left);
         was_heard && self.has_ended(process)

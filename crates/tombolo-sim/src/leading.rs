@@ -103,8 +103,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the latest request of a process is answered as done, or else as uncertain if `is_done` is
-    /// false.
+    /// Checks that the latest request of a process is answered as done, or else as uncertain if
+    /// `is_done` is false.
     pub(crate) fn check_last_reply(&self, process: usize, is_done: bool) -> Checked {
         let mut asked = self.requests.values().filter(|asked| asked.process == process);
         let reply = asked.next_back().and_then(|asked| asked.reply.as_ref());

@@ -154,7 +154,7 @@ impl Names {
                 self.table(*table)
             ),
             Message::Atomic { table, body } => {
-                format!("serial {}: {}", self.table(*table), body.to_string())
+                format!("serial {}: {body}", self.table(*table))
             }
             Message::Join(state) => format!("join: I am {state:?}").to_lowercase(),
             Message::Members(members) => {
