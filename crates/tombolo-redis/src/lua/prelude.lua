@@ -95,9 +95,11 @@ local function length(list)
   return type(list) == 'table' and #list or nil
 end
 
-function unpack(list, first, last)
+-- Passes on only the arguments that were given, because they count against the limit of results.
+function unpack(list, ...)
+  local first, last = ...
   check_range(first or 1, last or length(list), 'too many results to unpack')
-  return unpack_raw(list, first, last)
+  return unpack_raw(list, ...)
 end
 
 function table.insert(list, ...)

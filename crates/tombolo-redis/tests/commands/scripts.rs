@@ -73,3 +73,20 @@ fn a_script_is_ended_by_its_limits() {
     let huge = eval("local t = {1} for i = 1, 60 do t = {t, t} end return t");
     assert_eq!(database.execute(&header, &huge), format!("-{} ", Failure::ReplyTooLarge(1_000)));
 }
+
+#[test]
+fn unpack_has_the_limit_that_it_has_in_redis() {
+    let mut database = Database::new();
+    let push = "local t = {} for i = 1, 7999 do t[i] = 1 end \
+                return redis.call('lpush', 'l', unpack(t))";
+    assert_eq!(database.run(&eval(push)), ":7999 ");
+    assert_eq!(database.run(&eval("return {unpack({1, 2, 3}, 2)}")), "*2 :2 :3 ");
+    assert!(database.run(&eval("unpack({}, 0, 2147483647)")).contains("too many results"));
+}
+
+#[test]
+fn the_library_bit_computes_with_32_bits() {
+    let script = "return {bit.band(7, 6, 3), bit.lshift(1, 33), bit.arshift(-8, 1), \
+                  bit.rshift(-1, 28), bit.ror(1, 1), bit.bnot(0), bit.tobit(2^32 + 5)}";
+    assert_eq!(Database::new().run(&eval(script)), "*7 :2 :2 :-4 :15 :-2147483648 :-1 :5 ");
+}
