@@ -2,7 +2,7 @@
 
 use crate::codec::composite;
 use std::ops::Bound;
-use tombolo_data::encoding::PartKey;
+use tombolo_data::Subject;
 
 /// Selection of the keys whose changes a watch reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -74,7 +74,7 @@ impl Span {
 
 /// Returns the key that watchers know a record by. For a member that is the key of its collection.
 fn watched_key(record: &[u8]) -> &[u8] {
-    PartKey::parse(record).map_or(record, |part| part.key)
+    Subject::of(record).key
 }
 
 /// Returns the lowest key above `key`.
