@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 use tombolo_core::{Entry, Policy};
-use tombolo_data::encoding::{Merged, PartKey};
+use tombolo_data::{Merged, Subject};
 
 /// Decision of a policy about siblings with different values.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,9 +35,9 @@ const PIECES: usize = 6;
 /// functions.
 pub fn judge(policy: &Policy, key: &[u8], siblings: &[Entry], own: Option<&Judge>) -> Judgement {
     // Records of collections have rules of their own, whatever the policy.
-    if let Some(part) = PartKey::parse(key) {
-        let values = siblings.iter().map(|entry| entry.value.as_deref().unwrap_or_default());
-        return match part.role.merge(values) {
+    let values = siblings.iter().map(|entry| entry.value.as_deref().unwrap_or_default());
+    if let Some(merged) = Subject::merge(key, values) {
+        return match merged {
             Merged::Keep(at) => Judgement::Keep(siblings[at].clone()),
             Merged::Value(value) => Judgement::Value(value),
         };

@@ -54,7 +54,8 @@ impl Workload {
         self.keys[rng.below(self.keys.len())].0.clone()
     }
 
-    /// Returns the key that a stored record belongs to. It is the first that the record's key names.
+    /// Returns the key that a stored record belongs to. It is the first that the record's key
+    /// names.
     pub(crate) fn key_in(&self, record: &[u8]) -> String {
         let key = |bytes: &[u8]| self.keys().find(|key| key.as_bytes() == bytes);
         record.windows(2).find_map(key).expect("a record of one of the keys").to_string()

@@ -1,4 +1,5 @@
-//! Writes. Each goes through the shipping [`tombolo_data::Writer`], and this module sends and records its ops.
+//! Writes. Each goes through the shipping [`tombolo_data::Writer`], and this module sends and
+//! records its ops.
 
 use crate::invariant::{check_write, is_hidden};
 use crate::network::{Channel, Lane};

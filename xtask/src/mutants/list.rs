@@ -11,8 +11,8 @@ pub(super) struct Mutant {
     /// Number of seeds within which the simulator must catch the mutant. 0 if the core's tests have
     /// to catch it, because the simulator's schedules do not show the mistake, or too seldom.
     pub(super) seeds: u64,
-    /// File to change, in the source of the core. That of a mutant whose name begins with `data:` is
-    /// in the source of `tombolo-data`.
+    /// File to change, in the source of the core. That of a mutant whose name begins with `data:`
+    /// is in the source of `tombolo-data`.
     pub(super) file: &'static str,
     /// The text to replace, which must occur exactly once.
     pub(super) right: &'static str,

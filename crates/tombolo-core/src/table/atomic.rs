@@ -37,8 +37,8 @@ impl<S: Store> Table<S> {
         self.duty.early_result(request, &self.content, &self.peers)
     }
 
-    /// Remembers that the batch which begins with the write `first` has executed `request`, with this
-    /// answer. The op of that write must carry the request.
+    /// Remembers that the batch which begins with the write `first` has executed `request`, with
+    /// this answer. The op of that write must carry the request.
     pub fn note_executed(&mut self, first: Dot, request: &Request, answer: Arc<[u8]>) {
         self.content.executed_by(first, (request.id, request.floor), Some(answer));
     }

@@ -156,7 +156,8 @@ impl World {
                 return Err(self.broken(process, "the content of one Redis", text));
             }
             // Even an equal value must be written, or a concurrent removal would remove it.
-            let is_put = matches!(effect, Effect::Put(_, member) if item.is_some_and(|item| item.position(&member.name).is_some()));
+            let is_held = |name| item.is_some_and(|item| item.position(name).is_some());
+            let is_put = matches!(effect, Effect::Put(_, member) if is_held(&member.name));
             if is_put && !written.contains(key) && !self.is_murky(before, key) {
                 let text = format!("{effect:?} of {key} wrote nothing");
                 return Err(self.broken(process, "what was written stays", text));
