@@ -132,7 +132,7 @@ impl Config {
         let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
         Config {
             nodes: [2, 2, 3, 3, 3, 4][rng.below(6)],
-            keys: 2 + rng.below(4),
+            keys: [1, 2, 2, 3, 3, 5][rng.below(6)],
             tables: vec![declaration],
             // The cluster forms before the first step, so fewer steps write more.
             steps: steps * 2 / 3,

@@ -106,6 +106,20 @@ impl World {
         }
     }
 
+    /// Cuts a process off from all others, and lets both sides notice at once. So each side soon has
+    /// a leader, which single cuts seldom bring about.
+    pub(crate) fn isolate(&mut self, process: usize) {
+        for peer in self.network.peers(process) {
+            self.cut(self.procs[process].slot, self.procs[peer].slot);
+            for (end, other) in [(process, peer), (peer, process)] {
+                self.drop_link(end, other);
+                let id = self.procs[other].id.clone();
+                let address = format!("n{}:1", self.procs[other].slot);
+                self.event(end, Event::Heard { id, address, up: false });
+            }
+        }
+    }
+
     /// Breaks a link without a cause. One end notices at once, the other later.
     fn drop_link(&mut self, process: usize, peer: usize) {
         if self.network.up(process, peer).is_some() {

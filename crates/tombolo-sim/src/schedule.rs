@@ -139,6 +139,9 @@ impl World {
         if self.config.dropping && self.rng.below(200) == 0 {
             return self.some_drop(process);
         }
+        if self.config.database && !self.config.calm && self.rng.below(100) == 0 {
+            return self.isolate(process);
+        }
         if self.config.snapshots && self.rng.chance(4) {
             return self.some_snapshot(process);
         }

@@ -26,6 +26,8 @@ pub(crate) struct Workload {
     has_expiry: bool,
     /// True if some values are long, and some writes have many members.
     has_bulk: bool,
+    /// Probability, in percent, that a command is an increment, beside the usual share of those.
+    counting: usize,
     values: u64,
     increments: u64,
     pushed: Vec<String>,
@@ -40,6 +42,7 @@ impl Workload {
             strays: [0, 5, 30][rng.below(3)],
             has_expiry,
             has_bulk: rng.chance(20),
+            counting: [0, 0, 50][rng.below(3)],
             ..Workload::default()
         }
     }
@@ -73,7 +76,11 @@ impl Workload {
         }
         // One deadline in four is never reached, so that merges of expiries can be seen.
         let deadline = now + if rng.chance(25) { 100_000 } else { 0 } + rng.below(120) as u64;
+        let counts = rng.chance(self.counting);
         let line = match (rng.below(100), of) {
+            (_, Type::String) if counts => format!("INCRBY {key} {}", self.amount()),
+            (_, Type::Hash) if counts => format!("HINCRBY {key} a {}", self.amount()),
+            (_, Type::SortedSet) if counts => format!("ZINCRBY {key} {} a", self.amount()),
             (0..12, _) if self.has_expiry => format!("PEXPIREAT {key} {deadline}"),
             (12..15, _) if self.has_expiry => format!("PERSIST {key}"),
             // As in Redis, a key that has expired counts until it is removed.
@@ -221,5 +228,5 @@ fn on_key(rng: &mut Rng, key: &str, other: &str) -> String {
 
 /// Draws the name of a field or a member.
 fn name(rng: &mut Rng) -> String {
-    ["a", "b", "c", "d"][rng.below(4)].to_string()
+    ["a", "a", "a", "b", "b", "c", "d"][rng.below(7)].to_string()
 }
