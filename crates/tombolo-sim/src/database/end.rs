@@ -3,8 +3,7 @@
 use crate::model::{Content, Type};
 use crate::violation::Checked;
 use crate::world::World;
-use std::collections::BTreeSet;
-use tombolo_core::{Consistency, Dot};
+use tombolo_core::Consistency;
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
@@ -22,7 +21,6 @@ impl World {
                 return Err(self.broken(process, "the same view", text));
             }
             self.check_shown(process, time)?;
-            self.check_losers(process, time, &shown)?;
         }
         let is_ordered = self.config.tables[0].consistency == Consistency::Ordered;
         let forked = self.clients.workload.keys().find(|key| self.clients.history.has_forked(key));
@@ -31,30 +29,6 @@ impl World {
             return Err(self.broken(0, "the leader orders every write", text));
         }
         self.check_leftovers()
-    }
-
-    /// Checks that a ledger has the members that another type has pushed out.
-    fn check_losers(&self, process: usize, time: u64, shown: &Content) -> Checked {
-        let mut noted: BTreeSet<Dot> = BTreeSet::new();
-        let mut is_complete = self.is_upkeep_due();
-        for other in &self.procs {
-            other.look(self.database(), |t| {
-                noted.extend(t.ledger().iter().flat_map(|it| &it.lost).map(|entry| entry.dot));
-                is_complete &= t.ledger().dropped() == 0;
-            });
-        }
-        let lost = self.clients.history.lost_to_other_types(&self.observer(process, time), shown);
-        let writes = lost.into_iter().map(|commit| &self.clients.writes[commit]);
-        match writes
-            .filter(|_| is_complete)
-            .find(|dots| !dots.iter().any(|dot| noted.contains(dot)))
-        {
-            Some(dots) => {
-                let text = format!("{dots:?} lost to another type, and no ledger says so");
-                Err(self.broken(process, "the ledger knows", text))
-            }
-            None => Ok(()),
-        }
     }
 
     /// Tests if every write can become stable, which upkeep waits for. It cannot while a member is

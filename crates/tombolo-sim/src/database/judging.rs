@@ -12,7 +12,7 @@ use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{Consistency, Dot, Evict, Millis};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Pressure, Records};
+use tombolo_data::{Aspect, Pressure, Records, Subject};
 
 /// The state of a node before it commits.
 pub(crate) struct Before {
@@ -198,6 +198,28 @@ impl World {
     pub(crate) fn note_freed(&mut self, dots: &[Dot]) {
         let commits = self.commits_replaced_by(dots);
         self.clients.history.freed(&commits);
+    }
+
+    /// Checks that the ledger has each member that the upkeep has deleted by the writes `dots`,
+    /// unless the member may have expired. Its type has lost then.
+    pub(super) fn check_losers(&self, process: usize, dots: &[Dot]) -> Checked {
+        let is_noted = |op: &Op| {
+            let noted = self.procs[process].look(self.database(), |t| {
+                let mut lost = t.ledger().iter().flat_map(|conflict| &conflict.lost);
+                t.ledger().dropped() > 0 || lost.any(|entry| op.replaces.contains(&entry.dot))
+            });
+            noted == Some(true)
+        };
+        for op in dots.iter().map(|dot| self.op(*dot)) {
+            let key = self.clients.workload.key_in(&op.key);
+            let is_member = matches!(Subject::of(&op.key).aspect, Aspect::Member(..));
+            let may_expire = self.clients.history.may_expire(&key, self.clients.latest);
+            if is_member && !may_expire && !is_noted(op) {
+                let text = format!("{:?} of {key} was dropped, and no ledger says so", op.replaces);
+                return Err(self.broken(process, "the ledger knows", text));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the transactions with a write that `dots` replace, directly or through others.

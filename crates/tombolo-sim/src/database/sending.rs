@@ -162,6 +162,9 @@ impl World {
             let (upkeep, packets) = done.expect("the process has the database");
             packets.iter().for_each(|_| self.sight(Sight::Cleaned));
             upkeep.conflicts.iter().for_each(|_| self.sight(Sight::TypeLost));
+            if let Err(violation) = self.check_losers(process, &packets.concat()) {
+                self.found.get_or_insert(violation);
+            }
             if upkeep.needs_leader {
                 let now = self.steady();
                 let effects = self.procs[process].node.collect_leases(now, table);

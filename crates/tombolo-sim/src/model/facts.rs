@@ -220,7 +220,7 @@ impl Facts {
     }
 
     /// Tests if neither a client nor an expiry may have removed the fact.
-    pub(super) fn is_untouched(&self, commits: &[Commit], fact: &Fact, latest: u64) -> bool {
+    fn is_untouched(&self, commits: &[Commit], fact: &Fact, latest: u64) -> bool {
         !fact.may_be_removed && !self.may_expire(commits, fact, latest)
     }
 

@@ -82,9 +82,9 @@ impl History {
         (*is_open || !new.is_empty(), is_changed && !is_open)
     }
 
-    /// Tests if a key or one of its fields had a deadline by the time `latest`.
+    /// Tests if a key or one of its fields may have had a deadline by the time `latest`.
     pub(crate) fn may_expire(&self, key: &str, latest: u64) -> bool {
-        self.keys.get(key).is_some_and(|key| key.facts.has_deadline(0..=latest))
+        self.keys.get(key).is_some_and(|key| key.is_open || key.facts.has_deadline(0..=latest))
     }
 
     /// Tests if a writer of a key lacked an earlier write of it.
@@ -117,24 +117,6 @@ impl History {
             checked.map_err(|(rule, text)| (rule, format!("{name} is {item:?}, but {text}")))?;
         }
         Ok(())
-    }
-
-    /// Returns the transactions whose members are gone only because another type has won their key.
-    pub(crate) fn lost_to_other_types(&self, observer: &Observer, shown: &Content) -> Vec<usize> {
-        let mut lost = Vec::new();
-        for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
-            let Some(item) = shown.keys.get(name) else { continue };
-            let is_lost = |fact: &&Fact| {
-                let is_alone = |other: &Fact| other.of != fact.of || other.by == fact.by;
-                fact.of > item.of
-                    && matches!(fact.what, What::Value(_))
-                    && observer.knows[fact.by] == Known::Wholly
-                    && key.facts.all.iter().all(is_alone)
-                    && key.facts.is_untouched(&self.commits, fact, observer.latest)
-            };
-            lost.extend(key.facts.all.iter().filter(is_lost).map(|fact| fact.by));
-        }
-        lost
     }
 }
 

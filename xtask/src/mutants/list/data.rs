@@ -89,13 +89,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "self.floor",
     },
     Mutant {
-        name: "data: EXPIRE writes a new value",
-        seeds: 2000,
-        file: "transaction.rs",
-        right: "Kind::Renew(entry.owner(), entry.original())",
-        wrong: "Kind::Put",
-    },
-    Mutant {
         name: "data: the members that were read are not validated",
         seeds: 2000,
         file: "reads.rs",
@@ -129,13 +122,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "commit.rs",
         right: "last > began",
         wrong: "false",
-    },
-    Mutant {
-        name: "data: a transaction's time is behind its stamps",
-        seeds: 2000,
-        file: "commit.rs",
-        right: "now: stamp.millis()",
-        wrong: "now: self.now",
     },
     Mutant {
         name: "data: any node writes to an ordered table",

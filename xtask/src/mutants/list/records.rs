@@ -5,35 +5,35 @@ use super::Mutant;
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "1: a fresh process does not wait",
-        seeds: 500,
+        seeds: 700,
         file: "node/machine/opening.rs",
         right: "!silent && (state.is_filled(&self.cx) || nobody)",
         wrong: "let _ = nobody;\n        !silent",
     },
     Mutant {
         name: "1: a node begins a cluster beside a process that says nothing",
-        seeds: 500,
+        seeds: 700,
         file: "node/dial.rs",
         right: "Some(Met::Process | Met::Stranger | Met::Node(_)) => true,",
         wrong: "Some(Met::Process | Met::Stranger | Met::Node(_)) => !long && !closed,",
     },
     Mutant {
         name: "1: a node begins a cluster before discovery has answered",
-        seeds: 500,
+        seeds: 700,
         file: "node/join.rs",
         right: "                if !answered {\n",
         wrong: "                if !answered && now.0 == 0 {\n",
     },
     Mutant {
         name: "1: a node begins a cluster before its peers say whether they are in one",
-        seeds: 500,
+        seeds: 700,
         file: "node/join.rs",
         right: "link.join != Some(JoinState::Searching)",
         wrong: "link.join == Some(JoinState::Joining)",
     },
     Mutant {
         name: "1: a table opens before the node has joined",
-        seeds: 500,
+        seeds: 700,
         file: "node/machine/opening.rs",
         right: "if !self.cx.join.has_joined() {",
         wrong: "if !self.cx.join.has_started() {",
@@ -75,7 +75,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "2: what expires stays in the fingerprint",
-        seeds: 500,
+        seeds: 700,
         file: "replica/expiry.rs",
         right: "        self.origins.expire(dot, print);\n",
         wrong: "        let _ = print;\n",
@@ -96,28 +96,28 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "2: replaces is ignored",
-        seeds: 500,
+        seeds: 700,
         file: "content.rs",
         right: "self.replica.merge(op.key, op.replaces, Some(op.entry), true);",
         wrong: "self.replica.merge(op.key, &[], Some(op.entry), true);",
     },
     Mutant {
         name: "2: the clock does not learn",
-        seeds: 1000,
+        seeds: 1400,
         file: "clock/hlc.rs",
         right: "        self.last = self.last.max(stamp);\n",
         wrong: "        let _ = stamp;\n",
     },
     Mutant {
         name: "3: an op after a gap is dropped",
-        seeds: 500,
+        seeds: 700,
         file: "table/mod.rs",
         right: "        if is_new {\n",
         wrong: "        if is_new && seq == self.seen_of(from) + 1 {\n",
     },
     Mutant {
         name: "4: seen is read at the end of the scan",
-        seeds: 500,
+        seeds: 700,
         file: "sync/request.rs",
         right: "        seen.join(&chunk.seen_since);\n",
         wrong: "        seen.join(&chunk.seen_since);\n\
@@ -125,7 +125,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "4c: what is above S is not sent",
-        seeds: 3000,
+        seeds: 4000,
         file: "sync/response.rs",
         right: "let found = read(store, &self.asker, &key);",
         wrong: "let mut found = read(store, &self.asker, &key);\n\
@@ -133,14 +133,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "4d: removed_ahead is not in Done",
-        seeds: 500,
+        seeds: 700,
         file: "sync/response.rs",
         right: "removed_ahead: replica.origins().removed_ahead(),",
         wrong: "removed_ahead: Vec::new(),",
     },
     Mutant {
         name: "4d: seen moves before the removals",
-        seeds: 500,
+        seeds: 700,
         file: "table/syncs.rs",
         right: "        self.syncs.on_done(&self.content,",
         wrong: "        if let Some((seen, _)) = self.reported(peer) {\n\
@@ -151,14 +151,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "5: removed_ahead is forgotten",
-        seeds: 500,
+        seeds: 700,
         file: "clock/origins.rs",
         right: "if dot.seq > self.seen(dot.origin)\n            &&",
         wrong: "if false\n            &&",
     },
     Mutant {
         name: "4: a sync takes removals that are still gathered for live dots",
-        seeds: 500,
+        seeds: 700,
         file: "clock/live.rs",
         right: "for seq in &self.removed {",
         wrong: "for seq in self.removed.iter().skip(1) {",
@@ -172,14 +172,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "6: an ack reaches over a gap",
-        seeds: 500,
+        seeds: 700,
         file: "progress.rs",
         right: "            if arrivals.unbroken {\n",
         wrong: "            if true {\n",
     },
     Mutant {
         name: "6: what was before the link is a copy",
-        seeds: 500,
+        seeds: 700,
         file: "progress.rs",
         right: "(self.base < seq && seq <= self.acked)",
         wrong: "seq <= self.acked",
@@ -193,7 +193,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "4e: a sync outlives its link",
-        seeds: 500,
+        seeds: 700,
         file: "table/links.rs",
         right: "        self.responses.close(peer);\n\
                 \x20       self.syncs.forget(peer);\n",
@@ -201,7 +201,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "7: only linked peers make stable",
-        seeds: 500,
+        seeds: 700,
         file: "table/upkeep.rs",
         right: "let stable = |origin| stability.stable(origin, replica);",
         wrong: "let reach = |(peer, _), origin| stability.reach(peer, origin);\n\
@@ -211,28 +211,28 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "7: a delete leaves no tombstone",
-        seeds: 500,
+        seeds: 700,
         file: "content.rs",
         right: "self.replica.merge(op.key, op.replaces, Some(op.entry), true);",
         wrong: "self.replica.merge(op.key, op.replaces, op.entry.value.map(|_| op.entry), true);",
     },
     Mutant {
         name: "7: tombstones stay for ever",
-        seeds: 500,
+        seeds: 700,
         file: "table/upkeep.rs",
         right: "let stable = |origin| stability.stable(origin, replica);",
         wrong: "let stable = |_| 0;",
     },
     Mutant {
         name: "9: an expired entry is dropped at once",
-        seeds: 3000,
+        seeds: 4000,
         file: "replica/expiry.rs",
         right: "if !self.precedence.removes_older(tombstone.mark.epoch) {",
         wrong: "if true || !self.precedence.removes_older(tombstone.mark.epoch) {",
     },
     Mutant {
         name: "13: ops were dropped, nobody asks",
-        seeds: 500,
+        seeds: 700,
         file: "progress.rs",
         right: "        let hole = seq > self.to;\n",
         wrong: "        let hole = false && seq > self.to;\n",
@@ -274,7 +274,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "4d: a part claims all",
-        seeds: 500,
+        seeds: 700,
         file: "sync/request.rs",
         right: "            Sink::Fill(join) => Finished::Filled(join.report()),",
         wrong: "            Sink::Fill(join) => {\n\
@@ -322,7 +322,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "9: a renewal counts as a new value",
-        seeds: 1000,
+        seeds: 1400,
         file: "entry.rs",
         right: "Rank(self.mark.epoch, self.original(), self.stamp, self.dot)",
         wrong: "let own = Original { stamp: self.stamp, origin: self.dot.origin };
@@ -330,7 +330,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "9: a delete overtakes renewals of other values",
-        seeds: 2000,
+        seeds: 2700,
         file: "renewals.rs",
         right: "mix(original.origin.0 ^ mix(original.stamp.0))",
         wrong: "mix(original.origin.0)",
@@ -344,14 +344,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "7: today's rule judges the past",
-        seeds: 1000,
+        seeds: 1400,
         file: "declaration/epochs.rs",
         right: "Some(past) => past.last_writer_wins,",
         wrong: "Some(_) => now,",
     },
     Mutant {
         name: "7: an epoch in between does not count",
-        seeds: 1000,
+        seeds: 1400,
         file: "declaration/epochs.rs",
         right: "(usize::from(first)..=usize::from(last)).any(",
         wrong: "[usize::from(first.max(last))].into_iter().any(",
@@ -439,7 +439,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "batches: a sync sends their keys one by one",
-        seeds: 1000,
+        seeds: 1400,
         file: "sync/response.rs",
         right: "self.purpose != Purpose::Look && batches",
         wrong: "false && self.purpose != Purpose::Look && batches",
@@ -467,14 +467,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "batches: they are forgotten before all have them",
-        seeds: 1000,
+        seeds: 1400,
         file: "content.rs",
         right: "self.batches.forget_stable(|origin| stable(origin, &self.replica), most)",
         wrong: "self.batches.forget_stable(|origin| self.replica.origins().seen(origin), most)",
     },
     Mutant {
         name: "batches: what they replaced stays through a sync",
-        seeds: 3000,
+        seeds: 4000,
         file: "sync/join.rs",
         right: "&& !listed || replaced.contains(&entry.dot)",
         wrong: "&& !listed || false && replaced.contains(&entry.dot)",

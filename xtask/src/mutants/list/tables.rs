@@ -49,7 +49,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "declarations: each node keeps its own",
-        seeds: 1000,
+        seeds: 1400,
         file: "node/agreement.rs",
         right: "    cx.adopt(home, declaration, epochs);\n",
         wrong: "",
