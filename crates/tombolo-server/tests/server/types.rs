@@ -221,7 +221,7 @@ fn no_option_writes_to_a_reserved_key() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     accepted(&mut client, "geoadd k 1 1 m");
-    for command in ["georadius k 1 1 9 km", "georadiusbymember k m 9 km", "sort k"] {
+    for command in ["georadius k 1 1 9 km", "georadiusbymember k m 9 km", "sort k alpha"] {
         let command = format!(r#"{command} store "\xffT\xff""#);
         client.refused(&command, &["keys that begin with the bytes FF 54 FF are reserved"]);
     }
