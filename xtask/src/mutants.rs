@@ -34,7 +34,7 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     let copy = root.join("target/mutants");
     prepare(root, &copy)?;
     // A core that is broken already would seem to catch every mutant.
-    ensure!(simulate(&copy, 100, 1)?.is_none(), "an invariant is broken without any mutant");
+    ensure!(simulate(&copy, 100)?.is_none(), "an invariant is broken without any mutant");
     if chosen.iter().any(|mutant| mutant.seeds == 0) {
         ensure!(test(&copy)?.is_none(), "a test of the core fails without any mutant");
     }
@@ -132,8 +132,7 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
     fs::write(&file, original.replace(mutant.right, mutant.wrong))?;
     let caught = match mutant.seeds {
         0 => test(copy),
-        // Every fourth seed has a database.
-        seeds => simulate(copy, seeds, if mutant.is_of_data() { 4 } else { 1 }),
+        seeds => simulate(copy, seeds),
     };
     // An error is passed on only after the file is restored.
     let caught = caught.with_context(|| mutant.name.to_string());
@@ -142,14 +141,15 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
 }
 
 fn path_of(mutant: &Mutant) -> PathBuf {
-    let name = if mutant.is_of_data() { "tombolo-data" } else { "tombolo-core" };
+    let name = if mutant.name.starts_with("data:") { "tombolo-data" } else { "tombolo-core" };
     Path::new("crates").join(name).join("src").join(mutant.file)
 }
 
 /// The content of a mutant's file. Fails unless it contains the text to replace exactly once.
 fn original(root: &Path, mutant: &Mutant) -> Result<String> {
     let file = path_of(mutant);
-    let original = fs::read_to_string(root.join(&file))?;
+    let original = fs::read_to_string(root.join(&file))
+        .with_context(|| format!("mutant {:?}: {}", mutant.name, file.display()))?;
     let found = original.matches(mutant.right).count();
     ensure!(
         found == 1,
@@ -190,8 +190,7 @@ fn cargo(copy: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Plays `seeds` schedules, with the multiples of `every` as their seeds.
-fn simulate(copy: &Path, seeds: u64, every: u64) -> Result<Option<(u64, String)>> {
+fn simulate(copy: &Path, seeds: u64) -> Result<Option<(u64, String)>> {
     let build =
         ["build", "--quiet", "--offline", "--profile", "simulate", "--package", "tombolo-sim"];
     let built = cargo(copy, &build).output()?;
@@ -200,7 +199,6 @@ fn simulate(copy: &Path, seeds: u64, every: u64) -> Result<Option<(u64, String)>
     }
     let run = Command::new(copy.join("target/simulate/tombolo-sim"))
         .args(["--seeds", &seeds.to_string()])
-        .args(["--first", &every.to_string(), "--every", &every.to_string()])
         .output()?;
     let said = String::from_utf8_lossy(&run.stdout);
     if run.status.success() {

@@ -106,8 +106,8 @@ impl World {
         }
     }
 
-    /// Cuts a process off from all others, and lets both sides notice at once. So each side soon has
-    /// a leader, which single cuts seldom bring about.
+    /// Cuts a process off from all others, and lets both sides notice at once. So each side soon
+    /// has a leader, which single cuts seldom bring about.
     pub(crate) fn isolate(&mut self, process: usize) {
         for peer in self.network.peers(process) {
             self.cut(self.procs[process].slot, self.procs[peer].slot);

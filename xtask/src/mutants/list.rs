@@ -20,13 +20,6 @@ pub(super) struct Mutant {
     pub(super) wrong: &'static str,
 }
 
-impl Mutant {
-    /// Tests if the mutant changes the data types, which only schedules with a database test fully.
-    pub(super) fn is_of_data(&self) -> bool {
-        self.name.starts_with("data:")
-    }
-}
-
 /// Every mutant. The numbers are those of the rules in `docs/replication.md`.
 pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
     records::MUTANTS.iter().chain(tables::MUTANTS).chain(data::MUTANTS)

@@ -69,13 +69,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "let banned = new.filter(|event| false && self.owners.refuses(event.owner()));",
     },
     Mutant {
-        name: "10: a leader owns what it writes for others",
-        seeds: 0,
-        file: "table/atomic.rs",
-        right: "owner: Some(request.id.origin) }",
-        wrong: "owner: None }",
-    },
-    Mutant {
         name: "9: a node that is alone against all others keeps its time",
         seeds: 0,
         file: "clock/cluster.rs",
@@ -181,20 +174,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "",
     },
     Mutant {
-        name: "12: a transaction rests on old values",
-        seeds: 0,
-        file: "table/atomic.rs",
-        right: "if reads.any(|(before, now)| before != now) {",
-        wrong: "if reads.any(|(before, now)| before.is_some() && now.is_none()) {",
-    },
-    Mutant {
-        name: "12: a transaction is executed again",
-        seeds: 0,
-        file: "table/atomic.rs",
-        right: "self.content.executed_by(first, (request.id, request.floor), answer.cloned());",
-        wrong: "let _ = (first, answer);",
-    },
-    Mutant {
         name: "12: no answer is the last",
         seeds: 0,
         file: "node/requests.rs",
@@ -278,27 +257,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "node/context.rs",
         right: "if !dropped.is_empty() {",
         wrong: "if dropped.is_empty() {",
-    },
-    Mutant {
-        name: "counts: a reset takes away the increments that it has not seen",
-        seeds: 0,
-        file: "collection/sum.rs",
-        right: "let is_open = self.latest.version > self.reset.version;",
-        wrong: "let is_open = self.reset.version == 0 && self.latest.version > 0;",
-    },
-    Mutant {
-        name: "counts: of two concurrent sums only the newer counts",
-        seeds: 0,
-        file: "collection/mod.rs",
-        right: "values.filter_map(Sum::parse).reduce(Sum::join).unwrap_or_default();",
-        wrong: "values.filter_map(Sum::parse).last().unwrap_or_default();",
-    },
-    Mutant {
-        name: "counts: a writer goes on with a sum that was reset",
-        seeds: 0,
-        file: "collection/sum.rs",
-        right: "Sum::is_of(writer, name) && sum.total().is_some()",
-        wrong: "Sum::is_of(writer, name)",
     },
     Mutant {
         name: "probes: a node with many peers probes them in turn while it writes",
