@@ -126,21 +126,6 @@ impl RawTable {
             })
     }
 
-    /// Calls `see` with every object of a bag and its key, in the order of the keys.
-    pub fn for_each_object(&self, mut see: impl FnMut(&[u8], &[u8])) {
-        let second = self.has_second_key();
-        if self.kind() != Kind::Bag {
-            return;
-        }
-        let all = Range { from: Bound::Unbounded, to: Bound::Unbounded, back: false };
-        in_order(self.parts(), all, |composite, record| {
-            if let Some((key, identity)) = composite::decode(composite) {
-                see(&key, if second { record.value } else { identity });
-            }
-            ControlFlow::Continue(())
-        });
-    }
-
     /// Splits a record of a bag, as [`scan`](RawTable::scan) shows it, into its key and its object.
     /// Returns `None` if the table is not a bag.
     pub fn object_at<'r>(
@@ -153,47 +138,6 @@ impl RawTable {
         }
         let (key, identity) = composite::decode(stored_key)?;
         Some((key, if self.has_second_key() { record.value } else { identity }))
-    }
-
-    /// Returns the keys of a bag that follow `after`, or the first keys without `after`, each once
-    /// and in order. It may return fewer than `most` keys, and returns none only at the end.
-    pub fn keys_after(&self, after: Option<&[u8]>, most: usize) -> Vec<Vec<u8>> {
-        let mut keys: Vec<Vec<u8>> = Vec::new();
-        if self.kind() != Kind::Bag {
-            return keys;
-        }
-        // Each key costs a search in every fragment, so a table with many fragments returns fewer
-        // keys.
-        let most = (most / self.parts().len()).max(1);
-        while keys.len() < most {
-            let after = keys.last().map(Vec::as_slice).or(after);
-            let Some(next) = self.next_key(after) else { break };
-            keys.push(next);
-        }
-        keys
-    }
-
-    fn next_key(&self, after: Option<&[u8]>) -> Option<Vec<u8>> {
-        let mut prefix = Vec::new();
-        // Start the search after all objects of `after`, to avoid reading them.
-        let end = after.map(|key| {
-            composite::prefix(&mut prefix, key);
-            composite::upper(&prefix)
-        });
-        let from = match &end {
-            Some(Bound::Excluded(end)) => Bound::Included(&end[..]),
-            _ => Bound::Unbounded,
-        };
-        let mut next = None;
-        in_order(
-            self.parts(),
-            Range { from, to: Bound::Unbounded, back: false },
-            |composite, _| {
-                next = composite::decode(composite).map(|(key, _)| key.into_owned());
-                if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            },
-        );
-        next
     }
 
     /// Returns the composite key under which an object is kept, and the value that is stored there.

@@ -172,9 +172,7 @@ async fn all_objects_of_a_key_of_a_bag_are_found() {
     }
     equal(&tables).await;
     let bag = &tables[1];
-    let mut all = Vec::new();
-    bag.for_each_object(|key, object| all.push((key.to_vec(), object.to_vec())));
-    assert!(all.is_sorted() && all.len() == 60);
+    assert_eq!(bag.len(), 60);
     assert_eq!(bag.objects(b"key:00007"), [&b"a"[..], b"b", b"c\0"]);
     assert!(bag.contains_object(b"key:00007", b"c\0"));
     bag.delete_object(b"key:00007", b"a").unwrap().expect("it was there");
