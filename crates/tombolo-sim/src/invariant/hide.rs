@@ -23,6 +23,10 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         // Take the owner from the log, because the owner in the entry comes from the core under
         // test.
         let owner = view.log.find(entry.dot).map_or(entry.dot.origin, |op| op.owner);
+        if hides && entry.as_ref().owner() != owner {
+            let text = format!("{:?} of {key:?} does not belong to {owner:?}", entry.dot);
+            return Err(view.violation("hidden while down", text));
+        }
         // Only the member list decides which owners are up; a broken link alone does not.
         let wanted = !hides || up.contains(&owner);
         if seen != Some(wanted) {
