@@ -232,7 +232,10 @@ impl Facts {
             return true;
         }
         let is_concurrent = other < at || knew(commits, theirs, mine) == Known::No;
-        other == at || is_concurrent && commits[theirs].time() < commits[mine].time()
+        // A side effect that leaves the expiry as it is writes nothing, so its time does not count.
+        let is_later =
+            self.expiries[at].is_explicit && commits[theirs].time() < commits[mine].time();
+        other == at || is_concurrent && is_later
     }
 
     /// Returns the expiry that a collection must have, if the rules say.
