@@ -28,24 +28,9 @@ impl RawTable {
     /// composite key, and all objects of a user's key lie in one fragment.
     #[inline]
     pub(crate) fn part(&self, key: &[u8]) -> &Arc<SharedTable> {
-        match &self.fragments {
-            None => &self.shared,
-            Some(fragments) => self.part_among(fragments, key),
-        }
-    }
-
-    fn part_among<'a>(
-        &self,
-        fragments: &'a [Arc<SharedTable>],
-        key: &[u8],
-    ) -> &'a Arc<SharedTable> {
-        let of = fragments.len() as u16;
-        let fragment = match composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
-            Some((key, _)) => fragment_of(&key, of),
-            None => fragment_of(key, of),
-        };
-        // `fragment_of` returns less than `of`, so the index exists.
-        &fragments[usize::from(fragment)]
+        let is_composite = self.fragments.is_some() && self.kind() == Kind::Bag;
+        let composite = is_composite.then(|| composite::decode(key)).flatten();
+        self.part_of_key(composite.as_ref().map_or(key, |(key, _)| key))
     }
 
     /// Returns the fragment that has all records of a user's key.
