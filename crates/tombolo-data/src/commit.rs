@@ -9,7 +9,7 @@ use crate::rules::{Order, Pressure};
 use crate::subject::Subject;
 use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::Writes;
-use std::{collections::BTreeSet, mem, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 use tombolo_core::{
     Change, Dot, ExclusiveWrite, Millis, OpRef, Request, RequestRef, Resolvable, Resolved, Stamp,
     Store, TOLD_BYTES, Table, Written,
@@ -97,7 +97,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Begins a transaction that is committed before the table's lock is released.
     #[inline]
     pub fn begin(&mut self) -> Transaction<'r> {
-        Transaction::reusing(self.records, self.start(), mem::take(&mut self.keyspace.spare))
+        Transaction::reusing(self.records, self.start(), self.keyspace.spare.take())
     }
 
     /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
@@ -126,7 +126,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let Draft { start, mut writes, .. } = draft;
         let written = self.write_draft(&writes, start.now, request);
         writes.clear();
-        self.keyspace.spare = writes;
+        self.keyspace.spare = Some(writes);
         written
     }
 

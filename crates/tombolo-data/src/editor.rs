@@ -87,9 +87,8 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// The member with this name, with all writes so far.
     pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
         self.read_if(State::Stale)?;
-        if self.state == State::Written {
-            let part = self.part(name);
-            let writes = &mut self.transaction.writes;
+        let part = self.part(name);
+        if let (State::Written, Some(writes)) = (self.state, &mut self.transaction.writes) {
             part.encode(&mut writes.scratch);
             if let Some(written) = writes.pending(&writes.scratch) {
                 let member = written.map(|entry| Member::new(name, entry));

@@ -148,13 +148,14 @@ impl Transaction<'_> {
         let mut left = count;
         let mut stored = self.as_stored();
         let Transaction { records, start, ref writes, .. } = *self;
+        let is_written = |key: &[u8]| writes.as_ref().is_some_and(|writes| writes.concern(key));
         // The lowest bit of a cursor says that the scan is past the collections.
         let mut from = cursor >> 1;
         if cursor & 1 == 0 && start.rules.has_collections {
             from = records.scan_collections(from, count, &mut |found| {
                 let key = found.key();
                 let has_string = stored.record(key, |entry| entry.is_some());
-                if !has_string && !writes.concern(key) && stored.exists(key) {
+                if !has_string && !is_written(key) && stored.exists(key) {
                     left = left.saturating_sub(1);
                     see(key);
                 }
@@ -164,7 +165,7 @@ impl Transaction<'_> {
             }
         }
         let next = records.scan_strings(from, left, start.now, &mut |key| {
-            if !writes.concern(key) {
+            if !is_written(key) {
                 see(key);
             }
         });
@@ -225,9 +226,10 @@ impl Transaction<'_> {
 
     /// The keys, as users know them, that this transaction has written to.
     fn written_keys(&self) -> BTreeSet<Box<[u8]>> {
-        let records = self.writes.iter().map(|(record, _)| record);
+        let Some(writes) = &self.writes else { return Default::default() };
+        let records = writes.iter().map(|(record, _)| record);
         let strings = records.filter(|record| !self.is_reserved(record));
-        strings.chain(self.writes.collections()).map(Box::from).collect()
+        strings.chain(writes.collections()).map(Box::from).collect()
     }
 }
 

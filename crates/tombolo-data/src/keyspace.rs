@@ -16,7 +16,7 @@ pub struct Keyspace {
     /// Number of transactions so far. It seeds their random numbers.
     pub(crate) transactions: u64,
     /// The memory of the last transaction's writes, for the next one.
-    pub(crate) spare: Writes,
+    pub(crate) spare: Option<Box<Writes>>,
     pub(crate) recent: Recent,
     pub(crate) evictor: Evictor,
     pub(crate) evicted: u64,
@@ -31,7 +31,7 @@ impl Keyspace {
             rules,
             unique: 0,
             transactions: 0,
-            spare: Writes::default(),
+            spare: None,
             recent: Recent::default(),
             evictor: Evictor::default(),
             evicted: 0,

@@ -128,7 +128,7 @@ impl<S: Store> Writer<'_, '_, S> {
         let Ok(losers) = self.keyspace.cleaner.step(&mut transaction, &knowledge) else {
             return Vec::new();
         };
-        let has_writes = !transaction.writes.is_empty();
+        let has_writes = transaction.written() > 0;
         let done = self.commit(transaction.finish(), Order::Leader);
         debug_assert!(done.is_ok(), "upkeep needs no room, and the node leads");
         // No delete reaches a field whose own expiry has passed. Wait until the core removes it.

@@ -56,7 +56,8 @@ pub struct Transaction<'a> {
     pub(crate) start: Start,
     /// The reads so far. `None` if they need no validation.
     pub(crate) reads: Option<Reads>,
-    pub(crate) writes: Writes,
+    /// `None` if it may only read. Boxed, because every command moves its transaction.
+    pub(crate) writes: Option<Box<Writes>>,
     /// Number of keys that were looked up, or more.
     lookups: usize,
     /// Number of times that a value was asked for and found.
@@ -69,13 +70,12 @@ pub struct Transaction<'a> {
 pub struct Draft {
     pub(crate) start: Start,
     pub(crate) reads: Option<Reads>,
-    pub(crate) writes: Writes,
+    pub(crate) writes: Box<Writes>,
 }
 
 impl fmt::Debug for Transaction<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let writes = self.writes.iter().len();
-        f.debug_struct("Transaction").field("writes", &writes).finish_non_exhaustive()
+        f.debug_struct("Transaction").field("writes", &self.written()).finish_non_exhaustive()
     }
 }
 
@@ -97,20 +97,31 @@ impl<'a> Transaction<'a> {
     /// changes meanwhile.
     #[inline]
     pub fn new(records: &'a dyn Records, start: Start) -> Transaction<'a> {
-        Transaction::reusing(records, start, Writes::default())
+        Transaction::reusing(records, start, None)
     }
 
     #[inline]
-    pub(crate) fn reusing(records: &'a dyn Records, start: Start, mut writes: Writes) -> Self {
-        writes.begin(start.writer, start.stamp);
+    pub(crate) fn reusing(
+        records: &'a dyn Records,
+        start: Start,
+        spare: Option<Box<Writes>>,
+    ) -> Self {
+        let mut writes = start.room.map(|_| spare.unwrap_or_default());
+        writes.iter_mut().for_each(|writes| writes.begin(start.writer, start.stamp));
         Transaction { records, start, reads: None, writes, lookups: 0, hits: 0, misses: 0 }
     }
 
     /// Ends the transaction.
     #[inline]
-    pub fn finish(mut self) -> Draft {
-        self.writes.finish();
-        Draft { start: self.start, reads: self.reads, writes: self.writes }
+    pub fn finish(self) -> Draft {
+        let mut writes = self.writes.unwrap_or_default();
+        writes.finish();
+        Draft { start: self.start, reads: self.reads, writes }
+    }
+
+    /// Returns the number of records that were written.
+    pub(crate) fn written(&self) -> usize {
+        self.writes.as_ref().map_or(0, |writes| writes.iter().len())
     }
 
     /// Returns the time of the transaction, in whole milliseconds.
@@ -142,18 +153,20 @@ impl<'a> Transaction<'a> {
     /// Calls `run`, and drops its writes if it fails. Earlier writes stay. Attempts can be nested.
     #[inline]
     pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
-        let outer = self.writes.begin_attempt();
+        let outer = self.writes.as_deref_mut().map(Writes::begin_attempt);
         let result = run(self);
         if result.is_err() {
-            self.writes.roll_back();
+            self.roll_back();
         }
-        self.writes.end_attempt(outer);
+        if let Some((writes, outer)) = self.writes.as_mut().zip(outer) {
+            writes.end_attempt(outer);
+        }
         result
     }
 
     /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
     pub fn roll_back(&mut self) {
-        self.writes.roll_back();
+        self.writes.iter_mut().for_each(|writes| writes.roll_back());
     }
 
     /// Returns the numbers of keys whose values were found, and of those that were missing.
@@ -186,7 +199,7 @@ impl<'a> Transaction<'a> {
     ) -> R {
         let now = self.start.now;
         self.lookups += 1;
-        if let Some(written) = self.writes.entry(record) {
+        if let Some(written) = self.writes.as_ref().and_then(|writes| writes.entry(record)) {
             return look(written.filter(|entry| entry.is_visible(now)));
         }
         let mut look = Some(look);
@@ -217,7 +230,7 @@ impl<'a> Transaction<'a> {
             found.filter(|_| start.rules.has_collections)
         };
         let or_new = || stored().unwrap_or_else(|| records.new_collection(key));
-        writes.collection(key, start.now, or_new).or_else(stored)
+        writes.as_mut().and_then(|writes| writes.collection(key, start.now, or_new)).or_else(stored)
     }
 
     /// Returns a number that is greater than `floor`, and than all that this writer has used.
@@ -234,16 +247,18 @@ impl<'a> Transaction<'a> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let room = self.start.room.ok_or(TransactionError::ReadOnly)?;
+        let is_part = self.is_reserved(record);
+        let (writes, room) =
+            self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
         let size = record.len() + value.len();
         if size > MAX_RECORD {
             return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
         }
-        if kind != Kind::Delete && self.writes.bytes() > room {
+        if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
         let expires = self.start.rules.expiry(expires, self.start.now);
-        self.writes.set(record, self.is_reserved(record), kind, value, expires);
+        writes.set(record, is_part, kind, value, expires);
         Ok(())
     }
 
@@ -253,10 +268,12 @@ impl<'a> Transaction<'a> {
         part: PartKey<'_>,
         then: impl FnOnce(&mut Self, &[u8]) -> R,
     ) -> R {
-        let mut record = mem::take(&mut self.writes.scratch);
+        let mut record = self.writes.as_mut().map_or(Vec::new(), |it| mem::take(&mut it.scratch));
         part.encode(&mut record);
         let result = then(self, &record);
-        self.writes.scratch = record;
+        if let Some(writes) = &mut self.writes {
+            writes.scratch = record;
+        }
         result
     }
 

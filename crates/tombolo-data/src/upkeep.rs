@@ -124,10 +124,10 @@ impl Cleaner {
         for _ in 0..knowledge.step {
             let Some(key) = self.keys.pop_first() else { break };
             let Some(found) = transaction.collection(&key) else { continue };
-            let before = transaction.writes.iter().len();
+            let before = transaction.written();
             let is_unfinished = drop_remains(transaction, &*found, knowledge, &mut self.floors)?;
             drop_losers(transaction, &*found, knowledge, &mut losers)?;
-            let after = transaction.writes.iter().len();
+            let after = transaction.written();
             if is_unfinished {
                 self.keys.insert(key);
                 break;

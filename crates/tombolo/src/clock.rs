@@ -20,7 +20,15 @@ pub fn cluster_time() -> SystemTime {
 
 /// Returns the cluster time; see [`ClusterClock`].
 pub(crate) fn now() -> Millis {
-    Millis(steady().0.saturating_add_signed(AHEAD.load(Ordering::Relaxed)))
+    now_and_nanos().0
+}
+
+/// Returns the cluster time, and the monotonic time in nanoseconds.
+#[inline]
+pub(crate) fn now_and_nanos() -> (Millis, u64) {
+    let steady = since_start();
+    let now = (steady.as_millis() as u64).saturating_add_signed(AHEAD.load(Ordering::Relaxed));
+    (Millis(now), steady.as_nanos() as u64)
 }
 
 /// Returns the time of this machine's wall clock, without correction by cluster time.

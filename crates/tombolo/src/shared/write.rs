@@ -3,7 +3,7 @@
 use super::fragment::Fragments;
 use super::{Machine, SharedTable};
 use crate::callback::prepared::{self, Prepared};
-use crate::clock::now;
+use crate::clock::{now, now_and_nanos};
 use crate::mesh::link::Link;
 use crate::mesh::send_ops;
 use crate::model::error::WriteError;
@@ -202,7 +202,9 @@ impl SharedTable {
     /// Returns the conditions of a transaction that reads the table now.
     #[inline]
     pub(crate) fn reading(&self) -> Start {
-        Start::reading(self.rules(), now(), rand::random())
+        let (now, nanos) = now_and_nanos();
+        // Picking a random member needs no better seed, and most reads need none.
+        Start::reading(self.rules(), now, nanos)
     }
 
     /// Runs transactions until one is settled. `admit` may give the result before a run. `settle`
