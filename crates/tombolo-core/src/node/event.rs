@@ -238,10 +238,9 @@ pub enum Effect {
         /// The keys that only the peer's island wrote or deleted.
         exclusive: Vec<ExclusiveWrite>,
     },
-    /// Execute a request with [`Table::serve`](crate::Table::serve), and wait for as many nodes as
-    /// it asks for. Then reply to the asker: to a peer by
-    /// [`AtomicMessage::Reply`](crate::AtomicMessage::Reply), to this node by
-    /// [`Event::Answered`].
+    /// Execute a request with the rules of the data types (`tombolo-data`), and wait for as many
+    /// nodes as it asks for. Then reply to the asker: to a peer by
+    /// [`AtomicMessage::Reply`](crate::AtomicMessage::Reply), to this node by [`Event::Answered`].
     Serve {
         /// The table.
         table: TableId,
