@@ -113,7 +113,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         seeds: 700,
         file: "table/mod.rs",
         right: "        if is_new {\n",
-        wrong: "        if is_new && seq == self.seen_of(from) + 1 {\n",
+        wrong: "        if is_new && dot.seq == self.seen_of(from) + 1 {\n",
     },
     Mutant {
         name: "4: seen is read at the end of the scan",
