@@ -4,7 +4,6 @@
 //! change feed.
 
 use crate::atomic::{Remembered, RequestId, TOLD_BYTES};
-use crate::batches::Batches;
 use crate::clock::Dot;
 use crate::conflict::{Conflicts, Resolvable, Resolved};
 use crate::declaration::{Declaration, Epochs};
@@ -22,13 +21,11 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// The replica of a table, with its conflicts, change feed, batches, renewals and executed
-/// requests.
+/// The replica of a table, with its conflicts, change feed, renewals and executed requests.
 pub struct Content<S> {
     replica: Replica<S>,
     conflicts: Conflicts,
     feed: Feed,
-    batches: Batches,
     renewals: Renewals,
     executed: Executed,
 }
@@ -36,10 +33,9 @@ pub struct Content<S> {
 impl<S: Store> Content<S> {
     /// Composes the content of an empty table.
     pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> Content<S> {
-        let batches = Batches::default();
         let renewals = Renewals::default();
         let executed = Executed::default();
-        Content { replica, conflicts, feed, batches, renewals, executed }
+        Content { replica, conflicts, feed, renewals, executed }
     }
 
     /// Read access to the replica.
@@ -67,25 +63,10 @@ impl<S: Store> Content<S> {
         &mut self.feed
     }
 
-    /// The batches that are not stable yet.
-    pub fn batches(&self) -> &Batches {
-        &self.batches
-    }
-
-    /// Mutable access to the remembered batches.
-    pub fn batches_mut(&mut self) -> &mut Batches {
-        &mut self.batches
-    }
-
-    /// Forgets stable deletes, and stable batches up to about `most` keys. Returns true if more may
-    /// be left. `stable` returns the sequence number up to which the dots of an origin are stable.
-    pub fn forget_stable(
-        &mut self,
-        stable: impl Fn(Incarnation, &Replica<S>) -> u64,
-        most: usize,
-    ) -> bool {
+    /// Forgets stable deletes. `stable` returns the sequence number up to which the dots of an
+    /// origin are stable.
+    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
         self.renewals.forget_stable(|origin| stable(origin, &self.replica));
-        self.batches.forget_stable(|origin| stable(origin, &self.replica), most)
     }
 
     /// The recent deletes that renewals are checked against.

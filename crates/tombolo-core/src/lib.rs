@@ -17,7 +17,6 @@
 extern crate alloc;
 
 mod atomic;
-mod batches;
 mod clock;
 mod conflict;
 mod content;
@@ -62,8 +61,8 @@ pub use members::{
     latest_believed_start,
 };
 pub use message::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Dropped, JoinState, LiveSet, Message,
-    OpRef, Purpose, Rest, SyncBody, part_of,
+    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef,
+    Purpose, Rest, SyncBody, part_of,
 };
 pub use node::{
     Answer, BeginRule, Effect, Event, HeldView, HoldError, LinkView, Met, NewTable, Node, Notice,

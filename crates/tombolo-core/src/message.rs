@@ -332,22 +332,6 @@ pub struct Chunk {
     /// Requests that the responder knows to be executed. They are sent before their writes, in
     /// separate chunks: an interrupted sync must not leave a write whose request is unknown.
     pub requests: Vec<Remembered>,
-    /// The batches that connect these keys. Readers at the asker see the keys change together. The
-    /// asker remembers the batches, so that it can pass them on whole.
-    pub batches: Vec<ChunkBatch>,
-}
-
-/// A batch that wrote keys of a chunk.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ChunkBatch {
-    /// The first write of the batch.
-    pub first: Dot,
-    /// Number of writes in the batch. Their dots are consecutive.
-    pub count: u64,
-    /// The keys that the batch wrote, as positions in the chunk, each with the dots that the batch
-    /// replaced. The asker must not show these beside the batch, even if they arrive later from
-    /// another node.
-    pub keys: Vec<(u32, Vec<Dot>)>,
 }
 
 /// The content of a key at the responder.
@@ -357,8 +341,7 @@ pub struct ChunkKey {
     pub key: Box<[u8]>,
     /// Other live dots of the key. The asker has their entries.
     pub others: Vec<Dot>,
-    /// The entries that the asker lacks. A key of a batch may have none, because the asker has them
-    /// or the batch deleted the key.
+    /// The entries that the asker lacks.
     pub entries: Vec<Entry>,
 }
 

@@ -173,11 +173,6 @@ impl World {
             self.sight(Sight::FillInParts);
             self.procs[process].fills.insert((*table, peer));
         }
-        if let Message::Sync { body: SyncBody::Chunk(chunk), .. } = message
-            && !chunk.batches.is_empty()
-        {
-            self.sight(Sight::BatchInSync);
-        }
         let mut bytes = Vec::new();
         tombolo_wire::packet(&mut bytes, |out| tombolo_wire::encode_message(out, message));
         let lane = Lane::of(message);

@@ -55,7 +55,7 @@ pub use config::Config;
 pub use fault::{FAULTS, Fault, FaultCounts};
 pub use judge::{Judge, Judgement};
 pub use network::{Channel, Lane, Link, Network, Packet, Queue};
-pub use oracle::{Batch, Cause, Log, Op, Oracle, Truth};
+pub use oracle::{Cause, Log, Op, Oracle, Truth};
 pub use process::{PausedState, Process};
 pub use requests::{RequestState, Requests, UnansweredRequest};
 pub use rng::Rng;

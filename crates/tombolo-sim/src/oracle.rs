@@ -64,32 +64,6 @@ impl Op {
     }
 }
 
-/// A batch that a client wrote.
-#[derive(Clone, Debug)]
-pub struct Batch {
-    /// The dots of the batch's writes.
-    pub dots: Vec<Dot>,
-    /// The incarnations that every node waited for before it forgot the batch as stable, these
-    /// nodes included. Any other process may receive the batch in pieces. `None` while no node has
-    /// forgotten it.
-    pub awaited: Option<BTreeSet<Incarnation>>,
-}
-
-impl Batch {
-    /// Records that a node forgot the batch because all processes in `by` have it.
-    pub fn forgotten(&mut self, by: BTreeSet<Incarnation>) {
-        match &mut self.awaited {
-            Some(awaited) => awaited.retain(|known| by.contains(known)),
-            none => *none = Some(by),
-        }
-    }
-
-    /// Tests if `process` must see the batch as a whole.
-    pub fn is_owed_to(&self, process: Incarnation) -> bool {
-        self.awaited.as_ref().is_none_or(|awaited| awaited.contains(&process))
-    }
-}
-
 /// All writes of one table.
 #[derive(Default, Debug)]
 pub struct Log {
@@ -100,8 +74,6 @@ pub struct Log {
     origins: BTreeSet<Incarnation>,
     /// All declarations that any process ever had, by epoch.
     declared: BTreeMap<u8, Vec<Declaration>>,
-    /// The batches of the table.
-    pub batches: Vec<Batch>,
 }
 
 impl Log {
@@ -233,8 +205,6 @@ pub struct Truth {
     pub synced_open: bool,
     /// True if the table was opened while no peer carried it.
     pub opened_alone: bool,
-    /// The batches that the process still remembers, by their first writes.
-    pub batches: BTreeSet<Dot>,
 }
 
 /// All writes of all tables, and the latest time that any clock showed.

@@ -81,8 +81,6 @@ listed! {
     Answered,
     /// Several keys were written as a batch.
     Batch,
-    /// A sync sent a batch.
-    BatchInSync,
     /// An op arrived at a paused table.
     HeldBack,
     /// A watcher resumed at its old position, several changes behind.

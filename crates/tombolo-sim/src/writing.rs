@@ -3,7 +3,7 @@
 
 use crate::invariant::{check_write, is_hidden};
 use crate::network::{Channel, Lane};
-use crate::oracle::{Batch, Cause, Op, Truth};
+use crate::oracle::{Cause, Op, Truth};
 use crate::sight::Sight;
 use crate::tables::{DoneWrite, Sent, SimWriter, WantedWrite};
 use crate::world::World;
@@ -124,11 +124,6 @@ impl World {
         let dots: Vec<Dot> = ops.iter().map(|done| done.dot).collect();
         if is_batch && dots.len() > 1 {
             self.sight(Sight::Batch);
-            // A process that knows no other node may forget the batch in the step that writes it,
-            // so record the first dot here.
-            self.procs[process].truth.entry(table).or_default().batches.insert(dots[0]);
-            let batch = Batch { dots: dots.clone(), awaited: None };
-            self.oracle.logs.entry(table).or_default().batches.push(batch);
         }
         let mut linked = Vec::new();
         for (_, peer) in self.fan_out_of(process, table) {

@@ -2,15 +2,14 @@
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::parts::{
-    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map, read_option,
-    read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map, write_option,
-    write_set, write_vector,
+    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dots, read_entry, read_map, read_option, read_seq,
+    read_set, read_vector, write_dots, write_entry, write_map, write_option, write_set,
+    write_vector,
 };
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkBatch, ChunkKey, DIGEST_PARTS, Incarnation, LiveSet, Purpose, Rest,
-    Stamp, SyncBody,
+    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Incarnation, LiveSet, Purpose, Rest, Stamp, SyncBody,
 };
 
 // Tags of the sync messages.
@@ -27,9 +26,6 @@ const LOOK: u8 = 3;
 
 /// Shortest encoding of a key in a chunk: its length and two counts.
 const LEAST_KEY: usize = 3;
-
-/// Shortest encoding of a batch in a chunk: its first write and two counts.
-const LEAST_BATCH: usize = LEAST_DOT + 2;
 
 pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
@@ -158,19 +154,10 @@ fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
 
 fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_vector(out, &chunk.seen_since);
-    // The keys come before the batches, which refer to keys by their index.
     write::list(out, &chunk.keys, |out, key| {
         write::bytes(out, &key.key);
         write_dots(out, &key.others);
         write::list(out, &key.entries, write_entry);
-    });
-    write::list(out, &chunk.batches, |out, batch| {
-        write_dot(out, batch.first);
-        write::varint(out, batch.count);
-        write::list(out, &batch.keys, |out, (number, replaces)| {
-            write::varint(out, u64::from(*number));
-            write_dots(out, replaces);
-        });
     });
     write_remembered(out, &chunk.requests);
 }
@@ -184,28 +171,8 @@ fn read_chunk(reader: &mut Reader<'_>) -> Read<Chunk> {
             entries: reader.list("entries", LEAST_ENTRY, read_entry)?,
         })
     })?;
-    let batches = reader.list("batches", LEAST_BATCH, |reader| {
-        Ok(ChunkBatch {
-            first: read_dot(reader, "first write of a batch")?,
-            count: reader.varint("writes of a batch")?,
-            keys: reader.list("keys of a batch", 2, |reader| {
-                // A batch can only name keys of its own chunk.
-                let number = read_number(reader, keys.len())?;
-                Ok((number, read_dots(reader, "replaced by a batch")?))
-            })?,
-        })
-    })?;
     let requests = read_remembered(reader)?;
-    Ok(Chunk { seen_since, keys, requests, batches })
-}
-
-/// Reads the index of one of `count` keys.
-fn read_number(reader: &mut Reader<'_>, count: usize) -> Read<u32> {
-    let number = reader.varint("keys of a batch")?;
-    match u32::try_from(number) {
-        Ok(known) if (known as usize) < count => Ok(known),
-        _ => Err(reader.unknown("keys of a batch", number)),
-    }
+    Ok(Chunk { seen_since, keys, requests })
 }
 
 fn read_live(reader: &mut Reader<'_>) -> Read<LiveSet> {

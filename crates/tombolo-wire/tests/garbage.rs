@@ -340,10 +340,10 @@ fn an_invalid_part_of_a_sync_is_refused() {
 #[test]
 fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
     // A chunk with one key and one entry. The entry's flags and what they announce come last,
-    // except for the numbers of batches and requests.
+    // except for the number of requests.
     let chunk = |flags: &[u8]| {
         let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\x01\0\0\x01";
-        [&head[..], &[0; 17], flags, &[0, 0]].concat()
+        [&head[..], &[0; 17], flags, &[0]].concat()
     };
     for good in [&[0][..], &[4], &[8, 1], &[12, 255]] {
         assert!(decode_frame(&chunk(good), SENDER, &mut Vec::new()).is_ok());

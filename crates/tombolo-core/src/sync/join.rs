@@ -7,7 +7,6 @@ use crate::content::Content;
 use crate::message::{Chunk, ChunkKey};
 use crate::progress::Peers;
 use crate::store::Store;
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// The effect of a sync on the table.
@@ -49,28 +48,13 @@ impl Join {
         // request is unknown.
         content.executed_mut().learn_all(&chunk.requests);
         let siblings = content.conflicts().siblings().len();
-        let mut replaced: BTreeMap<usize, Vec<Dot>> = BTreeMap::new();
-        for (number, dots) in chunk.batches.iter().flat_map(|batch| &batch.keys) {
-            replaced.entry(*number as usize).or_default().extend(dots);
-        }
-        // The keys of a batch must become visible together. Other keys are cheaper to apply one by
-        // one.
-        let is_batch = !chunk.batches.is_empty();
-        if is_batch {
-            content.replica_mut().begin();
-        }
-        for (number, found) in chunk.keys.iter().enumerate() {
+        for found in &chunk.keys {
             if self.repairs {
                 damage::repair(content, found);
             }
             self.report.brought += found.entries.len() as u64;
-            let replaced = replaced.get(&number).map_or(&[][..], Vec::as_slice);
-            self.report.removed += merge(content, found, replaced, seen);
+            self.report.removed += merge(content, found, seen);
         }
-        if is_batch {
-            content.replica_mut().commit();
-        }
-        content.batches_mut().remember_sent(chunk);
         self.report.conflicts +=
             content.conflicts().siblings().len().saturating_sub(siblings) as u64;
     }
@@ -105,46 +89,20 @@ pub(super) fn claim<S: Store>(
 }
 
 /// Merges one key of a chunk. An event is removed here if the responder has seen it and does not
-/// list it as live. Events that batches `replaced` are removed as well. Returns the number of
-/// removed events.
-fn merge<S: Store>(
-    content: &mut Content<S>,
-    found: &ChunkKey,
-    replaced: &[Dot],
-    seen: &VersionVector,
-) -> u64 {
+/// list it as live. Returns the number of removed events.
+fn merge<S: Store>(content: &mut Content<S>, found: &ChunkKey, seen: &VersionVector) -> u64 {
     let mut dead = Vec::new();
-    let all_known = found.entries.is_empty();
     content.replica().store().entries(&found.key, &mut |entry| {
-        let listed = found.lists(entry.dot);
-        let gone = seen.covers(entry.dot) && !listed || replaced.contains(&entry.dot);
-        // If no new entry arrives for the key, keep its tombstones until they are stable, as at the
-        // end of a sync.
-        if gone && !(all_known && entry.value.is_none()) {
-            dead.push((entry.dot, entry.expires.is_some()));
+        if seen.covers(entry.dot) && !found.lists(entry.dot) {
+            dead.push(entry.dot);
         }
     });
-    let removed = dead.len() as u64;
-    if all_known {
-        // A batch deleted the key, or this table already has every entry of it. So nothing has to
-        // be added in the same step.
-        dead.iter().for_each(|(dot, expires)| remove(content, &found.key, *dot, *expires));
-    } else {
-        // Remove the dead dots together with each new entry, so that readers never find the key
-        // empty. Removing a dot twice does no harm.
-        let dots: Vec<Dot> = dead.into_iter().map(|(dot, _)| dot).collect();
-        for entry in &found.entries {
-            content.merge(&found.key, &dots, Some(entry.as_ref()));
-        }
+    // Remove the dead dots together with each new entry, so that readers never find the key empty.
+    // Removing a dot twice does no harm.
+    for entry in &found.entries {
+        content.merge(&found.key, &dead, Some(entry.as_ref()));
     }
-    // Ops that the batch replaced may still be in flight, and must not become visible beside the
-    // batch.
-    for dot in replaced {
-        if !content.replica().origins().refuses(*dot) {
-            content.replica_mut().remember_removed(*dot);
-        }
-    }
-    removed
+    dead.len() as u64
 }
 
 fn remove<S: Store>(content: &mut Content<S>, key: &[u8], dot: Dot, expires: bool) {

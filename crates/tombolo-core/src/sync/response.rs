@@ -1,22 +1,18 @@
 //! The responding side of a sync (rules 4b to 4d).
 
-use crate::batches::{Batch, Batches};
-use crate::clock::{Dot, DotSet, Dots, VersionVector, digest_part};
+use crate::clock::{DotSet, Dots, VersionVector, digest_part};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
-use crate::message::{
-    Ask, Begin, Chunk, ChunkBatch, ChunkKey, LiveSet, Purpose, Rest, SyncBody, part_of,
-};
+use crate::message::{Ask, Begin, Chunk, ChunkKey, LiveSet, Purpose, Rest, SyncBody, part_of};
 use crate::replica::Replica;
 use crate::store::Store;
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// Size limit in bytes of data that must stay in one chunk: the siblings of a key, or the keys of
-/// connected batches.
-const GROUP: usize = 8 << 20;
+/// Size limit in bytes up to which the siblings of a key travel in one chunk.
+const SIBLINGS: usize = 8 << 20;
 
 /// The responses that a table is sending, by peer.
 #[derive(Default)]
@@ -37,12 +33,6 @@ struct Response {
     requests: u64,
     /// Keys that the walk found to have entries that the asker lacks.
     todo: Vec<Box<[u8]>>,
-    /// Keys that were sent with a batch, and need not be read again.
-    grouped: BTreeSet<Box<[u8]>>,
-    /// The first dots of the batches that were sent, or that did not fit into one chunk.
-    handled: BTreeSet<Dot>,
-    /// True once the batches were checked for keys that the walk may have missed.
-    batches_walked: bool,
 }
 
 /// The causal context of the asker.
@@ -127,11 +117,6 @@ impl Responses {
             next: (lacking > 0).then_some(0),
             requests: 0,
             todo: Vec::new(),
-            grouped: BTreeSet::new(),
-            handled: BTreeSet::new(),
-            // Only a join needs the pass over batches: a filling is followed by a join, and a
-            // preview changes nothing.
-            batches_walked: purpose != Purpose::Join,
         };
         self.0.insert(peer, response);
         let clock = replica.last_stamp();
@@ -158,9 +143,6 @@ impl Responses {
             response.keys_chunk(content, chunk_bytes)
         } else if let Some(from) = response.next {
             response.walk(content.replica().store(), from);
-            None
-        } else if !response.batches_walked {
-            response.walk_batches(content.batches());
             None
         } else {
             let Response { session, done, .. } = self.0.remove(&peer).expect("it was there above");
@@ -198,19 +180,6 @@ impl Response {
         });
     }
 
-    /// Finds a key of each batch that the asker lacks and that was not sent: the walk may have
-    /// passed its keys before they were written.
-    fn walk_batches(&mut self, batches: &Batches) {
-        self.batches_walked = true;
-        for batch in batches.iter() {
-            if !self.owes(batch) {
-                continue;
-            }
-            let unsent = batch.keys.iter().find(|(key, _)| !self.grouped.contains(&**key));
-            self.todo.extend(unsent.map(|(key, _)| Box::from(&**key)));
-        }
-    }
-
     /// A chunk with the current content of the next keys. `None` if the asker lacks none of their
     /// entries.
     ///
@@ -218,33 +187,20 @@ impl Response {
     /// since, and then only the newer one can replace it.
     fn keys_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
         let store = content.replica().store();
-        let batches = content.batches();
         let mut chunk = Chunk::default();
         let mut bytes = 0;
         while bytes < most {
             let Some(key) = self.todo.pop() else { break };
-            if self.grouped.contains(&key) {
-                continue;
-            }
             // Read now, not when the walk found the key: it may hold something else by now (rule
             // 4c).
             let found = read(store, &self.asker, &key);
-            if found.entries.len() > 1 && size(&found) > GROUP {
+            if found.entries.len() > 1 && size(&found) > SIBLINGS {
                 // Large siblings may together exceed the size of a message, so each is sent in its
                 // own chunk.
                 if chunk.keys.is_empty() {
                     chunk.keys.push(self.first_of(found));
                 }
                 self.todo.push(key);
-                break;
-            }
-            if self.lacks_batch_of(batches, &key) {
-                // Keys that are connected by batches get a chunk of their own.
-                if chunk.keys.is_empty() {
-                    chunk = self.group(store, batches, found);
-                } else {
-                    self.todo.push(key);
-                }
                 break;
             }
             if !found.entries.is_empty() {
@@ -271,66 +227,6 @@ impl Response {
             self.asker.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
         }
         found
-    }
-
-    /// Returns true if the asker lacks `batch`, and the batch has not been handled yet.
-    fn owes(&self, batch: &Batch) -> bool {
-        !self.asker.seen.covers(batch.last()) && !self.handled.contains(&batch.first)
-    }
-
-    /// Returns true if the asker lacks a batch that wrote `key`, unless the sync is a preview.
-    fn lacks_batch_of(&self, batches: &Batches, key: &[u8]) -> bool {
-        // A preview shows nothing to readers, so its keys need not come together.
-        self.purpose != Purpose::Look && batches.of_key(key).any(|batch| self.owes(batch))
-    }
-
-    /// A chunk with `first` and all keys that are connected to it through batches that the asker
-    /// lacks.
-    ///
-    /// All keys are read in one step, even those sent before: a newer batch may have written them
-    /// together with keys that the walk has not reached yet.
-    fn group<S: Store>(&mut self, store: &S, batches: &Batches, first: ChunkKey) -> Chunk {
-        let mut chunk = Chunk::default();
-        let mut bytes = size(&first);
-        let mut numbers = BTreeMap::from([(first.key.clone(), 0u32)]);
-        let mut lacked: BTreeMap<Dot, &Batch> = BTreeMap::new();
-        chunk.keys.push(first);
-        let mut next = 0;
-        // Goes from a key to its batches, and from these to their keys, until no new key is found.
-        'group: while let Some(found) = chunk.keys.get(next) {
-            next += 1;
-            let of_key = batches.of_key(&found.key);
-            let new: Vec<&Batch> = of_key
-                .filter(|batch| self.owes(batch))
-                .filter(|batch| lacked.insert(batch.first, batch).is_none())
-                .collect();
-            for (key, _) in new.into_iter().flat_map(|batch| &batch.keys) {
-                if numbers.contains_key(&**key) {
-                    continue;
-                }
-                let found = read(store, &self.asker, key);
-                bytes += size(&found);
-                // The group is too large for one chunk. Readers at the asker will see these batches
-                // in parts.
-                if bytes > GROUP {
-                    break 'group;
-                }
-                numbers.insert(found.key.clone(), chunk.keys.len() as u32);
-                chunk.keys.push(found);
-            }
-        }
-        // Mark the batches as handled. Otherwise each remaining or newly written key would resend
-        // most of this chunk.
-        self.handled.extend(lacked.keys());
-        chunk.batches.extend(lacked.into_values().filter_map(|batch| {
-            // A batch is left out if one of its keys did not fit into the chunk.
-            let numbered =
-                batch.keys.iter().map(|(key, gone)| Some((*numbers.get(&**key)?, gone.to_vec())));
-            let keys = numbered.collect::<Option<Vec<(u32, Vec<Dot>)>>>()?;
-            Some(ChunkBatch { first: batch.first, count: batch.count, keys })
-        }));
-        self.grouped.extend(numbers.into_keys());
-        chunk
     }
 }
 

@@ -11,8 +11,6 @@ mod view;
 pub use snapshot::Replayed;
 pub use upkeep::Sweep;
 
-use crate::batches::Writes;
-use crate::clock::Dot;
 use crate::conflict::Conflicts;
 use crate::content::Content;
 use crate::declaration::{Declaration, Epochs};
@@ -147,20 +145,15 @@ impl<S: Store> Table<S> {
         changes: impl IntoIterator<Item = (&'c [u8], Change<'c>)>,
         mut wrote: impl FnMut(usize, &Written<'_>),
     ) {
-        let first = Dot { origin: self.me(), seq: self.last_written() + 1 };
-        let mut writes = Writes::default();
         self.content.replica_mut().begin();
         for (number, (key, change)) in changes.into_iter().enumerate() {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.
             if let Some(written) = self.content.write(now, key, change) {
                 wrote(number, &written);
-                writes.add(key, written.replaces);
             }
         }
         self.content.replica_mut().commit();
-        let count = self.last_written() + 1 - first.seq;
-        self.content.batches_mut().remember(first, count, writes);
     }
 
     /// Takes in an op from the linked peer `from`: its own (rule 3), or one of the leader that it
@@ -199,11 +192,6 @@ impl<S: Store> Table<S> {
             }
         }
         self.content.replica_mut().commit();
-        // If the peer is not attached, no op was taken in, and there is no batch to remember.
-        if let Some(first) = ops.first().filter(|_| self.is_attached(from)) {
-            let writes = ops.iter().map(|op| (op.key, op.replaces)).collect();
-            self.content.batches_mut().remember(first.entry.dot, ops.len() as u64, writes);
-        }
         arrival
     }
 

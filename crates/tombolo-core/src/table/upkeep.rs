@@ -30,8 +30,6 @@ pub enum Sweep {
 pub(super) struct Upkeep {
     /// True if a round has begun and is not over.
     in_round: bool,
-    /// True while the round has stable batches left to forget.
-    forgets: bool,
     /// The start of the next step of the sweep.
     next: u64,
     /// Number of records that the current round has yet to examine.
@@ -58,19 +56,17 @@ impl<S: Store> Table<S> {
         }
         // Notify watchers before sweeping, so that they learn promptly of records that readers no
         // longer see.
-        self.upkeep.in_round = self.forget_stable()
-            || self.drop_stable(now) == self.limits.step
+        self.upkeep.in_round = self.drop_stable(now) == self.limits.step
             || self.tell_turned()
             || self.sweep(time, may_sweep) && self.upkeep.left > 0;
         self.upkeep.in_round
     }
 
     /// Returns true if the table needs upkeep even without new writes: it has tombstones, values
-    /// that expire, or remembered batches and deletes.
+    /// that expire, or remembered deletes.
     pub fn needs_upkeep(&self) -> bool {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
-            || self.batches().next().is_some()
             || self.content.renewals().len() > 0
             || self.is_turning()
     }
@@ -79,21 +75,10 @@ impl<S: Store> Table<S> {
     fn begin_round(&mut self, now: Millis) {
         // The next three statements release state that no member needs any more.
         self.content.executed_mut().tick(now);
-        self.upkeep.forgets = true;
+        self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
         let records = self.len() + self.tombstones();
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);
-    }
-
-    /// Does one step of forgetting the batches and deletes that every member has. Returns true if
-    /// there may be more.
-    fn forget_stable(&mut self) -> bool {
-        let Table { content, stability, upkeep, limits, .. } = self;
-        let stable = |origin, replica: &_| stability.stable(origin, replica);
-        // Search only until one step finds no more work: each search scans all batches that are not
-        // stable.
-        upkeep.forgets = upkeep.forgets && content.forget_stable(stable, 4 * limits.step);
-        upkeep.forgets
     }
 
     /// Compacts the state of origins that are gone, if there are many.

@@ -1,7 +1,7 @@
 //! Read access to a table, for the driver, for status reports and for watchers.
 
 use super::Table;
-use crate::clock::{Dot, Origins, VersionVector};
+use crate::clock::{Origins, VersionVector};
 use crate::entry::Entry;
 use crate::feed::{KeyChange, TooOld};
 use crate::id::Incarnation;
@@ -118,11 +118,6 @@ impl<S: Store> Table<S> {
     /// owner, if that owner's records are visible. `None` stands for this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         self.content.replica().owner_of_copy(entry)
-    }
-
-    /// The batches that are not stable yet: the first dot of each, and its number of writes.
-    pub fn batches(&self) -> impl Iterator<Item = (Dot, u64)> + '_ {
-        self.content.batches().iter().map(|batch| (batch.first, batch.count))
     }
 
     /// Starts recording changes for watchers, as many as [`Limits::feed_bytes`] allows. Returns the

@@ -2,8 +2,7 @@
 
 use tombolo_core::{
     Aim, Answered, Arrival, BTreeStore, Change, Chunk, Declaration, Dot, Entry, EntryRef, Epochs,
-    Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, Store, Sweep, SyncBody,
-    Table,
+    Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, SyncBody, Table,
 };
 
 const WRITER: Incarnation = Incarnation(1);
@@ -51,12 +50,6 @@ fn take_in(table: &mut Table<BTreeStore>, ops: &[Op]) -> Arrival {
     table.take_in_batch(WRITER, &ops.collect::<Vec<_>>())
 }
 
-fn value(table: &Table<BTreeStore>, key: &[u8]) -> Option<Vec<u8>> {
-    let mut value = None;
-    table.store().entries(key, &mut |entry| value = entry.value.map(<[u8]>::to_vec));
-    value
-}
-
 /// Answers a question of `asker` whole, and returns the chunks.
 fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> Vec<Chunk> {
     let (session, body) = asker.ask(WRITER, Aim::Join, Vec::new(), NOW);
@@ -93,61 +86,11 @@ fn the_dots_of_a_batch_follow_each_other_and_it_is_taken_in_once() {
         assert_eq!(other.fingerprint(), writer.fingerprint());
         assert_eq!(other.seen(), writer.seen());
     }
-    assert_eq!(other.batches().collect::<Vec<_>>(), writer.batches().collect::<Vec<_>>());
-    // Each knows that the other has it.
-    for (table, peer) in [(&mut writer, OTHER), (&mut other, WRITER)] {
-        let seen = table.seen();
-        table.on_report(peer, &seen, 0, NOW);
-        table.upkeep(NOW, NOW, Sweep::All);
-        assert_eq!(table.batches().count(), 0);
-    }
-}
-
-#[test]
-fn a_sync_sends_a_batch_in_one_piece_with_the_keys_that_it_deleted() {
-    let mut writer = table(WRITER, OTHER);
-    let mut other = table(OTHER, WRITER);
-    let first = batch(&mut writer, &[(b"a", put(b"1")), (b"b", put(b"1")), (b"c", put(b"1"))]);
-    assert_eq!(take_in(&mut other, &first), Arrival::InOrder);
-    let report = other.seen();
-    writer.on_report(OTHER, &report, 0, NOW);
-    writer.upkeep(NOW, NOW, Sweep::All);
-    // Neither of these arrives; the single write between them is of no batch.
-    batch(&mut writer, &[(b"a", put(b"2")), (b"b", Change::Delete)]);
-    writer.write(NOW, b"d", put(b"alone")).unwrap();
-    batch(&mut writer, &[(b"b", Change::Delete), (b"c", Change::Delete), (b"e", put(b"3"))]);
-    let chunks = sync(&mut other, &mut writer);
-    let mut keys: Vec<Vec<&[u8]>> =
-        chunks.iter().map(|chunk| chunk.keys.iter().map(|found| &*found.key).collect()).collect();
-    keys.iter_mut().for_each(|keys| keys.sort());
-    keys.sort();
-    assert_eq!(keys, [vec![&b"a"[..], b"b"], vec![b"c", b"e"], vec![b"d"]]);
-    assert_eq!(other.fingerprint(), writer.fingerprint());
-    assert_eq!(value(&other, b"a").as_deref(), Some(&b"2"[..]));
-    assert_eq!((value(&other, b"b"), value(&other, b"c")), (None, None));
-    let mut known: Vec<u64> = other.batches().map(|(first, _)| first.seq).collect();
-    known.sort();
-    assert_eq!(known, [1, 4, 7], "it hands them on whole");
 }
 
 /// Number of entries that these chunks bring.
 fn entries(chunks: &[Chunk]) -> usize {
     chunks.iter().flat_map(|chunk| &chunk.keys).map(|found| found.entries.len()).sum()
-}
-
-#[test]
-fn batches_that_are_large_together_are_sent_once() {
-    let mut writer = table(WRITER, OTHER);
-    let mut other = table(OTHER, WRITER);
-    // All batches write the same key, which connects the others: more than one chunk can hold.
-    let large = vec![1; 500_000];
-    for number in 0..40u8 {
-        batch(&mut writer, &[(b"last", put(&[number])), (&[number], put(&large))]);
-    }
-    let chunks = sync(&mut other, &mut writer);
-    assert_eq!(other.fingerprint(), writer.fingerprint());
-    let sent = entries(&chunks);
-    assert!(sent <= 2 * 41, "{sent} entries for 41 keys");
 }
 
 #[test]

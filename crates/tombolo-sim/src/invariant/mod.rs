@@ -27,7 +27,6 @@ mod rest;
 mod same_view;
 mod stores;
 mod survival;
-mod together;
 mod tombstones;
 mod watch;
 mod zombie;
@@ -119,7 +118,6 @@ pub fn check(world: &mut World) -> Checked {
             let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
             paused::check(&view)?;
             loss::check(world, &view)?;
-            together::check(world, &view)?;
             // An older write of a forgotten member may win over a delete (rule 7).
             if !world.config.forgetting {
                 newest_wins::check(&view)?;
@@ -136,7 +134,6 @@ pub fn check(world: &mut World) -> Checked {
             // Record the new state last, because the checks above compare with the state at the
             // previous check.
             dead_for_ever::remember(world, process, table, lives);
-            together::remember(world, process, table);
             acks::remember(world, process, table, told)?;
         }
     }

@@ -1,6 +1,6 @@
 //! All decoders of what other nodes send, for random bytes. `fuzz/` runs the same code.
 
-use tombolo_core::{Ask, Chunk, Declaration, Epochs, Incarnation, Message, Purpose, SyncBody};
+use tombolo_core::{Ask, Declaration, Epochs, Incarnation, Message, Purpose, SyncBody};
 use tombolo_wire::hello::{decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
     Frame, MAX_FRAME, Ops, PACKET_HEAD, decode_frame, encode_dump_ask, encode_dump_part,
@@ -76,10 +76,6 @@ fn assert_sense(message: &Message) {
         Message::Declare { declaration: Declaration { policy, .. }, epochs, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));
             assert!(epochs.past().len() <= Epochs::MOST);
-        }
-        Message::Sync { body: SyncBody::Chunk(Chunk { keys, batches, .. }), .. } => {
-            let numbers = batches.iter().flat_map(|batch| &batch.keys);
-            assert!(numbers.clone().all(|(number, _)| (*number as usize) < keys.len()));
         }
         Message::Sync { body: SyncBody::Ask(Ask { purpose, .. }), .. } => {
             assert!(!matches!(purpose, Purpose::Fill { index, of } if index >= of));

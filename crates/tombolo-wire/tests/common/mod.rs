@@ -6,11 +6,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
-    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Consistency, DIGEST_PARTS,
-    Declaration, Done, Dot, DotSet, Dropped, Entry, Epochs, Evict, Following, Handover,
-    Incarnation, JoinState, Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis,
-    NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request,
-    RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
+    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Declaration,
+    Done, Dot, DotSet, Dropped, Entry, Epochs, Evict, Following, Handover, Incarnation, JoinState,
+    Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
+    OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
+    Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
@@ -242,19 +242,8 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     let key = (bytes(), vec(dot(), 0..4), vec(entry(), 0..4));
     let key =
         key.prop_map(|(key, others, entries)| ChunkKey { key: Box::from(key), others, entries });
-    let of_key = (any::<prop::sample::Index>(), vec(dot(), 0..3));
-    let batch = (dot(), number(), vec(of_key, 0..4));
-    let parts = (vector(), vec(key, 1..6), vec(batch, 0..3), vec(remembered(), 0..3));
-    parts.prop_map(|(seen_since, keys, batches, requests)| {
-        let batches = batches.into_iter().map(|(first, count, of_keys)| {
-            let of_key = |(index, replaces): (prop::sample::Index, Vec<Dot>)| {
-                (index.index(keys.len()) as u32, replaces)
-            };
-            ChunkBatch { first, count, keys: of_keys.into_iter().map(of_key).collect() }
-        });
-        let batches = batches.collect();
-        Chunk { seen_since, keys, requests, batches }
-    })
+    let parts = (vector(), vec(key, 1..6), vec(remembered(), 0..3));
+    parts.prop_map(|(seen_since, keys, requests)| Chunk { seen_since, keys, requests })
 }
 
 /// Ops of one table with consecutive dots, as a batch contains them, and their encoding.

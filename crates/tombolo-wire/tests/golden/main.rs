@@ -8,11 +8,11 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkBatch, ChunkKey, Declaration, Done, Dot, DotSet,
-    Dropped, Entry, EntryRef, Epochs, Evict, Following, Handover, Incarnation, JoinState, Kind,
-    LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original, OwnerDown, Past,
-    Policy, Purpose, Remembered, Reply, Request, RequestId, RequestRef, Rest, Route, Stamp,
-    Standing, SyncBody, TableId, VersionVector, Versioned,
+    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Declaration, Done, Dot, DotSet, Dropped, Entry,
+    EntryRef, Epochs, Evict, Following, Handover, Incarnation, JoinState, Kind, LiveSet, Mark,
+    Member, Merge, Message, Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose,
+    Remembered, Reply, Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody,
+    TableId, VersionVector, Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
@@ -349,22 +349,13 @@ fn sync_chunk() {
         entries: vec![value, tombstone],
     };
     let seen_since = [(SENDER, 6)].into_iter().collect();
-    let replaced = vec![Dot { origin: OTHER, seq: 7 }];
-    let first = Dot { origin: SENDER, seq: 5 };
-    let batches = vec![ChunkBatch { first, count: 2, keys: vec![(0, replaced)] }];
     check(
-        sync(SyncBody::Chunk(Chunk {
-            seen_since,
-            keys: vec![key],
-            requests: vec![remembered()],
-            batches,
-        })),
-        "ab000000 05 a100000000000000 02 03 \
+        sync(SyncBody::Chunk(Chunk { seen_since, keys: vec![key], requests: vec![remembered()] })),
+        "94000000 05 a100000000000000 02 03 \
          01 5100000000000000 06 \
          01 03 6b6579 02 5100000000000000 06 5200000000000000 08 \
          02 5100000000000000 06 0700000000000000 3f e1 5200000000000000 6300000000000000 \
          6400000000000000 ac02 01 76 5200000000000000 08 0900000000000000 00 \
-         01 5100000000000000 05 02 01 00 01 5200000000000000 07 \
          01 5100000000000000 09 5200000000000000 0400000000000000 0300000000000000 feff 01",
     );
 }

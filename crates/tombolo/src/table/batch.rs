@@ -27,7 +27,7 @@ use tombolo_data::{AtomicOp, Edit, Order, Transaction};
 ///   MiB of keys and values in batches that share keys. All other members get whole batches.
 ///
 /// A batch has no limit but memory. It holds the table's lock on every node for as long as its
-/// writes take. It costs a few hundred bytes for each key until every member has the batch.
+/// writes take.
 #[must_use = "nothing is written before `write`"]
 #[derive(Clone)]
 pub struct RawBatch {

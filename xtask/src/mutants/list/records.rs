@@ -438,13 +438,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "op.replaces[..0].iter().for_each(|dot| self.ledger.retract(*dot));",
     },
     Mutant {
-        name: "batches: a sync sends their keys one by one",
-        seeds: 1400,
-        file: "sync/response.rs",
-        right: "self.purpose != Purpose::Look && batches",
-        wrong: "false && self.purpose != Purpose::Look && batches",
-    },
-    Mutant {
         name: "9: stamps stay where a wrong clock has left them",
         seeds: 0,
         file: "replica/write.rs",
@@ -457,26 +450,5 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "replica/write.rs",
         right: "if !self.precedence.removes_unseen(self.precedence.epoch()) {",
         wrong: "if true {",
-    },
-    Mutant {
-        name: "batches: each key brings all that they connect",
-        seeds: 0,
-        file: "sync/response.rs",
-        right: "        self.handled.extend(lacked.keys());\n",
-        wrong: "",
-    },
-    Mutant {
-        name: "batches: they are forgotten before all have them",
-        seeds: 1400,
-        file: "content.rs",
-        right: "self.batches.forget_stable(|origin| stable(origin, &self.replica), most)",
-        wrong: "self.batches.forget_stable(|origin| self.replica.origins().seen(origin), most)",
-    },
-    Mutant {
-        name: "batches: what they replaced stays through a sync",
-        seeds: 4000,
-        file: "sync/join.rs",
-        right: "&& !listed || replaced.contains(&entry.dot)",
-        wrong: "&& !listed || false && replaced.contains(&entry.dot)",
     },
 ];
