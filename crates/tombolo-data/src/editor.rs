@@ -153,15 +153,14 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.state = State::Stale;
         let of = self.before.of();
         let Editor { key, ref mut transaction, .. } = *self;
-        each_sum(&*found, name, |name, sum| {
-            transaction.put_part(PartKey::increments(of, key, name), &sum.to_bytes(), expires)
+        each_sum(&*found, name, |name, _| {
+            transaction.renew_part(PartKey::increments(of, key, name), expires)
         })?;
         // The record of a member without a base value may be left from an earlier collection.
         if found.base(name).is_none() {
             return Ok(());
         }
-        let base = PartKey::member(of, key, name);
-        transaction.with_record(base, |this, record| this.renew(record, expires))
+        transaction.renew_part(PartKey::member(of, key, name), expires)
     }
 
     /// Begins a new collection if the key has no members, so that those which are added do not
@@ -177,19 +176,23 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// Takes away the increments of a member that this node has seen.
     fn reset_sums(&mut self, name: &[u8]) -> Done {
         let Some(found) = &self.before.found else { return Ok(()) };
-        each_sum(&**found, name, |name, sum| {
+        each_sum(&**found, name, |name, entry| {
             let part = PartKey::increments(self.before.of(), self.key, name);
-            self.transaction.put_part(part, &sum.reset().to_bytes(), None)
+            self.transaction.remove_part(part, entry)
         })
     }
 }
 
-/// Calls `see` with the name and the value of each sum of a member, until it fails.
-fn each_sum(found: &dyn Collection, name: &[u8], mut see: impl FnMut(&[u8], Sum) -> Done) -> Done {
+/// Calls `see` with the name and the entry of each sum of a member, until it fails.
+fn each_sum(
+    found: &dyn Collection,
+    name: &[u8],
+    mut see: impl FnMut(&[u8], EntryRef<'_>) -> Done,
+) -> Done {
     let mut done = Ok(());
     found.sums(name, &mut |name, entry| {
-        if let Some(sum) = entry.value.and_then(Sum::parse).filter(|_| done.is_ok()) {
-            done = see(name, sum);
+        if done.is_ok() {
+            done = see(name, entry);
         }
     });
     done

@@ -3,7 +3,7 @@
 //! An eviction is an ordinary delete, so it reaches every node and merges like any other. The node
 //! that executes a write makes room for it. A key is evicted as a whole.
 
-use crate::encoding::{PartKey, Sum};
+use crate::encoding::PartKey;
 use crate::error::TransactionError;
 use crate::records::Records;
 use crate::transaction::Transaction;
@@ -160,7 +160,7 @@ fn evict_key(transaction: &mut Transaction<'_>, key: &[u8]) -> Result<bool, Tran
     // A reset is needed only if a concurrent increment could bring back a part of a number.
     let is_single_record = !has_string && found.entries().nth(1).is_none();
     for (part, entry) in found.entries() {
-        if is_single_record || Sum::is_of(transaction.start.writer, part.name) {
+        if is_single_record {
             transaction.delete_part(part)?;
         } else {
             transaction.remove_part(part, entry)?;

@@ -295,6 +295,15 @@ impl<'a> Transaction<'a> {
         self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], None))
     }
 
+    /// Does [`Transaction::renew`] for a record of a collection.
+    pub(crate) fn renew_part(
+        &mut self,
+        part: PartKey<'_>,
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        self.with_record(part, |this, record| this.renew(record, expires))
+    }
+
     /// Gives a record another expiry, if it shows a value. Its value and its owner stay (rule 9).
     pub(crate) fn renew(
         &mut self,

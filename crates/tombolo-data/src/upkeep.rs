@@ -171,7 +171,8 @@ fn drop_remains(
     for part in remains.iter().copied().filter(|part| is_stable(*part)) {
         // No lifetime brings back a reset, or a member below a stable floor.
         let is_over = |entry: EntryRef<'_>| {
-            Some(entry.stamp.millis()) < floor || entry.value.is_some_and(|it| part.is_reset(it))
+            Some(entry.original().stamp.millis()) < floor
+                || entry.value.is_some_and(|it| part.is_reset(it))
         };
         if is_settled || transaction.record(&part.to_bytes(), |entry| entry.is_some_and(is_over)) {
             transaction.delete_part(part)?;

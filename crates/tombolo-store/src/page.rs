@@ -194,7 +194,7 @@ impl<'a> Page<'a> {
     /// True if the collection's `lifetime` hides the members at `now`.
     pub(crate) fn is_over(self, lifetime: Lifetime, now: Millis) -> bool {
         let first = self.packed().find(Packed::is_value);
-        let written = first.map(|event| self.entry(event).stamp.millis());
+        let written = first.map(|event| self.entry(event).original().stamp.millis());
         lifetime.deadline <= now || written.is_some_and(|written| written < lifetime.cutoff(now))
     }
 
@@ -202,7 +202,7 @@ impl<'a> Page<'a> {
     fn has_one_fate(self) -> bool {
         let Some(lifetime) = self.lifetime() else { return true };
         let events = || self.packed().filter(|event| event.flags & LIFETIME == 0);
-        let written = |event| self.entry(event).stamp.millis();
+        let written = |event| self.entry(event).original().stamp.millis();
         let all_hidden = events().all(|event| written(event) < lifetime.floor);
         let span = lifetime.floor..lifetime.deadline;
         all_hidden || events().all(|event| span.contains(&written(event)))

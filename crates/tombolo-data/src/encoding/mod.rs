@@ -98,7 +98,12 @@ impl Role {
     pub fn merge<'v>(self, values: impl ExactSizeIterator<Item = &'v [u8]>) -> Merged {
         let newest = values.len().saturating_sub(1);
         if self.is_sum() {
-            let joined = values.filter_map(Sum::parse).reduce(Sum::join).unwrap_or_default();
+            let sums: Vec<Sum> = values.filter_map(Sum::parse).collect();
+            let joined = sums.iter().copied().reduce(Sum::join).unwrap_or_default();
+            // A value that is written anew would escape a concurrent delete, or a deadline.
+            if sums.get(newest) == Some(&joined) {
+                return Merged::Keep(newest);
+            }
             return Merged::Value(joined.to_bytes());
         }
         if self == Role::Lifetime {

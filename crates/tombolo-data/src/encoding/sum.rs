@@ -2,12 +2,12 @@
 //!
 //! A counter's value is the value that was set last, plus the sums of all nodes that have been
 //! leader. Only its own writer extends a sum. Setting or deleting the counter writes a reset into
-//! each visible sum, and only later increments of that sum still count. After a reset the writer
-//! starts a new sum. So a reset can be dropped once every member has it.
+//! each visible sum of another writer, and only later increments of that sum still count. After a
+//! reset the writer starts a new sum. So a reset can be dropped once every member has it.
 
 use super::CollectionType;
 use std::ops::{Add, Sub};
-use tombolo_core::Incarnation;
+use tombolo_core::{EntryRef, Incarnation};
 
 /// Length of the name of a sum.
 pub const SUM_NAME: usize = 16;
@@ -170,6 +170,15 @@ impl Sum {
     /// Returns true if the sum with this name belongs to `writer`.
     pub fn is_of(writer: Incarnation, name: &[u8]) -> bool {
         name[..name.len().saturating_sub(8)].ends_with(&writer.0.to_be_bytes())
+    }
+
+    /// Returns true if `remover` must reset the sum in `entry`, because another process may write
+    /// it meanwhile. Otherwise a plain delete does, which leaves nothing behind.
+    pub fn needs_reset(remover: Incarnation, name: &[u8], entry: EntryRef<'_>) -> bool {
+        // The sum of a proposal is written by a leader, so its origin is never the remover.
+        let is_own = Sum::is_of(remover, name) && entry.dot.origin == remover;
+        // A sum that has met a reset may have siblings, which another node replaces by an outcome.
+        !is_own || entry.value.and_then(Sum::parse).is_some_and(|sum| sum.reset.version > 0)
     }
 
     /// The sum after a client set or deleted the counter.

@@ -41,8 +41,8 @@ pub(super) struct Fact {
     key_expires: Option<u64>,
     /// The transactions that changed the fact's own expiry.
     renewed_by: Vec<usize>,
-    /// The time of the latest write that has stored the fact: its own, a renewal, or a later
-    /// increment, whose record has the sum of both.
+    /// The time of the latest write that has stored the fact: its own, or a later increment, whose
+    /// record has the sum of both.
     stored_at: u64,
     /// The transaction that has surely seen and removed the fact.
     removed_by: Option<usize>,
@@ -197,7 +197,6 @@ impl Facts {
         for at in self.seen(commits, of, &renewed.name) {
             let fact = &mut self.all[at];
             fact.renewed_by.push(commits.len() - 1);
-            fact.stored_at = fact.stored_at.max(*commits[commits.len() - 1].times.end());
             fact.expires = fact.expires.into_iter().chain(renewed.expires).min();
             // A renewal replaces the concurrent values that readers did not see.
             fact.may_be_removed |= matches!(&fact.what, What::Value(own) if *own != renewed.value);

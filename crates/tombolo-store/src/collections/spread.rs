@@ -98,7 +98,7 @@ impl Spread {
             self.resets.insert(Listed { order: spot.0, record: reset.clone() });
         }
         let record = record.filter(|record| !is_reset(record));
-        let written = record.as_ref().map(|record| record.entry().stamp.millis());
+        let written = record.as_ref().map(|record| record.entry().original().stamp.millis());
         self.oldest = written.map_or(self.oldest, |written| self.oldest.min(written));
         let written = written.unwrap_or_default();
         self.newest = self.newest.max(written);
@@ -139,7 +139,7 @@ impl Spread {
                 let Some(PartKey { role, name, .. }) = PartKey::parse(record.key()) else {
                     continue;
                 };
-                let place = match record.entry().stamp.millis() >= self.cutoff {
+                let place = match record.entry().original().stamp.millis() >= self.cutoff {
                     true => &mut self.shown,
                     false => &mut self.hidden,
                 };

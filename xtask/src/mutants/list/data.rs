@@ -42,7 +42,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: DEL deletes a sum instead of resetting it",
         seeds: 4000,
         file: "key.rs",
-        right: "entry.value.filter(|_| part.role.is_sum())",
+        right: "entry.value.filter(|_| is_shared)",
         wrong: "entry.value.filter(|_| false)",
     },
     Mutant {
@@ -213,8 +213,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: of two concurrent sums only the newer counts",
         seeds: 4000,
         file: "encoding/mod.rs",
-        right: "values.filter_map(Sum::parse).reduce(Sum::join)",
-        wrong: "values.filter_map(Sum::parse).last()",
+        right: "sums.iter().copied().reduce(Sum::join)",
+        wrong: "sums.iter().copied().last()",
     },
     Mutant {
         name: "data: a leader owns what it writes for others",
