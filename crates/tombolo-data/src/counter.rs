@@ -10,14 +10,17 @@ use std::time::SystemTime;
 
 type Done<T> = Result<T, TransactionError>;
 
+/// Parses a 64-bit integer in its canonical form.
+pub(crate) fn as_integer(text: &[u8]) -> Option<i64> {
+    // `parse` alone would also take "+1", "01" and "-0".
+    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    if is_canonical && text.len() <= 20 { str::from_utf8(text).ok()?.parse().ok() } else { None }
+}
+
 /// Returns the integer `text` plus `by`. A missing text counts as 0.
 pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> Done<i64> {
     let Some(text) = text else { return Ok(by) };
-    // Accept only the canonical form: `parse` alone would also take "+1", "01" and "-0".
-    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let number = str::from_utf8(text).ok().filter(|_| is_canonical);
-    let number: i64 =
-        number.and_then(|it| it.parse().ok()).ok_or(TransactionError::NotAnInteger)?;
+    let number = as_integer(text).ok_or(TransactionError::NotAnInteger)?;
     number.checked_add(by).ok_or(TransactionError::OutOfRange)
 }
 
@@ -97,7 +100,7 @@ impl Transaction<'_> {
             self.put_lifetime(key, found, deadline)?;
         }
         let counter = PartKey::member(CollectionType::Counter, key, &[]);
-        let total = self.add_to_sums(counter, sums, by, None)?;
+        let total = self.add_to_sums(counter, 0, sums, by, None)?;
         Ok(Some(self.record(key, |base| total.added_to(base.and_then(|base| base.value)))))
     }
 }

@@ -1,8 +1,9 @@
 //! Writes to the members of one collection. The files of the types build on them.
 
+use crate::counter::as_integer;
 use crate::encoding::{CollectionType, PartKey, Sum, Total};
 use crate::error::TransactionError;
-use crate::members::Members;
+use crate::members::{Members, ORDERED};
 use crate::records::{Collection, Member};
 use crate::transaction::Transaction;
 use crate::value::{members_of, show};
@@ -10,6 +11,9 @@ use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
 
 type Done<T = ()> = Result<T, TransactionError>;
+
+/// Number of members up to which Redis keeps a set of texts in order.
+const ORDERED_TEXTS: usize = 128;
 
 /// A collection that is being written.
 ///
@@ -22,6 +26,8 @@ pub(crate) struct Editor<'t, 'a> {
     pub(crate) before: Members,
     /// The records of an earlier collection under the key, until a new one has begun.
     earlier: Option<Arc<dyn Collection>>,
+    /// The highest position of a member, once it was needed.
+    last_position: Option<u64>,
     state: State,
 }
 
@@ -46,7 +52,9 @@ impl<'t, 'a> Editor<'t, 'a> {
             return Err(TransactionError::Reserved);
         }
         let before = Members::new(of, None, transaction.start.now);
-        let mut editor = Editor { transaction, key, before, earlier: None, state: State::Read };
+        let state = State::Read;
+        let mut editor =
+            Editor { transaction, key, before, earlier: None, last_position: None, state };
         editor.read()?;
         Ok(editor)
     }
@@ -91,14 +99,43 @@ impl<'t, 'a> Editor<'t, 'a> {
         if let (State::Written, Some(writes)) = (self.state, &mut self.transaction.writes) {
             part.encode(&mut writes.scratch);
             if let Some(written) = writes.pending(&writes.scratch) {
-                let member = written.map(|entry| Member::new(name, entry));
+                let member = written.map(|entry| Member::new(self.before.of(), name, entry));
                 return Ok(member.filter(|member| self.before.shows(*member)));
             }
         }
         Ok(self.before.get(name))
     }
 
-    /// Writes a member in place of the one with that name.
+    /// Returns the position for a new member.
+    fn next_position(&mut self, name: &[u8]) -> u64 {
+        let of = self.before.of();
+        let ordered = if of == CollectionType::Set { ORDERED_TEXTS } else { ORDERED };
+        if !of.has_positions() || self.before.ranks() > ordered {
+            return 0;
+        }
+        let stored = || self.before.found.as_ref().map_or(0, |found| found.last_position());
+        let last = self.last_position.get_or_insert_with(stored);
+        // Until a set has a text, its integers share the position 0, and so are listed ascending.
+        if of == CollectionType::Hash || *last > 0 || as_integer(name).is_none() {
+            *last = last.saturating_add(1);
+        }
+        *last
+    }
+
+    /// Writes a member of a hash or a set, which keeps its position. Returns true if it is new.
+    pub(crate) fn insert(
+        &mut self,
+        name: &[u8],
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Done<bool> {
+        let known = self.get(name)?.map(|member| member.position);
+        let position = known.unwrap_or_else(|| self.next_position(name));
+        self.put(name, &self.before.of().stored(position, value), expires)?;
+        Ok(known.is_none())
+    }
+
+    /// Writes the record of a member in place of the one with that name.
     ///
     /// A member that has this value already is written too. Otherwise a concurrent removal on
     /// another node would remove it.
@@ -113,8 +150,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// Removes a member. Returns true if it was there.
     pub(crate) fn remove(&mut self, name: &[u8]) -> Done<bool> {
         let was_there = self.get(name)?.is_some();
-        // A field that has expired is removed too, so that it no longer counts.
-        if was_there || self.before.found.as_ref().is_some_and(|found| found.get(name).is_some()) {
+        if was_there {
             self.remove_known(name)?;
         }
         Ok(was_there)
@@ -131,17 +167,14 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// not the result, so that the increments of two islands add up.
     pub(crate) fn add(&mut self, name: &[u8], by: Total) -> Done<Vec<u8>> {
         self.read_if(State::Written)?;
-        let expires = self.before.get(name).map(|member| member.expires);
-        if expires.is_none() {
-            // The remains of a field that has expired and is not removed yet must not count.
-            self.remove(name)?;
-        }
+        let (known, expires) = self.before.get(name).map(|it| (it.position, it.expires)).unzip();
+        let position = known.unwrap_or_else(|| self.next_position(name));
         self.begin()?;
         self.state = State::Stale;
         let of = self.before.of();
-        let found = self.before.found.as_deref().filter(|_| expires.is_some());
+        let found = self.before.found.as_deref().filter(|_| known.is_some());
         let sums = PartKey::increments(of, self.key, name);
-        let total = self.transaction.add_to_sums(sums, found, by, expires.flatten())?;
+        let total = self.transaction.add_to_sums(sums, position, found, by, expires.flatten())?;
         Ok(total.added_to_member(of, found.and_then(|found| found.base(name))))
     }
 
@@ -200,10 +233,12 @@ fn each_sum(
 
 impl Transaction<'_> {
     /// Adds to the sum that this writer keeps for a counter or a member, and returns the total of
-    /// all sums. The names of the sums' records begin with that of `number`.
+    /// all sums. The names of the sums' records begin with that of `number`, whose member has this
+    /// `position`.
     pub(crate) fn add_to_sums(
         &mut self,
         number: PartKey<'_>,
+        position: u64,
         found: Option<&dyn Collection>,
         by: Total,
         expires: Option<Millis>,
@@ -227,7 +262,7 @@ impl Transaction<'_> {
             return Ok(total);
         }
         let version = self.unique_above(0);
-        let name = Sum::name(number.name, writer, version);
+        let name = Sum::name(number.name, position, writer, version);
         let sum = Sum::default().increased(by, version);
         self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)?;
         Ok(total + by)

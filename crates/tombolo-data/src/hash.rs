@@ -40,9 +40,7 @@ impl HashMut<'_, '_> {
         value: &[u8],
         expires: Option<SystemTime>,
     ) -> Done<bool> {
-        let is_new = self.0.get(field)?.is_none();
-        self.0.put(field, value, expires.map(millis_at))?;
-        Ok(is_new)
+        self.0.insert(field, value, expires.map(millis_at))
     }
 
     /// Removes a field. Returns true if it was there.
@@ -68,7 +66,7 @@ impl HashMut<'_, '_> {
         let digits = self.0.add(field, Total::from(by))?;
         // A field with float increments cannot show every integer, so it is set instead.
         if integer_plus(Some(&digits), 0) != Ok(sum) {
-            self.0.put(field, sum.to_string().as_bytes(), expires)?;
+            self.0.insert(field, sum.to_string().as_bytes(), expires)?;
         }
         Ok(sum)
     }

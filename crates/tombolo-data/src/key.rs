@@ -4,22 +4,13 @@ use crate::editor::Editor;
 use crate::encoding::{CollectionType, PartKey, Sum};
 use crate::error::TransactionError;
 use crate::time::millis_at;
-use crate::transaction::{Start, Transaction};
+use crate::transaction::Transaction;
 use crate::value::Value;
 use crate::writes::Kind;
-use std::{collections::BTreeSet, time::SystemTime};
+use std::time::SystemTime;
 use tombolo_core::{EntryRef, Millis};
 
 type Done<T = ()> = Result<T, TransactionError>;
-
-/// Number of keys that one step of a walk over all keys asks for.
-const STEP: usize = 1_024;
-
-/// Number of keys up to which they are counted one by one.
-const COUNTED: usize = 4_096;
-
-/// Number of random keys that are tried before one is searched for.
-const DRAWS: usize = 16;
 
 impl Transaction<'_> {
     /// Returns true if `key` holds a value.
@@ -109,8 +100,9 @@ impl Transaction<'_> {
         if members.of() == CollectionType::List {
             copy.push(crate::list::End::Right, members.iter().map(|member| member.value()))?;
         } else {
-            for member in members.by_age() {
-                copy.put(member.name(), member.value(), member.expires)?;
+            for member in members.iter() {
+                let stored = members.of().stored(member.position, member.value());
+                copy.put(member.name(), &stored, member.expires)?;
             }
         }
         drop(copy);
@@ -131,112 +123,5 @@ impl Transaction<'_> {
             self.delete(from)?;
         }
         Ok(copied)
-    }
-
-    /// Continues a scan of the keys at `cursor`, or starts one at 0. Passes about `count` keys to
-    /// `see`, and returns the next cursor, which is 0 at the end and valid on every node.
-    ///
-    /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
-    /// scan: a key that another writer adds meanwhile may be missing.
-    pub fn scan(&mut self, cursor: u64, count: usize, mut see: impl FnMut(&[u8])) -> u64 {
-        // Written keys come first and all at once, because no cursor can point at a new key.
-        let written = if cursor == 0 { self.written_keys() } else { BTreeSet::new() };
-        for key in &written {
-            if self.exists(key) {
-                see(key);
-            }
-        }
-        let mut left = count;
-        let mut stored = self.as_stored();
-        let Transaction { records, start, ref writes, .. } = *self;
-        let is_written = |key: &[u8]| writes.as_ref().is_some_and(|writes| writes.concern(key));
-        // The lowest bit of a cursor says that the scan is past the collections.
-        let mut from = cursor >> 1;
-        if cursor & 1 == 0 && start.rules.has_collections {
-            from = records.scan_collections(from, count, &mut |found| {
-                let key = found.key();
-                let has_string = stored.record(key, |entry| entry.is_some());
-                if !has_string && !is_written(key) && stored.exists(key) {
-                    left = left.saturating_sub(1);
-                    see(key);
-                }
-            });
-            if from > 0 || left == 0 {
-                return from << 1 | u64::from(from == 0);
-            }
-        }
-        let next = records.scan_strings(from, left, start.now, &mut |key| {
-            if !is_written(key) {
-                see(key);
-            }
-        });
-        if next == 0 { 0 } else { next << 1 | 1 }
-    }
-
-    /// Passes every key to `see`. Takes time in proportion to the size of the table.
-    pub fn for_each_key(&mut self, mut see: impl FnMut(&[u8])) {
-        let mut cursor = self.scan(0, STEP, &mut see);
-        while cursor > 0 {
-            cursor = self.scan(cursor, STEP, &mut see);
-        }
-    }
-
-    /// Returns a random key, if there is any.
-    pub fn random_key(&mut self) -> Option<Box<[u8]>> {
-        for _ in 0..DRAWS {
-            let drawn = self.records.any_key(self.random(), self.start.now);
-            if let Some(key) = drawn.filter(|key| self.exists(key)) {
-                return Some(key);
-            }
-        }
-        let mut found = None;
-        let mut cursor = self.scan(0, 1, |key| found = Some(key.into()));
-        while found.is_none() && cursor > 0 {
-            cursor = self.scan(cursor, 1, |key| found = Some(key.into()));
-        }
-        found
-    }
-
-    /// Deletes every key.
-    ///
-    /// # Errors
-    ///
-    /// [`TransactionError::ReadOnly`].
-    pub fn clear(&mut self) -> Done {
-        let mut keys: Vec<Box<[u8]>> = Vec::new();
-        self.for_each_key(|key| keys.push(key.into()));
-        keys.into_iter().try_for_each(|key| self.delete(&key).map(drop))
-    }
-
-    /// Returns the number of keys. Among more than some thousand, one that has expired counts until
-    /// it is removed, as in Redis.
-    pub fn keys(&mut self) -> usize {
-        let mut keys = self.records.keys();
-        if keys <= COUNTED {
-            keys = 0;
-            self.for_each_key(|_| keys += 1);
-            return keys;
-        }
-        let mut stored = self.as_stored();
-        for key in self.written_keys() {
-            keys += usize::from(self.exists(&key));
-            keys = keys.saturating_sub(stored.exists(&key).into());
-        }
-        keys
-    }
-
-    /// The keys, as users know them, that this transaction has written to.
-    fn written_keys(&self) -> BTreeSet<Box<[u8]>> {
-        let Some(writes) = &self.writes else { return Default::default() };
-        let records = writes.iter().map(|(record, _)| record);
-        let strings = records.filter(|record| !self.is_reserved(record));
-        strings.chain(writes.collections()).map(Box::from).collect()
-    }
-}
-
-impl<'a> Transaction<'a> {
-    /// A transaction that sees the table at the same time, without the writes of this one.
-    fn as_stored(&self) -> Transaction<'a> {
-        Transaction::new(self.records, Start::reading(self.start.rules, self.start.now, 0))
     }
 }

@@ -31,6 +31,7 @@ mod reads;
 mod recent;
 mod records;
 mod rules;
+mod scan;
 mod set;
 mod slots;
 mod sorted_set;
@@ -44,6 +45,7 @@ mod upkeep;
 mod value;
 mod watched;
 mod writes;
+mod written_keys;
 
 pub use arrivals::Arrivals;
 pub use call::{Call, Procedure};

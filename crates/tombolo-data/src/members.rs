@@ -1,10 +1,14 @@
 //! The members of a hash, a set, a sorted set or a list, for reading.
 
+use crate::counter::as_integer;
 use crate::encoding::CollectionType;
 use crate::records::{Collection, Member};
 use crate::time::moment;
-use std::{fmt, ops::Range, sync::Arc, time::SystemTime};
+use std::{fmt, iter, ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::Millis;
+
+/// Number of members up to which Redis keeps a hash, or a set of integers, in order.
+pub(crate) const ORDERED: usize = 512;
 
 /// The members under a key, as they were when they were read. Later writes do not change them.
 ///
@@ -40,9 +44,13 @@ impl Members {
         self.of
     }
 
-    /// Number of members. As in Redis, fields whose own expiry has passed count until they are
-    /// removed.
+    /// Number of members, without fields that have expired.
     pub fn len(&self) -> usize {
+        self.found.as_ref().map_or(0, |found| found.count() - found.expired(self.now))
+    }
+
+    /// Number of ranks: the members, and the fields that have expired and are not removed yet.
+    pub fn ranks(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.count())
     }
 
@@ -81,27 +89,47 @@ impl Members {
         self.found.as_ref().map_or(0, |found| found.count_before(score, name))
     }
 
-    /// The members with these ranks. Like [`Members::len`], ranks count expired fields: see
-    /// [`Members::shows`].
+    /// The members with these ranks, in the order in which Redis lists them. Ranks count expired
+    /// fields: see [`Members::shows`].
+    ///
+    /// A small hash or set is in the order in which its members were first written, except that a
+    /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
+        let is_sorted = self.of.has_positions() && self.ranks() <= ORDERED;
+        let mut sorted = Vec::new();
+        if is_sorted {
+            sorted.reserve_exact(self.ranks());
+            sorted.extend(self.indexed(0..ORDERED));
+            sorted.sort_unstable_by_key(|member| member.position);
+            // Integers share a position, and so do members that two islands have added.
+            for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
+                equal.sort_by_cached_key(|member| (as_integer(member.name()), member.name()));
+            }
+        }
+        let others = (!is_sorted).then(|| self.indexed(ranks.clone()));
+        sorted.into_iter().take(ranks.end).skip(ranks.start).chain(others.into_iter().flatten())
+    }
+
+    /// The members with these ranks in the store's index.
+    fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_> {
         self.found.as_ref().map(|found| found.range(ranks)).into_iter().flatten()
     }
 
-    /// The same members as [`Members::range`], from the last to the first.
+    /// For a list or a sorted set, the members of [`Members::range`] from the last to the first.
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         self.found.as_ref().map(|found| found.range_back(ranks)).into_iter().flatten()
     }
 
     /// All members in their order, without fields that have expired.
     pub fn iter(&self) -> impl Iterator<Item = Member<'_>> {
-        self.range(0..self.len()).filter(|member| self.shows(*member))
+        self.range(0..self.ranks()).filter(|member| self.shows(*member))
     }
 
-    /// The members of [`Members::iter`] in the order in which they were written last.
-    pub fn by_age(&self) -> Vec<Member<'_>> {
-        let mut all: Vec<Member<'_>> = self.iter().collect();
-        all.sort_unstable_by_key(|member| (member.stamp, member.name()));
-        all
+    /// The member that `dice` selects, if there is any. For a random one, pass a random number.
+    pub fn any(&self, dice: u64) -> Option<Member<'_>> {
+        let first = dice.checked_rem(self.ranks() as u64)? as usize;
+        let earlier = iter::once(0..first).flat_map(|ranks| self.indexed(ranks));
+        self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(*member))
     }
 
     /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` members to `see`, and
@@ -116,7 +144,7 @@ impl Members {
         })
     }
 
-    /// Approximate memory of the collection, in bytes. Takes time in proportion to its size.
+    /// Approximate memory of the collection, in bytes. That of a large one follows from a sample.
     pub fn bytes(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.bytes())
     }

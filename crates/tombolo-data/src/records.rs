@@ -3,7 +3,7 @@
 use crate::encoding::{CollectionType, Lifetime, PartKey};
 use crate::time::moment;
 use std::{ops::Range, sync::Arc, time::SystemTime};
-use tombolo_core::{EntryRef, Millis, Stamp};
+use tombolo_core::{EntryRef, Millis};
 
 /// The records of one table, as readers see them.
 ///
@@ -13,7 +13,8 @@ pub trait Records {
     /// Calls `see` with the entry that the record `key` shows at `now`, if it shows one.
     fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>));
 
-    /// The collection under `key` as it is at `now`. `None` if no record of one is left.
+    /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
+    /// whose fields have all expired has no members.
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
     /// A collection without records, to apply a transaction's writes to.
@@ -40,6 +41,9 @@ pub trait Records {
         count: usize,
         see: &mut dyn FnMut(&dyn Collection),
     ) -> u64;
+
+    /// The cursor at which a scan of strings or of collections meets `key`.
+    fn cursor_of(&self, key: &[u8]) -> u64;
 
     /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
     /// was removed.
@@ -85,6 +89,12 @@ pub trait Collection: Send + Sync {
 
     /// Number of members, those whose own expiry has passed included.
     fn count(&self) -> usize;
+
+    /// Number of members whose own expiry has passed at `now`.
+    fn expired(&self, now: Millis) -> usize;
+
+    /// The highest position of a member. Takes time in proportion to the number of members.
+    fn last_position(&self) -> u64;
 
     /// The member with this name, its increments added.
     fn get(&self, name: &[u8]) -> Option<Member<'_>>;
@@ -143,19 +153,15 @@ pub struct Member<'a> {
     name: &'a [u8],
     value: &'a [u8],
     pub(crate) expires: Option<Millis>,
-    pub(crate) stamp: Stamp,
+    pub(crate) position: u64,
 }
 
 impl<'a> Member<'a> {
-    /// The member whose record has this name and shows `entry`.
+    /// The member of a collection of the type `of` whose record has this name and shows `entry`.
     #[inline]
-    pub fn new(name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
-        Member {
-            name,
-            value: entry.value.unwrap_or_default(),
-            expires: entry.expires,
-            stamp: entry.original().stamp,
-        }
+    pub fn new(of: CollectionType, name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
+        let (position, value) = of.split(entry.value.unwrap_or_default());
+        Member { name, value, expires: entry.expires, position }
     }
 
     /// The field, or the member itself. For an element of a list, bytes that identify it.

@@ -26,9 +26,7 @@ impl<'a> Transaction<'a> {
 impl SetMut<'_, '_> {
     /// Adds a member. Returns true if it is new.
     pub fn insert(&mut self, member: &[u8]) -> Done<bool> {
-        let is_new = self.0.get(member)?.is_none();
-        self.0.put(member, &[], None)?;
-        Ok(is_new)
+        self.0.insert(member, &[], None)
     }
 
     /// Removes a member. Returns true if it was there.

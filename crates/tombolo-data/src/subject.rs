@@ -63,6 +63,12 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// Returns the part of the record's value that a client has written.
+    pub fn value(self, stored: &[u8]) -> &[u8] {
+        let Aspect::Member(of, _) = self.aspect else { return stored };
+        of.split(stored).1
+    }
+
     /// Returns the expiry that this value of a lifetime's record sets.
     pub fn expiry(self, value: &[u8]) -> Option<SystemTime> {
         let lifetime = Lifetime::parse(value).filter(|_| self.aspect == Aspect::Lifetime)?;

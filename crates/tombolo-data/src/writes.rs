@@ -3,6 +3,7 @@
 use crate::encoding::PartKey;
 use crate::records::Collection;
 use crate::slots::{Reusable, Slots};
+use crate::written_keys::WrittenKeys;
 use std::sync::Arc;
 use tombolo_core::{Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 
@@ -60,7 +61,8 @@ impl Write {
             Kind::Renew(_, original) => Some(original),
         };
         let dot = Dot { origin: Incarnation(0), seq: 0 };
-        // Stamps order the fields of a hash, and must stay within the transaction's millisecond.
+        // A lifetime hides members by their stamps, which must stay within the transaction's
+        // millisecond.
         let stamp = Stamp(first.0.saturating_add(self.serial).min(first.0 | 0xffff));
         let mark = Mark { original, ..Mark::default() };
         Some(EntryRef { dot, stamp, mark, expires: self.expires, value: Some(&self.value) })
@@ -119,6 +121,8 @@ pub(crate) struct Writes {
     order: Vec<usize>,
     /// The stamp of the first write.
     first: Stamp,
+    /// The index of the written keys, once a scan or a count has needed it.
+    pub(crate) keys: Option<Box<WrittenKeys>>,
     /// Buffer for the key of a collection's record.
     pub(crate) scratch: Vec<u8>,
 }
@@ -212,6 +216,10 @@ impl Writes {
         write.expires = expires;
         write.attempt = self.savepoint.attempt;
         self.bytes += write.size(record);
+        if let Some(keys) = &mut self.keys {
+            let part = PartKey::parse(record).filter(|_| is_part);
+            keys.changed.insert(part.map_or(record, |part| part.key).into());
+        }
         if is_part {
             touch(&mut self.touched, record, write, at);
         }
@@ -288,6 +296,7 @@ impl Writes {
         }
         self.records.truncate(savepoint.writes);
         self.bytes = savepoint.bytes;
+        self.keys = None;
         // Each copy is made again at its next read, from the writes that are left.
         let had_collections = self.touched.len() > 0;
         self.touched.truncate(0);
@@ -303,6 +312,7 @@ impl Writes {
         self.records.truncate(0);
         self.touched.truncate(0);
         self.replaced.reset();
+        self.keys = None;
         self.scratch.reset();
         self.order.reset();
         self.serials = 0;

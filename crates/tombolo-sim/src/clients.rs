@@ -2,7 +2,7 @@
 
 use crate::model::{Command, Content, History, Known};
 use crate::workload::Workload;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tombolo_core::Dot;
 use tombolo_data::Watched;
 
@@ -44,8 +44,6 @@ pub(crate) struct Watch {
 pub(crate) struct Shown {
     pub(crate) time: u64,
     pub(crate) content: Content,
-    /// The hashes with expired fields that still count, as in Redis until it removes them.
-    pub(crate) unswept: BTreeSet<String>,
 }
 
 /// The clients of the database, and everything that they have written.

@@ -2,6 +2,7 @@
 
 use crate::collections::Collections;
 use crate::kept::Kept;
+use crate::map::{MEMBERS, UNWALKED_BITS};
 use crate::page::Page;
 use crate::record::Record;
 use crate::records::Records;
@@ -305,16 +306,25 @@ impl Reader {
         let look = self.records.lens.look(|| now);
         let mut seen = 0;
         let mut unseen = 0;
-        walk::scan(&self.records.map, cursor, |record| {
+        let next = walk::scan(&self.records.map, cursor, |record| {
             let key = record.key();
-            if PartKey::parse(key).is_none() && look.show(key, Some(record), |it| it.is_some()) {
+            if PartKey::parse(key).is_some() {
+                return true;
+            }
+            if look.show(key, Some(record), |it| it.is_some()) {
                 see(key);
                 seen += 1;
             } else {
                 unseen += 1;
             }
             seen >= count || unseen >= UNSEEN
-        })
+        });
+        if next < MEMBERS >> UNWALKED_BITS { next } else { 0 }
+    }
+
+    /// The cursor at which a scan of strings or of collections meets `key`.
+    pub(crate) fn cursor_of(&self, key: &[u8]) -> u64 {
+        self.records.map.position(key) >> UNWALKED_BITS
     }
 
     /// A visible key, selected by `dice`. For a random key, pass a random number. Members of small

@@ -1,6 +1,7 @@
 //! The store as the rules of the data types read it.
 
 use crate::collections::Collection;
+use crate::map::MEMBERS;
 use crate::reader::Reader;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
@@ -14,7 +15,7 @@ impl data::Records for Reader {
 
     #[inline]
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn data::Collection>> {
-        Some(self.collections().get(key, || now)?)
+        Some(self.collections().get(key, || now)?.without_expired_hash(now))
     }
 
     fn new_collection(&self, key: &[u8]) -> Arc<dyn data::Collection> {
@@ -40,6 +41,10 @@ impl data::Records for Reader {
         self.collections().scan(cursor, count, |found| see(&**found))
     }
 
+    fn cursor_of(&self, key: &[u8]) -> u64 {
+        self.cursor_of(key)
+    }
+
     fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
         self.collections().due(now, most)
     }
@@ -60,7 +65,7 @@ impl data::Records for Reader {
         if rank >= self.strings() {
             return Some(self.collections().any(dice)?.key().into());
         }
-        Some(Subject::of(&self.any_key(dice, now)?).key.into())
+        Some(Subject::of(&self.any_key(dice % MEMBERS, now)?).key.into())
     }
 
     fn keys(&self) -> usize {

@@ -19,7 +19,7 @@ use tombolo_data::Arrivals;
 use tombolo_data::encoding::{PartKey, RESERVED};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
-/// ten million records that copies about 40,000 pointers.
+/// ten million records that copies about 80,000 pointers.
 pub const SHARDS: usize = 1 << SHARD_BITS;
 
 const SHARD_BITS: u32 = 8;
@@ -62,8 +62,8 @@ impl Records {
             commits: 0.into(),
             strings: 0.into(),
             changes: 0.into(),
+            collections: Collections::new(Arc::clone(&pages), Arc::clone(&map)),
             map,
-            collections: Collections::new(Arc::clone(&pages)),
             pages,
             index,
             lens: Lens::default(),
@@ -157,6 +157,7 @@ impl ConcurrentStore {
         if !is_part && was != is {
             let strings = self.records.strings.load(Ordering::Relaxed) + usize::from(is);
             self.records.strings.store(strings - usize::from(was), Ordering::Relaxed);
+            self.records.collections.note_string(key, is);
         }
         match index {
             Some(index) if is && !was => index.insert(key),
@@ -383,6 +384,7 @@ impl Store for ConcurrentStore {
         // This one atomic store makes all changes of the batch visible at once.
         committed.store(true, Ordering::Release);
         records.commits.fetch_add(1, Ordering::Release);
+        drop(collections);
         for (key, _) in keys {
             self.change(&key, |record| record.and_then(Record::settled));
         }

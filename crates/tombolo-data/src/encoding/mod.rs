@@ -8,6 +8,7 @@
 
 mod lifetime;
 mod place;
+mod position;
 mod sum;
 
 pub use lifetime::Lifetime;

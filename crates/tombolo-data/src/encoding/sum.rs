@@ -10,7 +10,7 @@ use std::ops::{Add, Sub};
 use tombolo_core::{EntryRef, Incarnation};
 
 /// Length of the name of a sum.
-pub const SUM_NAME: usize = 16;
+pub const SUM_NAME: usize = 24;
 
 /// A sum of increments: an integer part and a floating-point part.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -132,8 +132,15 @@ impl Sum {
     }
 
     /// The name of a sum that `writer` begins for `member`, with a number that it uses only once.
-    pub fn name(member: &[u8], writer: Incarnation, unique: u64) -> Vec<u8> {
-        [member, &writer.0.to_be_bytes(), &unique.to_be_bytes()].concat()
+    /// The name holds the member's position too, because a field may consist of sums alone.
+    pub fn name(member: &[u8], position: u64, writer: Incarnation, unique: u64) -> Vec<u8> {
+        [member, [position, writer.0, unique].map(u64::to_be_bytes).as_flattened()].concat()
+    }
+
+    /// The position of the member that the sum with this name belongs to.
+    pub fn position(name: &[u8]) -> u64 {
+        let own = &name[name.len().saturating_sub(SUM_NAME)..];
+        own.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
     }
 
     /// Encodes the sum as the value of its record.
@@ -237,7 +244,7 @@ mod tests {
 
     #[test]
     fn the_name_of_a_sum_tells_its_writer() {
-        let name = Sum::name(b"field", Incarnation(7), 8);
+        let name = Sum::name(b"field", 6, Incarnation(7), 8);
         assert!(Sum::is_of(Incarnation(7), &name) && !Sum::is_of(Incarnation(8), &name));
     }
 }

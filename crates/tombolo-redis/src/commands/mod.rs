@@ -17,6 +17,7 @@ mod random;
 mod scripts;
 mod server;
 mod set;
+mod small;
 mod sorted_set;
 mod string;
 mod waits;

@@ -4,7 +4,10 @@ use tombolo_core::glob::Matcher;
 use tombolo_data::{CollectionType, Member, Transaction};
 
 use crate::{
-    commands::arguments::parse_integer,
+    commands::{
+        arguments::parse_integer,
+        small::{is_intset, is_listpack},
+    },
     protocol::{Args, Failure, Reply, precise},
     spec::Done,
 };
@@ -13,9 +16,6 @@ use crate::{
 const DEFAULT_COUNT: usize = 10;
 /// Limit of COUNT. Longer steps would delay other connections, and COUNT is only a hint.
 const MAX_COUNT: usize = 4096;
-/// Hash size up to which Redis keeps fields in insertion order. Programs rely on that order.
-pub(super) const ORDERED: usize = 128;
-
 /// The cursor and the options of a scan.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Options<'a> {
@@ -92,9 +92,10 @@ pub(super) fn scan(
             written += 1;
         }
     };
-    // As in Redis, a small hash is returned in one page, in the order of HGETALL.
-    let next = if of == CollectionType::Hash && cursor == 0 && members.len() <= ORDERED {
-        members.by_age().into_iter().for_each(show);
+    // As in Redis, a small collection is returned in one page, in its order.
+    let is_small = || members.ranks() <= count || is_listpack(&members) || is_intset(&members);
+    let next = if cursor == 0 && is_small() {
+        members.iter().for_each(show);
         0
     } else {
         members.scan(cursor, count, show)

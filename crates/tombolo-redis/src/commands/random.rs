@@ -1,6 +1,6 @@
 //! Random members: HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, iter};
 
 use tombolo_data::{Member, Members, Transaction};
 
@@ -46,7 +46,7 @@ pub(super) fn reply(
     mut see: impl FnMut(Member<'_>, &mut Reply),
 ) {
     let Some(count) = request.count else {
-        match any(at, members) {
+        match members.any(at.random()) {
             Some(member) => see(member, reply),
             None => reply.null(),
         }
@@ -61,39 +61,38 @@ pub(super) fn reply(
     if count < 0 {
         for _ in 0..count.unsigned_abs() {
             // The count is unbounded, so the loop also stops when the reply reaches its size limit.
-            let Some(member) = any(at, members).filter(|_| !reply.has_overflowed()) else { break };
+            let member = members.any(at.random()).filter(|_| !reply.has_overflowed());
+            let Some(member) = member else { break };
             show(member, reply);
         }
     } else {
-        for rank in distinct(at, members.len(), count.unsigned_abs() as usize) {
-            let member =
-                members.range(rank..rank + 1).next().filter(|member| members.shows(*member));
-            member.into_iter().for_each(|member| show(member, reply));
-        }
+        let chosen = distinct(at, members, count.unsigned_abs() as usize);
+        chosen.into_iter().for_each(|member| show(member, reply));
     }
     let flat = request.with_more && reply.protocol == Protocol::Resp2;
     reply.put_before(start, |reply| reply.array(if flat { 2 * written } else { written }));
 }
 
-/// Returns a random member. If that member has expired, returns the next unexpired one.
-fn any<'m>(at: &mut Transaction<'_>, members: &'m Members) -> Option<Member<'m>> {
-    let first = below(at, members.len());
-    let mut from_first = members.range(first..members.len()).chain(members.range(0..first));
-    from_first.find(|member| members.shows(*member))
-}
-
-/// Returns up to `count` distinct random ranks below `len`.
-pub(super) fn distinct(at: &mut Transaction<'_>, len: usize, count: usize) -> Vec<usize> {
-    if count >= len {
-        return (0..len).collect();
+/// Returns up to `count` distinct random members. If that is all of them, they are in their order.
+pub(super) fn distinct<'m>(
+    at: &mut Transaction<'_>,
+    members: &'m Members,
+    count: usize,
+) -> Vec<Member<'m>> {
+    let len = members.len();
+    if count <= len / 8 || count == 1 {
+        let mut names = BTreeSet::new();
+        let draws = iter::from_fn(|| members.any(at.random()));
+        return draws.filter(|member| names.insert(member.name())).take(count).collect();
     }
-    // Floyd's sampling algorithm needs only one step per wanted rank.
-    let mut chosen = BTreeSet::new();
-    for last in len - count..len {
-        let rank = below(at, last + 1);
-        chosen.insert(if chosen.contains(&rank) { last } else { rank });
+    // Selection sampling (Knuth): each member is chosen with the share that is still wanted.
+    let mut chosen = Vec::with_capacity(count.min(len));
+    for (passed, member) in members.iter().enumerate() {
+        if below(at, len - passed) < count - chosen.len() {
+            chosen.push(member);
+        }
     }
-    chosen.into_iter().collect()
+    chosen
 }
 
 /// Returns a random number below `end`, or 0 if `end` is 0.

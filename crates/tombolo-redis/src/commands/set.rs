@@ -1,4 +1,4 @@
-//! Sets: members without order.
+//! Sets: members without values.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,9 @@ use crate::{
     commands::{
         arguments::{parse_count, parse_intercard},
         paging, random,
+        small::INTSET,
     },
-    protocol::{Args, Failure, Reply},
+    protocol::{Args, Failure, Reply, parse_i64},
     spec::{ALL, Access, BOTH, Done, FAST, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
 };
 
@@ -126,19 +127,16 @@ fn spop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
         return Err(Failure::Syntax);
     }
     let members = at.members(key, Set)?;
-    let ranks = random::distinct(at, members.len(), count.unwrap_or(1));
+    let chosen = random::distinct(at, &members, count.unwrap_or(1));
     match count {
-        Some(_) => reply.set(ranks.len()),
-        None if ranks.is_empty() => reply.null(),
+        Some(_) => reply.set(chosen.len()),
+        None if chosen.is_empty() => reply.null(),
         None => {}
     }
     let mut set = at.set_mut(key)?;
-    // The ranks stay valid while members are removed, because `members` does not change.
-    for rank in ranks {
-        for member in members.range(rank..rank + 1) {
-            reply.bulk(member.name());
-            set.remove(member.name())?;
-        }
+    for member in chosen {
+        reply.bulk(member.name());
+        set.remove(member.name())?;
     }
     Ok(())
 }
@@ -166,7 +164,8 @@ impl Operation {
         match self {
             Operation::Union => {
                 let all = sets.iter().flat_map(|set| set.iter().map(|member| member.name()));
-                all.collect::<BTreeSet<_>>().into_iter().take(most).collect()
+                let mut seen = BTreeSet::new();
+                all.filter(|name| seen.insert(*name)).take(most).collect()
             }
             Operation::Intersection => {
                 // The smallest set has the fewest members to look up in the others.
@@ -203,7 +202,12 @@ fn combine(
     operation: Operation,
 ) -> Done {
     let sets = sets(at, args.from(1))?;
-    let members = operation.apply(&sets, usize::MAX);
+    let mut members = operation.apply(&sets, usize::MAX);
+    // Redis gathers a union or a difference in a new set, which keeps integers ascending.
+    let are_integers = members.len() <= INTSET && members.iter().all(|it| parse_i64(it).is_some());
+    if are_integers && operation != Operation::Intersection {
+        members.sort_by_cached_key(|member| parse_i64(member));
+    }
     reply.set(members.len());
     members.iter().for_each(|member| reply.bulk(member));
     Ok(())

@@ -2,6 +2,8 @@
 
 mod calls;
 mod equality;
+mod keys;
+mod order;
 mod restoring;
 mod scripts;
 mod support;

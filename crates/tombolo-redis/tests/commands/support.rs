@@ -1,4 +1,4 @@
-//! A table on the shipped store, with a clock that stands still.
+//! A table on the shipped store, with a clock that only the test moves.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -37,6 +37,11 @@ fn show(reply: &[u8]) -> String {
     reply.iter().map(|byte| char::from(*byte)).collect::<String>().replace("\r\n", " ")
 }
 
+/// Returns the strings of a reply, which must have no spaces.
+pub fn strings(reply: &str) -> Vec<&str> {
+    reply.split_whitespace().filter(|word| !word.starts_with(['*', '$', '~', '%'])).collect()
+}
+
 struct NoPeers;
 
 impl Outbox for NoPeers {
@@ -51,6 +56,8 @@ pub struct Database {
     keyspace: Keyspace,
     /// Memory limit of a transaction, in bytes.
     pub room: usize,
+    /// The time of the next command.
+    pub now: Millis,
 }
 
 impl Database {
@@ -64,6 +71,7 @@ impl Database {
             reader,
             keyspace: Keyspace::new(Rules::of(&declaration)),
             room: usize::MAX,
+            now: NOW,
         }
     }
 
@@ -73,7 +81,7 @@ impl Database {
             keyspace: &mut self.keyspace,
             records: &self.reader,
             outbox: &mut NoPeers,
-            now: NOW,
+            now: self.now,
             pressure: Pressure::None,
             room: self.room,
         };
@@ -124,6 +132,11 @@ impl Database {
             Ended::Nothing => NOTHING.to_owned(),
         });
         Ok((replies.collect(), notes))
+    }
+
+    /// Executes commands in EXEC, and returns their replies.
+    pub fn exec(&mut self, lines: &[&str]) -> Vec<String> {
+        self.call(&Header { is_exec: true, ..Header::default() }, lines).unwrap().0
     }
 
     /// Returns the value and the expiry of every key.

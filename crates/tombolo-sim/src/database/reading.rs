@@ -5,7 +5,6 @@ use crate::clients::Shown;
 use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use std::collections::BTreeSet;
 use tombolo_core::{Dot, Millis, TableId};
 use tombolo_data::{Rules, Start, Transaction};
 
@@ -25,7 +24,7 @@ impl World {
 
     /// Reads the whole content at `time`.
     pub(super) fn shown_at(&self, process: usize, time: u64) -> Shown {
-        let mut shown = Shown { time, content: Content::default(), unswept: BTreeSet::new() };
+        let mut shown = Shown { time, content: Content::default() };
         let read = |line: String| {
             let command = line.split(' ').map(str::to_string).collect();
             self.read(process, time, &[command]).remove(0)
@@ -34,15 +33,11 @@ impl World {
             let name = read(format!("TYPE {key}")).texts().remove(0);
             let Some(of) = Type::ALL.into_iter().find(|of| of.name() == name) else { continue };
             let (members, length) = members(key, of, &read);
-            if length != Reply::count(members.len()) {
-                assert_eq!(of, Type::Hash, "{key} has the length {length:?}, but is {members:?}");
-                shown.unswept.insert(key.to_string());
-            }
+            assert!(!members.is_empty(), "{key} exists without members at {time}");
+            assert_eq!(length, Reply::count(members.len()), "{key} is {members:?} at {time}");
             let item = Item { of, members, expires: read(format!("PEXPIRETIME {key}")).time() };
             assert!(item.deadlines().all(|at| at > time), "{key} is {item:?} at {time}");
-            if !item.members.is_empty() {
-                shown.content.keys.insert(key.to_string(), item);
-            }
+            shown.content.keys.insert(key.to_string(), item);
         }
         shown
     }

@@ -20,6 +20,9 @@ const SPREAD: usize = 400;
 /// Overhead in bytes of a member that has its own record, besides name, value and key.
 const MEMBER: usize = 90;
 
+/// Number of records from which the memory of a large collection is estimated.
+const SAMPLE: usize = 64;
+
 /// All members under one key, and their lifetime.
 #[derive(Clone)]
 pub struct Collection(Form);
@@ -74,6 +77,16 @@ impl Collection {
         let is_over = lifetime.is_some_and(|lifetime| page.is_over(lifetime, now()));
         let members = Members::of_page(&record, page);
         Some(Collection(Form::Packed(Packed { page: record, members, lifetime, is_over })))
+    }
+
+    /// Returns the collection without a hash whose fields have all expired at `now`. The table
+    /// keeps their records until they are swept.
+    #[inline]
+    pub(crate) fn without_expired_hash(mut self: Arc<Self>, now: Millis) -> Arc<Collection> {
+        if self.shown().iter().any(|members| members.has_expired(now)) {
+            Arc::make_mut(&mut self).spread_mut().drop_hash();
+        }
+        self
     }
 
     /// The members that are not hidden, by type.
@@ -143,6 +156,14 @@ impl data::Collection for Collection {
         self.members().map_or(0, Members::len)
     }
 
+    fn expired(&self, now: Millis) -> usize {
+        self.members().map_or(0, |members| members.expired(now))
+    }
+
+    fn last_position(&self) -> u64 {
+        self.members().map_or(0, Members::last_position)
+    }
+
     fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         self.members()?.get(name)
     }
@@ -203,7 +224,12 @@ impl data::Collection for Collection {
         };
         match &self.0 {
             Form::Packed(packed) => PAGE + packed.page.length(),
-            Form::Spread(spread) => SPREAD + spread.entries().map(size).sum::<usize>(),
+            Form::Spread(spread) => {
+                let sizes: Vec<usize> = spread.entries().take(SAMPLE).map(size).collect();
+                let records =
+                    if sizes.len() < SAMPLE { sizes.len() } else { self.count().max(SAMPLE) };
+                SPREAD + sizes.iter().sum::<usize>() * records / sizes.len().max(1)
+            }
         }
     }
 
@@ -225,6 +251,6 @@ impl data::Collection for Collection {
         let spread = Arc::make_mut(&mut self).spread_mut();
         spread.set(part.role, part.name, record.as_ref());
         spread.settle(now);
-        self
+        self.without_expired_hash(now)
     }
 }

@@ -6,8 +6,7 @@ use crate::map::UNWALKED_BITS;
 use crate::page::Page;
 use crate::record::Record;
 use std::ops::Range;
-use tombolo_core::EntryRef;
-use tombolo_core::fingerprint_of;
+use tombolo_core::{EntryRef, Millis, fingerprint_of};
 use tombolo_data::Member;
 use tombolo_data::encoding::{CollectionType, PartKey, Role};
 use xxhash_rust::xxh3::xxh3_64;
@@ -31,8 +30,17 @@ impl Item for Listed {
 }
 
 impl Listed {
-    fn member(&self) -> Member<'_> {
-        Member::new(self.name(), self.record.entry())
+    fn member(&self, of: CollectionType) -> Member<'_> {
+        Member::new(of, self.name(), self.record.entry())
+    }
+}
+
+/// Returns the number of a member in [`Members::by_score`], if it belongs there.
+fn second_order(of: CollectionType, entry: EntryRef<'_>) -> Option<u64> {
+    match of {
+        CollectionType::SortedSet => Some(order_of_score(Member::new(of, &[], entry).score())),
+        CollectionType::Hash => entry.expires.map(|at| at.0),
+        _ => None,
     }
 }
 
@@ -62,7 +70,7 @@ pub struct Members {
     /// Number of members in the page.
     in_page: usize,
     by_name: Ranked<Listed>,
-    /// The members sorted by score, if this is a sorted set.
+    /// The members of a sorted set by score, or the fields of a hash that expire, by that time.
     by_score: Ranked<Listed>,
     /// The records of those members that have increments.
     summed: Ranked<Summed>,
@@ -103,6 +111,34 @@ impl Members {
         self.in_page + self.by_name.len()
     }
 
+    /// Number of fields whose own expiry has passed at `now`.
+    pub(super) fn expired(&self, now: Millis) -> usize {
+        if self.of != CollectionType::Hash {
+            return 0;
+        }
+        let packed = self.page().into_iter().flat_map(Page::members);
+        let expired = packed.filter(|(_, entry)| !entry.is_visible(now)).count();
+        expired + self.by_score.rank((now.0.saturating_add(1), &[]))
+    }
+
+    /// True for a hash whose fields have all expired at `now`.
+    pub(super) fn has_expired(&self, now: Millis) -> bool {
+        if self.of != CollectionType::Hash {
+            return false;
+        }
+        match self.page() {
+            Some(page) => !page.members().any(|(_, entry)| entry.is_visible(now)),
+            None => self.by_score.len() == self.len() && self.expired(now) == self.len(),
+        }
+    }
+
+    /// The highest position of a member.
+    pub(super) fn last_position(&self) -> u64 {
+        let packed = self.page().into_iter().flat_map(Page::members).map(|(_, entry)| entry);
+        let entries = packed.chain(self.by_name.iter().map(|listed| listed.record.entry()));
+        entries.map(|entry| self.of.split(entry.value.unwrap_or_default()).0).max().unwrap_or(0)
+    }
+
     /// True if there are no members.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -111,9 +147,9 @@ impl Members {
     /// The member with this name.
     pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         if let Some(page) = self.page() {
-            return page.member(name).map(|(name, entry)| Member::new(name, entry));
+            return page.member(name).map(|(name, entry)| Member::new(self.of, name, entry));
         }
-        self.by_name.find((order_of_name(self.of, name), name)).map(Listed::member)
+        self.by_name.find((order_of_name(self.of, name), name)).map(|listed| listed.member(self.of))
     }
 
     /// The rank of a member: by its score in a sorted set, by its place in a list.
@@ -122,7 +158,7 @@ impl Members {
             return self.packed().iter().position(|member| member.name() == name);
         }
         let number = order_of_name(self.of, name);
-        let member = self.by_name.find((number, name))?.member();
+        let member = self.by_name.find((number, name))?.member(self.of);
         Some(match self.of {
             CollectionType::SortedSet => self.by_score.rank((order_of_score(member.score()), name)),
             _ => self.by_name.rank((number, name)),
@@ -139,13 +175,13 @@ impl Members {
     /// The members with these ranks, in their order.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let packed = self.packed().into_iter().take(ranks.end).skip(ranks.start);
-        packed.chain(self.in_order().range(ranks).map(Listed::member))
+        packed.chain(self.in_order().range(ranks).map(|listed| listed.member(self.of)))
     }
 
     /// The members with these ranks, from the last to the first.
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let packed = self.packed().into_iter().take(ranks.end).skip(ranks.start).rev();
-        packed.chain(self.in_order().range_back(ranks).map(Listed::member))
+        packed.chain(self.in_order().range_back(ranks).map(|listed| listed.member(self.of)))
     }
 
     /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `see`, and
@@ -158,7 +194,7 @@ impl Members {
             |member: &Member<'_>| place_of(order_of_name(self.of, member.name())) >= cursor;
         let packed = self.packed().into_iter();
         packed.filter(|member| cursor == 0 || is_left(member)).for_each(&mut see);
-        scan(&self.by_name, cursor, count, |listed| see(listed.member()))
+        scan(&self.by_name, cursor, count, |listed| see(listed.member(self.of)))
     }
 
     fn in_order(&self) -> &Ranked<Listed> {
@@ -168,7 +204,8 @@ impl Members {
     /// The members of a small collection in their order.
     fn packed(&self) -> Vec<Member<'_>> {
         let members = self.page().into_iter().flat_map(Page::members);
-        let mut members: Vec<_> = members.map(|(name, entry)| Member::new(name, entry)).collect();
+        let mut members: Vec<_> =
+            members.map(|(name, entry)| Member::new(self.of, name, entry)).collect();
         // Sort like a large collection, so that all nodes have the same order, packed or not.
         match self.of {
             CollectionType::SortedSet => {
@@ -186,7 +223,7 @@ impl Members {
             self.by_name.iter().for_each(|sum| see(sum.name(), sum.record.entry()));
         } else if !self.summed.is_empty() {
             let summed = self.summed.find((order_of_name(self.of, name), name));
-            let sums = summed.into_iter().flat_map(|summed| &summed.sums);
+            let sums = summed.into_iter().flat_map(Summed::live_sums);
             sums.for_each(|sum| see(name_of(sum), sum.entry()));
         }
     }
@@ -201,7 +238,7 @@ impl Members {
     /// The last value that a member was set to, without its increments.
     pub fn set_value(&self, name: &[u8]) -> Option<&[u8]> {
         match self.summed.find((order_of_name(self.of, name), name)) {
-            Some(summed) => summed.base_value(),
+            Some(summed) => summed.base_value(self.of),
             None => self.get(name).map(Member::value),
         }
     }
@@ -248,16 +285,13 @@ impl Members {
         let lost = old.as_ref().map_or(0, |old| share(&old.record));
         let gained = record.as_ref().map_or(0, share);
         self.fingerprint = self.fingerprint.wrapping_add(gained).wrapping_sub(lost);
-        if self.of != CollectionType::SortedSet {
-            return;
+        if let Some(order) = old.and_then(|old| second_order(self.of, old.record.entry())) {
+            self.by_score.remove((order, name));
         }
-        if let Some(old) = old {
-            self.by_score.remove((order_of_score(old.member().score()), name));
-        }
-        if let Some(record) = record {
-            let listed = Listed { order, record };
-            let order = order_of_score(listed.member().score());
-            self.by_score.insert(Listed { order, ..listed });
+        if let Some(record) = record
+            && let Some(order) = second_order(self.of, record.entry())
+        {
+            self.by_score.insert(Listed { order, record });
         }
     }
 
@@ -271,7 +305,8 @@ impl Members {
             }
         };
         let parts = self.summed.iter().flat_map(|summed| summed.base.iter().chain(&summed.sums));
-        plain.filter(is_whole).chain(parts)
+        // The parts come first, so that finding the first record never passes over other ones.
+        parts.chain(plain.filter(is_whole))
     }
 }
 

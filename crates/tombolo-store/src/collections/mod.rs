@@ -13,7 +13,7 @@ mod summed;
 
 pub use collection::Collection;
 
-use crate::map::Map as Pages;
+use crate::map::{MEMBERS, Map as Pages};
 use crate::page::Page;
 use crate::record::Record;
 use crate::walk;
@@ -50,6 +50,8 @@ impl Item for Placed {
 /// The collections of one table.
 pub struct Collections {
     pages: Arc<Pages<Record>>,
+    /// The records that are by themselves, among which are the strings.
+    records: Arc<Pages<Record>>,
     /// Number of pages.
     packed: AtomicUsize,
     /// Number of pages with members.
@@ -70,7 +72,7 @@ struct State {
     by_key: [Map; MAPS],
     /// The keys of the indexed collections, in scan order.
     in_order: Ranked<Placed>,
-    /// Number of keys with members that readers see.
+    /// Number of keys without a string that have members which readers see.
     shown: usize,
     /// The keys that have a lifetime, sorted by deadline, including those of packed collections.
     due: BTreeSet<(Millis, Box<[u8]>)>,
@@ -83,9 +85,10 @@ impl fmt::Debug for Collections {
 }
 
 impl Collections {
-    pub(crate) fn new(pages: Arc<Pages<Record>>) -> Collections {
+    pub(crate) fn new(pages: Arc<Pages<Record>>, records: Arc<Pages<Record>>) -> Collections {
         Collections {
             pages,
+            records,
             packed: AtomicUsize::default(),
             packed_shown: AtomicUsize::default(),
             state: RwLock::default(),
@@ -113,7 +116,8 @@ impl Collections {
         self.spread.load(Ordering::Acquire)
     }
 
-    /// Number of keys with members. An expired collection counts until it is next accessed.
+    /// Number of keys with members, without the counters that have a string. An expired collection
+    /// counts until it is next accessed.
     pub fn len(&self) -> usize {
         self.packed_shown.load(Ordering::Relaxed) + self.read(|state| state.shown)
     }
@@ -141,6 +145,14 @@ impl Collections {
         let new = deadline(after);
         if old != new {
             self.write().set_due(key, old, new);
+        }
+    }
+
+    /// Notes that a key has gained or lost its string. The caller must not hold a [`Changing`].
+    #[inline]
+    pub(crate) fn note_string(&self, key: &[u8], has_string: bool) {
+        if self.is_spread(key) {
+            self.write().change(key, self.pages.position(key), |it| it.has_string = has_string);
         }
     }
 
@@ -233,7 +245,7 @@ impl Collections {
         if rank < spread {
             return self.read(|state| state.find(&state.in_order.get(rank)?.key).cloned());
         }
-        self.pages.any(dice, |page| !page.shown().is_empty(), as_collection)
+        self.pages.any(dice % MEMBERS, |page| !page.shown().is_empty(), as_collection)
     }
 
     /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
@@ -305,11 +317,11 @@ impl State {
         };
         // Copy on write: the collection is cloned only if a reader still holds it.
         let collection = Arc::make_mut(place).spread_mut();
-        let was_shown = !collection.shown().is_empty();
+        let was_shown = collection.is_counted();
         let deadline = |collection: &Spread| collection.lifetime().map(|it| it.deadline);
         let before = deadline(collection);
         change(collection);
-        let is_shown = !collection.shown().is_empty();
+        let is_shown = collection.is_counted();
         let after = deadline(collection);
         // A collection without visible members stays in the index while hidden records are left.
         let is_gone = collection.records == 0;
@@ -349,6 +361,10 @@ impl Changing<'_> {
         let record = record.filter(|record| !record.events().is_empty());
         let position = self.collections.pages.position(key);
         self.state.change(key, position, |collection| {
+            if collection.records == 0 {
+                let records = self.collections.records.pin();
+                collection.has_string = records.get(key).is_some_and(|string| string.has_value());
+            }
             collection.records += usize::from(record.is_some());
             collection.records -= usize::from(had);
             // A new lifetime hides nothing yet. The first reader after its deadline hides the

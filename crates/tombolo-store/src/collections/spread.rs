@@ -16,6 +16,8 @@ pub(super) struct Spread {
     key: Arc<[u8]>,
     /// Number of records in the table, those without a value included.
     pub(super) records: usize,
+    /// True if the key has a string too, as a counter that was set has.
+    pub(super) has_string: bool,
     lifetime: Option<Lifetime>,
     /// Members that were written before this time are hidden.
     cutoff: Millis,
@@ -37,6 +39,7 @@ impl Spread {
         Spread {
             key,
             records: 0,
+            has_string: false,
             lifetime: None,
             cutoff: Millis(0),
             oldest: Millis(u64::MAX),
@@ -58,6 +61,16 @@ impl Spread {
     /// The members that are not hidden, by type.
     pub(super) fn shown(&self) -> &[Members] {
         &self.shown
+    }
+
+    /// True if the collection adds a key to the table, which it does not if a string has that key.
+    pub(super) fn is_counted(&self) -> bool {
+        !self.has_string && !self.shown.is_empty()
+    }
+
+    /// Forgets the fields of a hash. For a reader's copy only.
+    pub(super) fn drop_hash(&mut self) {
+        self.shown.retain(|members| members.of() != CollectionType::Hash);
     }
 
     /// The records of the members that are not hidden.

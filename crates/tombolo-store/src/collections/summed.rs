@@ -37,22 +37,51 @@ impl Summed {
         self.sums.extend(record);
     }
 
-    /// The sum of all increments.
-    pub(super) fn total(&self) -> Total {
-        self.sums.iter().filter_map(total_of).fold(Total::default(), |one, other| one + other)
+    /// The record that was written last.
+    fn newest(&self) -> Option<&Record> {
+        self.sums.iter().chain(&self.base).max_by_key(|it| it.entry().rank())
+    }
+
+    /// Returns a test that fails for the remains of an earlier field: records that had expired when
+    /// the newest one was written. No delete reaches them, so they stay until they are swept.
+    fn is_live(&self) -> impl Fn(&&Record) -> bool {
+        let newest = self.newest().map(Record::entry);
+        move |record| {
+            let entry = record.entry();
+            newest
+                .is_none_or(|it| entry.expires == it.expires || entry.is_visible(it.stamp.millis()))
+        }
+    }
+
+    /// The sums that count.
+    pub(super) fn live_sums(&self) -> impl Iterator<Item = &Record> {
+        self.sums.iter().filter(self.is_live())
+    }
+
+    /// The position and the value that were set last, if any.
+    fn live_base(&self, of: CollectionType) -> Option<(u64, &[u8])> {
+        Some(of.split(self.base.as_ref().filter(self.is_live())?.entry().value?))
     }
 
     /// The value that was set last, if any.
-    pub(super) fn base_value(&self) -> Option<&[u8]> {
-        self.base.as_ref().and_then(|base| base.entry().value)
+    pub(super) fn base_value(&self, of: CollectionType) -> Option<&[u8]> {
+        self.live_base(of).map(|(_, value)| value)
     }
 
     /// The record that readers see: the value with all increments.
     pub(super) fn shown(&self, of: CollectionType) -> Option<Record> {
-        let newest = self.sums.iter().chain(&self.base).max_by_key(|it| it.entry().rank())?;
-        let value = self.total().added_to_member(of, self.base_value());
+        let newest = self.newest()?;
+        let (set_at, base) = self.live_base(of).unzip();
+        let mut position = set_at.unwrap_or(u64::MAX);
+        let mut total = Total::default();
+        for sum in self.live_sums() {
+            position = position.min(Sum::position(name_of(sum)));
+            total = total + total_of(sum).unwrap_or_default();
+        }
+        let value = total.added_to_member(of, base);
+        let stored = of.stored(position, &value);
         let key = PartKey::parse(newest.key())?.key;
-        let entry = EntryRef { value: Some(&value), ..newest.entry() };
+        let entry = EntryRef { value: Some(&stored), ..newest.entry() };
         Some(Record::new(&PartKey::member(of, key, &self.name).to_bytes(), entry))
     }
 }

@@ -87,6 +87,11 @@ impl Records for Fragments<'_> {
         0
     }
 
+    fn cursor_of(&self, key: &[u8]) -> u64 {
+        let position = self.of_key(key).map_or(0, |reader| reader.cursor_of(key));
+        u64::from(fragment_of(key, self.of)) << POSITION_BITS | position
+    }
+
     fn due(&self, _: Millis, _: usize) -> Vec<Box<[u8]>> {
         Vec::new()
     }

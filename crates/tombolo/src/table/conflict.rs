@@ -70,17 +70,28 @@ fn writes(known: &[String]) -> String {
     format!("its values are by {}", known.join(", "))
 }
 
+/// Returns false if two islands gave a member the same value, and only its position has lost.
+fn has_lost(conflict: &CoreConflict) -> bool {
+    let subject = Subject::of(&conflict.key);
+    let Some(kept) = conflict.kept.as_ref().and_then(|kept| kept.value.as_deref()) else {
+        return true;
+    };
+    let is_moved = |lost: &[u8]| lost != kept && subject.value(lost) == subject.value(kept);
+    let mut lost = conflict.lost.iter().map(|lost| lost.value.as_deref());
+    conflict.lost.is_empty() || !lost.all(|lost| lost.is_some_and(is_moved))
+}
+
 /// Names of all members, by incarnation.
 struct Writers(BTreeMap<Incarnation, String>);
 
 impl Writers {
-    fn event(&self, entry: &Entry) -> KeyEvent {
+    fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
         let origin = entry.dot.origin;
         let node = self.0.get(&origin).cloned().unwrap_or_else(|| format!("{:016x}", origin.0));
         KeyEvent {
             dot: format!("{node}:{}", entry.dot.seq),
             written: moment(entry.as_ref().original().stamp.millis()),
-            value: entry.value.as_deref().map(<[u8]>::to_vec),
+            value: entry.value.as_deref().map(|value| Subject::of(record).value(value).to_vec()),
             expires: entry.expires.map(moment),
             outcome: entry.mark.outcome,
         }
@@ -97,7 +108,11 @@ impl RawTable {
         for part in self.parts() {
             part.with(|machine| {
                 all.extend(
-                    machine.ledger().iter().map(|conflict| self.shown(conflict, part, &writers)),
+                    machine
+                        .ledger()
+                        .iter()
+                        .filter(|conflict| has_lost(conflict))
+                        .map(|conflict| self.shown(conflict, part, &writers)),
                 );
             });
         }
@@ -124,7 +139,7 @@ impl RawTable {
                         siblings: machine
                             .visible(&open.key, now())
                             .iter()
-                            .map(|entry| writers.event(entry))
+                            .map(|entry| writers.event(&open.key, entry))
                             .collect(),
                         key: open.key.into(),
                     }
@@ -139,7 +154,7 @@ impl RawTable {
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
         let writers = self.writers();
         let entries = self.part(key).with(|machine| machine.visible(key, now()));
-        entries.iter().map(|entry| writers.event(entry)).collect()
+        entries.iter().map(|entry| writers.event(key, entry)).collect()
     }
 
     /// Returns size and counters of the conflict ledger.
@@ -178,8 +193,10 @@ impl RawTable {
             Choice::Delete => (None, None),
             Choice::Take(dot) => {
                 let writers = self.writers();
-                let Some(entry) = siblings.iter().find(|it| writers.event(it).dot == dot) else {
-                    let known = siblings.iter().map(|entry| writers.event(entry).dot).collect();
+                let Some(entry) = siblings.iter().find(|it| writers.event(key, it).dot == dot)
+                else {
+                    let known =
+                        siblings.iter().map(|entry| writers.event(key, entry).dot).collect();
                     return Err(ResolveError::NoSibling { wanted: dot.to_owned(), known });
                 };
                 (entry.value.as_deref(), Some(entry))
@@ -261,8 +278,8 @@ impl RawTable {
             key_text: self.key_text(&conflict.key),
             policy: conflict.policy.to_string(),
             outcome: conflict.outcome,
-            kept: conflict.kept.as_ref().map(|entry| writers.event(entry)),
-            lost: conflict.lost.iter().map(|entry| writers.event(entry)).collect(),
+            kept: conflict.kept.as_ref().map(|entry| writers.event(&conflict.key, entry)),
+            lost: conflict.lost.iter().map(|entry| writers.event(&conflict.key, entry)).collect(),
             settled: conflict.settled.map(moment),
         }
     }

@@ -63,8 +63,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: SADD skips a member that is there",
         seeds: 4000,
         file: "set.rs",
-        right: "self.0.put(member, &[], None)?",
-        wrong: "if is_new { self.0.put(member, &[], None)? }",
+        right: "self.0.insert(member, &[], None)",
+        wrong: "Ok(self.0.get(member)?.is_none() && self.0.insert(member, &[], None)?)",
     },
     Mutant {
         name: "data: ZINCRBY writes the new score",

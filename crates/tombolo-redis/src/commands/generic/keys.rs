@@ -1,8 +1,9 @@
 //! DEL, EXISTS, TYPE and OBJECT.
 
-use tombolo_data::{Members, Transaction, Value};
+use tombolo_data::{Transaction, Value};
 
 use crate::{
+    commands::small::{is_intset, is_listpack},
     protocol::{Args, Reply, parse_i64},
     spec::Done,
 };
@@ -42,13 +43,6 @@ pub(super) fn type_name(value: Value<'_>) -> &'static str {
 /// OBJECT ENCODING. Replies with the encoding that Redis would choose with its default settings,
 /// because tools tell by it what a value looks like.
 pub(super) fn encoding(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let is_small = |members: &Members, most| {
-        members.len() <= most
-            && members.iter().all(|it| it.name().len().max(it.value().len()) <= 64)
-    };
-    let are_numbers = |members: &Members| {
-        members.len() <= 512 && members.iter().all(|it| parse_i64(it.name()).is_some())
-    };
     let name = at.value(args.at(2), |value| {
         Some(match value {
             Value::Missing => return None,
@@ -56,10 +50,10 @@ pub(super) fn encoding(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
             // Redis keeps strings of up to 44 bytes in one allocation with their header.
             Value::String(text) if text.bytes().len() <= 44 => "embstr",
             Value::String(_) => "raw",
-            Value::Hash(fields) if is_small(&fields, 512) => "listpack",
-            Value::Set(members) if are_numbers(&members) => "intset",
+            Value::Hash(fields) if is_listpack(&fields) => "listpack",
+            Value::Set(members) if is_intset(&members) => "intset",
             Value::Hash(_) | Value::Set(_) => "hashtable",
-            Value::SortedSet(members) if is_small(&members, 128) => "listpack",
+            Value::SortedSet(members) if is_listpack(&members) => "listpack",
             Value::SortedSet(_) => "skiplist",
             Value::List(_) => "quicklist",
         })

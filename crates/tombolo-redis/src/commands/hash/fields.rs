@@ -1,11 +1,10 @@
 //! Hashes: fields with a value each.
 
-use tombolo_data::{CollectionType::Hash, Member, Members, Transaction, TransactionError};
+use tombolo_data::{CollectionType::Hash, Member, Transaction, TransactionError};
 
 use crate::{
     commands::{
         arguments::{NO_NUMBER, parse_integer},
-        paging::ORDERED,
         random,
     },
     protocol::{Args, Failure, Protocol, Reply, parse_float},
@@ -68,9 +67,8 @@ pub(super) fn reply_value(member: Option<Member<'_>>, reply: &mut Reply) {
 
 pub(super) fn hgetall(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let hash = at.members(args.at(1), Hash)?;
-    let fields = listed(&hash);
-    reply.map(fields.len());
-    for field in fields {
+    reply.map(hash.len());
+    for field in hash.iter() {
         reply.bulk(field.name());
         reply.bulk(field.value());
     }
@@ -79,19 +77,16 @@ pub(super) fn hgetall(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
 
 pub(super) fn hkeys(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let hash = at.members(args.at(1), Hash)?;
-    reply.strings(listed(&hash).into_iter().map(Member::name));
+    reply.array(hash.len());
+    hash.iter().for_each(|field| reply.bulk(field.name()));
     Ok(())
 }
 
 pub(super) fn hvals(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let hash = at.members(args.at(1), Hash)?;
-    reply.strings(listed(&hash).into_iter().map(Member::value));
+    reply.array(hash.len());
+    hash.iter().for_each(|field| reply.bulk(field.value()));
     Ok(())
-}
-
-/// Returns the fields that have not expired, in the order in which Redis lists them.
-fn listed(hash: &Members) -> Vec<Member<'_>> {
-    if hash.len() <= ORDERED { hash.by_age() } else { hash.iter().collect() }
 }
 
 pub(super) fn hdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -111,7 +106,6 @@ pub(super) fn hexists(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
 }
 
 pub(super) fn hlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    // As in Redis, individually expired fields count until they are deleted.
     reply.count(at.members(args.at(1), Hash)?.len());
     Ok(())
 }

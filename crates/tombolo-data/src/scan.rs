@@ -1,0 +1,168 @@
+//! Operations on all keys of a table: scans, the count, and a random key.
+
+use crate::error::TransactionError;
+use crate::transaction::{Start, Transaction};
+use crate::written_keys::{Spot, WrittenKeys};
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// Number of keys that one step of a walk over all keys asks for.
+const STEP: usize = 1_024;
+
+/// Number of keys up to which they are counted one by one.
+const COUNTED: usize = 4 * STEP;
+
+/// Number of steps after which that count is given up, because of the remains of deleted keys.
+const COUNTING_STEPS: usize = 8;
+
+/// Number of random keys that are tried before one is searched for.
+const DRAWS: usize = 16;
+
+impl<'a> Transaction<'a> {
+    /// Continues a scan of the keys at `cursor`, or starts one at 0. Passes about `count` keys to
+    /// `see`, and returns the next cursor, which is 0 at the end and valid on every node.
+    ///
+    /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
+    /// scan: a key that another writer adds meanwhile may be missing.
+    pub fn scan(&mut self, cursor: u64, count: usize, mut see: impl FnMut(&[u8])) -> u64 {
+        self.index_written_keys();
+        let mut left = count;
+        // The lowest bit of a cursor says that the scan is past the collections.
+        let mut from = cursor >> 1;
+        if cursor & 1 == 0 && self.takes_collections() {
+            from = self.scan_from((false, from), count, &mut |key| {
+                left = left.saturating_sub(1);
+                see(key);
+            });
+            if from > 0 || left == 0 {
+                return from << 1 | u64::from(from == 0);
+            }
+        }
+        let next = self.scan_from((true, from), left, &mut see);
+        if next == 0 { 0 } else { next << 1 | 1 }
+    }
+
+    /// Passes about `count` strings or collections to `see`, stored and written ones alike. Returns
+    /// the next cursor among them.
+    fn scan_from(&self, first: Spot, count: usize, see: &mut dyn FnMut(&[u8])) -> u64 {
+        let (are_strings, from) = first;
+        let writes = self.writes.as_deref();
+        let index = writes.and_then(|writes| writes.keys.as_deref());
+        let written = || index.into_iter().flat_map(|index| index.from(first));
+        let end = written().skip(count).map(|(cursor, _)| cursor).find(|cursor| *cursor > from);
+        let mut see_stored = |key: &[u8]| {
+            let is_written = writes.is_some_and(|writes| writes.concern(key));
+            if !is_written && end.is_none_or(|end| self.records.cursor_of(key) < end) {
+                see(key);
+            }
+        };
+        let next = if are_strings {
+            self.records.scan_strings(from, count, self.start.now, &mut see_stored)
+        } else {
+            let mut stored = self.as_stored();
+            self.records.scan_collections(from, count, &mut |found| {
+                let has_string = stored.record(found.key(), |entry| entry.is_some());
+                if !has_string && stored.exists(found.key()) {
+                    see_stored(found.key());
+                }
+            })
+        };
+        let end = end.into_iter().chain((next > 0).then_some(next)).min();
+        let is_passed = |(cursor, _): &(u64, &[u8])| end.is_none_or(|end| *cursor < end);
+        written().take_while(is_passed).for_each(|(_, key)| see(key));
+        end.unwrap_or(0)
+    }
+
+    /// Passes every key to `see`. Takes time in proportion to the size of the table.
+    pub fn for_each_key(&mut self, mut see: impl FnMut(&[u8])) {
+        let mut cursor = self.scan(0, STEP, &mut see);
+        while cursor > 0 {
+            cursor = self.scan(cursor, STEP, &mut see);
+        }
+    }
+
+    /// Returns a random key, if there is any.
+    pub fn random_key(&mut self) -> Option<Box<[u8]>> {
+        for _ in 0..DRAWS {
+            let drawn = self.records.any_key(self.random(), self.start.now);
+            if let Some(key) = drawn.filter(|key| self.exists(key)) {
+                return Some(key);
+            }
+        }
+        let mut found = None;
+        let mut cursor = self.scan(0, 1, |key| found = Some(key.into()));
+        while found.is_none() && cursor > 0 {
+            cursor = self.scan(cursor, 1, |key| found = Some(key.into()));
+        }
+        found
+    }
+
+    /// Deletes every key.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::ReadOnly`].
+    pub fn clear(&mut self) -> Done {
+        let mut keys: Vec<Box<[u8]>> = Vec::new();
+        self.for_each_key(|key| keys.push(key.into()));
+        keys.into_iter().try_for_each(|key| self.delete(&key).map(drop))
+    }
+
+    /// Returns the number of keys. Among more than some thousand, one that has expired counts until
+    /// it is removed, as in Redis. The time does not grow with the table.
+    pub fn keys(&mut self) -> usize {
+        self.index_written_keys();
+        let mut stored = self.as_stored();
+        let Some(index) = self.writes.as_mut().and_then(|writes| writes.keys.as_mut()) else {
+            return stored.count_stored();
+        };
+        let counted = *index.counted.get_or_insert_with(|| stored.count_stored());
+        index.applied_to(counted)
+    }
+
+    /// Returns the number of keys of a transaction that has no writes.
+    fn count_stored(&mut self) -> usize {
+        let with_expired = self.records.keys();
+        if with_expired == 0 || with_expired > COUNTED {
+            return with_expired;
+        }
+        let mut keys = 0;
+        let mut cursor = 0;
+        for _ in 0..COUNTING_STEPS {
+            cursor = self.scan(cursor, STEP, |_| keys += 1);
+            if cursor == 0 {
+                return keys;
+            }
+        }
+        with_expired
+    }
+
+    /// Brings the index of the written keys up to date.
+    fn index_written_keys(&mut self) {
+        let Some(writes) = self.writes.as_mut().filter(|writes| !writes.is_empty()) else { return };
+        let mut index = writes.keys.take().unwrap_or_else(|| self.all_written_keys());
+        let mut stored = self.as_stored();
+        for key in std::mem::take(&mut index.changed) {
+            let is_string = self.record(&key, |entry| entry.is_some());
+            let spot = self.exists(&key).then(|| (is_string, self.records.cursor_of(&key)));
+            index.set(&key, spot, || stored.exists(&key));
+        }
+        self.writes.as_mut().expect("the transaction has writes").keys = Some(index);
+    }
+
+    /// Returns an index in which all written keys count as changed.
+    fn all_written_keys(&self) -> Box<WrittenKeys> {
+        let mut index = Box::<WrittenKeys>::default();
+        for writes in self.writes.iter() {
+            let records = writes.iter().map(|(record, _)| record);
+            let strings = records.filter(|record| !self.is_reserved(record));
+            index.changed.extend(strings.chain(writes.collections()).map(Box::from));
+        }
+        index
+    }
+
+    /// A transaction that sees the table at the same time, without the writes of this one.
+    fn as_stored(&self) -> Transaction<'a> {
+        Transaction::new(self.records, Start::reading(self.start.rules, self.start.now, 0))
+    }
+}

@@ -1,0 +1,22 @@
+//! The collections that Redis, with its default settings, keeps in a small encoding. Programs rely
+//! on the order of their members.
+
+use tombolo_data::{CollectionType, Members};
+
+use crate::protocol::parse_i64;
+
+/// Maximum number of members of an intset.
+pub(super) const INTSET: usize = 512;
+
+/// Returns true if Redis would keep a hash, a set or a sorted set as a listpack.
+pub(super) fn is_listpack(members: &Members) -> bool {
+    let most = if members.of() == CollectionType::Hash { 512 } else { 128 };
+    members.ranks() <= most && members.iter().all(|it| it.name().len().max(it.value().len()) <= 64)
+}
+
+/// Returns true if Redis would keep a collection as an intset.
+pub(super) fn is_intset(members: &Members) -> bool {
+    members.of() == CollectionType::Set
+        && members.ranks() <= INTSET
+        && members.iter().all(|it| parse_i64(it.name()).is_some())
+}
