@@ -143,10 +143,19 @@ impl Stability {
 
     /// The sequence number up to which the dots of `origin` are stable: every member has seen them.
     pub fn stable<S: Store>(&self, origin: Incarnation, replica: &Replica<S>) -> u64 {
+        self.stable_among(|_| true, origin, replica)
+    }
+
+    /// As [`Stability::stable`], but waits only for the members that are `awaited`.
+    pub fn stable_among<S: Store>(
+        &self,
+        awaited: impl Fn(Incarnation) -> bool,
+        origin: Incarnation,
+        replica: &Replica<S>,
+    ) -> u64 {
         // A member that has never reported counts as 0, so no dot becomes stable.
-        let counted = self
-            .members
-            .iter()
+        let members = self.members.iter().filter(|member| awaited(**member));
+        let counted = members
             .map(|member| self.reports.get(member).map_or(0, |known| known.counted.reach(origin)));
         counted.fold(replica.origins().seen(origin), u64::min)
     }

@@ -8,7 +8,7 @@ use crate::records::Records;
 use crate::rules::{Order, Pressure};
 use crate::subject::Subject;
 use crate::transaction::{Draft, Start, Transaction};
-use crate::writes::Writes;
+use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, sync::Arc};
 use tombolo_core::{
     Change, Dot, ExclusiveWrite, Millis, OpRef, Request, RequestRef, Resolvable, Resolved, Stamp,
@@ -124,6 +124,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
         self.reserve(&draft);
         let Draft { start, mut writes, .. } = draft;
+        self.repeat_lifetimes(&mut writes);
         let written = self.write_draft(&writes, start.now, request);
         writes.clear();
         self.keyspace.spare = Some(writes);
@@ -155,11 +156,32 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             late.is_empty() || member_of(record, *change).is_none_or(|key| !late.contains(key))
         });
         let last = self.write(now, in_time, writes.iter().len() > 1, request);
-        if let Some(seq) = last {
-            let emptied = &mut self.keyspace.emptied;
-            writes.shrunk().for_each(|key| emptied.note(self.records, key, now, seq));
+        for found in writes.shrunk().filter_map(|key| self.records.collection(key, now)) {
+            self.keyspace.cleaner.note(&*found);
         }
         Ok(last)
+    }
+
+    /// Writes the lifetime again of each collection that gains a member, if an absent member of the
+    /// cluster may have that lifetime. The other island may empty the collection and delete the
+    /// lifetime. The new member would never expire then.
+    fn repeat_lifetimes(&self, writes: &mut Writes) {
+        if writes.collections().next().is_none() || !self.table.lacks_members() {
+            return;
+        }
+        let puts = writes.iter().filter(|(_, write)| matches!(write.kind, Kind::Put(_)));
+        let grown = puts.filter_map(|(record, write)| member_of(record, write.change(None)));
+        let grown: BTreeSet<&[u8]> = grown.collect();
+        let records = grown.into_iter().map(|key| PartKey::lifetime(key).to_bytes());
+        for record in records.filter(|it| writes.get(it).is_none()).collect::<Vec<_>>() {
+            self.records.read(&record, self.now, &mut |entry| {
+                let expires = |value: &&[u8]| Lifetime::parse(value).and_then(Lifetime::expires);
+                let value = entry.value.filter(|value| expires(value).is_some());
+                if let Some(value) = value.filter(|_| self.table.absent_may_have(entry.dot)) {
+                    writes.set(&record, true, Kind::Put(None), value, None);
+                }
+            });
+        }
     }
 
     /// Returns the written collections that were alive when a transaction `began`, but whose
@@ -340,16 +362,21 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
     }
 
-    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Returns
-    /// false if there was nothing to evict.
+    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
+    /// go before any key. Returns false if there was nothing to free.
     fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let goal = self.held().saturating_sub(wanted);
         let mut evicted = 0;
+        let mut has_freed = false;
         // A round may find only spared keys, or keys that are gone. Several in a row end the
         // search.
         let mut fruitless = 0;
         for _ in 0..ROUNDS {
             let missing = self.held().saturating_sub(goal).max(self.excess(bytes));
+            if missing > 0 && self.free_dead(missing, spared) {
+                has_freed = true;
+                continue;
+            }
             if missing == 0 || fruitless == 3 || !self.keyspace.evictor.may_find(self.now) {
                 break;
             }
@@ -362,12 +389,12 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             fruitless = if keys == 0 { fruitless + 1 } else { 0 };
         }
         self.keyspace.evicted += evicted;
-        evicted > 0
+        evicted > 0 || has_freed
     }
 
     /// Bytes of the records, without the lifetimes that are about to be deleted.
     fn held(&self) -> usize {
-        self.records.bytes().saturating_sub(self.keyspace.emptied.bytes())
+        self.records.bytes().saturating_sub(self.keyspace.cleaner.noted_bytes())
     }
 
     /// Returns by how many bytes a write of `bytes` bytes would exceed the table's limit.

@@ -1,6 +1,5 @@
 //! The state that the rules of the data types keep for one table.
 
-use crate::emptied::Emptied;
 use crate::eviction::Evictor;
 use crate::recent::Recent;
 use crate::rules::Rules;
@@ -20,8 +19,9 @@ pub struct Keyspace {
     pub(crate) recent: Recent,
     pub(crate) evictor: Evictor,
     pub(crate) evicted: u64,
-    pub(crate) emptied: Emptied,
     pub(crate) cleaner: Cleaner,
+    /// The keys for the next [`Upkeep::conflicts`](crate::Upkeep::conflicts).
+    pub(crate) conflicts: Vec<Box<[u8]>>,
 }
 
 impl Keyspace {
@@ -35,8 +35,8 @@ impl Keyspace {
             recent: Recent::default(),
             evictor: Evictor::default(),
             evicted: 0,
-            emptied: Emptied::default(),
             cleaner: Cleaner::default(),
+            conflicts: Vec::new(),
         }
     }
 

@@ -2,13 +2,17 @@
 
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
+use crate::eviction::OVERHEAD;
 use crate::reads::Reads;
 use crate::rules::Order;
 use crate::subject::Subject;
 use crate::transaction::Draft;
 use crate::upkeep::{Knowledge, Upkeep};
-use std::sync::Arc;
-use tombolo_core::{Done, Dot, Refused, Reply, Request, Served, Store};
+use std::{mem, sync::Arc};
+use tombolo_core::{Done, Dot, Limits, Millis, Refused, Reply, Request, Served, Store};
+
+/// Maximum number of leftovers that one transaction deletes to make room.
+const MOST_FREED: usize = 4_096;
 
 impl<S: Store> Writer<'_, '_, S> {
     /// Executes a request under the table's lock.
@@ -87,62 +91,54 @@ impl<S: Store> Writer<'_, '_, S> {
     /// Does one short step of removing what readers do not see any more. Call this at least once a
     /// second while the table has collections, and again at once while there is more.
     pub fn upkeep(&mut self) -> Upkeep {
-        let me = self.table.me();
-        if self.may_write(Order::Table).is_ok()
-            && self.keyspace.emptied.is_due(|| self.table.stable(me))
-        {
-            let mut transaction = self.begin();
-            let most = self.table.limits().step;
-            let done = self.keyspace.emptied.step(&mut transaction, self.table.stable(me), most);
-            let has_more = done.is_ok() && self.commit(transaction.finish(), Order::Table).is_ok();
-            return Upkeep { has_more, ..Upkeep::default() };
-        }
-        let max_drift = self.table.limits().max_drift;
-        let has_collections = self.keyspace.rules.has_collections;
-        if !has_collections || !self.keyspace.cleaner.has_work(self.records, self.now, max_drift) {
+        if !self.keyspace.rules.has_collections || self.table.is_paused() {
             return Upkeep::default();
         }
-        if let Err(refusal) = self.may_write(Order::Leader) {
+        let limits = self.table.limits();
+        let leads = self.table.leads();
+        let cleaner = &mut self.keyspace.cleaner;
+        let needs_leader = cleaner.begin_round(self.records, self.now, limits.max_drift, leads);
+        if self.may_write(Order::Table).is_err() {
             self.keyspace.cleaner.give_up();
-            return Upkeep { needs_leader: refusal == Refusal::NotLeader, ..Upkeep::default() };
         }
-        Upkeep { has_more: true, needs_leader: false, conflicts: self.clean(max_drift) }
+        let has_more = self.keyspace.cleaner.has_work();
+        if has_more {
+            self.clean(limits, &|_| false);
+        }
+        Upkeep { has_more, needs_leader, conflicts: mem::take(&mut self.keyspace.conflicts) }
     }
 
-    /// Cleans the next keys of a round. Returns those that had members of another type.
-    fn clean(&mut self, max_drift: u64) -> Vec<Box<[u8]>> {
-        let mut transaction = self.begin();
-        let table = &*self.table;
-        let is_stable_write = |dot: Dot| table.stable(dot.origin) >= dot.seq;
-        let is_stable = |record: &[u8]| {
-            let mut all = true;
-            table.store().entries(record, &mut |entry| all &= is_stable_write(entry.dot));
-            all
-        };
-        let knowledge = Knowledge {
-            max_drift,
-            step: table.limits().step,
-            is_stable: &is_stable,
-            is_stable_write: &is_stable_write,
-        };
-        let Ok(losers) = self.keyspace.cleaner.step(&mut transaction, &knowledge) else {
-            return Vec::new();
-        };
-        let has_writes = transaction.written() > 0;
-        let done = self.commit(transaction.finish(), Order::Leader);
-        debug_assert!(done.is_ok(), "upkeep needs no room, and the node leads");
-        // No delete reaches a field whose own expiry has passed. Wait until the core removes it.
-        if has_writes && done == Ok(None) {
-            self.keyspace.cleaner.give_up();
+    /// Deletes about `bytes` bytes of leftovers without waiting for any member, but none under a
+    /// key that `is_spared`. Returns false if there are none.
+    pub(crate) fn free_dead(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
+        let usual = self.table.limits();
+        // Where other nodes write too, members from just before the deadline may be on their way.
+        let max_drift = if self.keyspace.rules.is_ordered { 0 } else { usual.max_drift };
+        // The node measures its memory only now and then. The writes until then need leftovers too.
+        let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);
+        let due = Millis(self.now.0.saturating_sub(max_drift));
+        let has_dead = self.keyspace.rules.has_collections
+            && self.keyspace.cleaner.find_dead(self.records, due, step, is_spared);
+        if has_dead {
+            self.clean(Limits { max_drift, step, waiting_bytes: 0, ..usual }, is_spared);
         }
-        let mut keys: Vec<Box<[u8]>> = Vec::new();
+        has_dead
+    }
+
+    /// Cleans the next keys of a round.
+    fn clean(&mut self, limits: Limits, is_spared: &dyn Fn(&[u8]) -> bool) {
+        let mut transaction = self.begin();
+        let knowledge = Knowledge::of(self.table, limits);
+        let losers = self.keyspace.cleaner.step(&mut transaction, &knowledge, is_spared);
+        let Ok(losers) = losers else { return };
+        let done = self.commit(transaction.finish(), Order::Table);
+        debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
         for (record, entry) in losers {
             let key = Subject::of(&record).key;
-            if keys.last().is_none_or(|last| **last != *key) {
-                keys.push(key.into());
+            if self.keyspace.conflicts.last().is_none_or(|last| **last != *key) {
+                self.keyspace.conflicts.push(key.into());
             }
             self.table.note_hidden(self.now, &record, entry);
         }
-        keys
     }
 }

@@ -45,8 +45,7 @@ pub trait Records {
     /// The cursor at which a scan of strings or of collections meets `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
-    /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
-    /// was removed.
+    /// The keys of at most `most` collections whose deadline is `now` or earlier.
     fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>>;
 
     /// Passes the next few hundred visible records to `see` with their usage level, and lowers that

@@ -1,25 +1,31 @@
 //! Upkeep of collections: the removal of records that readers do not see any more.
 //!
-//! These are the members of expired collections, sums that were reset, and members whose key shows
-//! another type. The leader deletes them once every member of the cluster has the write that hides
-//! them. Until then, another island may turn out to have renewed the collection in time.
+//! These are the [leftovers](crate::leftovers) of expired and deleted keys, and members whose key
+//! shows another type. This file finds the keys to visit.
 
-use crate::encoding::{Lifetime, PartKey};
+use crate::encoding::PartKey;
 use crate::error::TransactionError;
+use crate::leftovers::{self, Waiting};
 use crate::records::{Collection, Records};
 use crate::transaction::Transaction;
 use crate::value::shown_type;
-use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Dot, Entry, EntryRef, Millis};
+use std::{collections::BTreeSet, mem, sync::Arc};
+use tombolo_core::{Entry, Limits, Millis, Store, Table, VersionVector};
 
 /// Longest time between two rounds, in milliseconds. It is shorter if clocks differ by less.
 const ROUND: u64 = 1_000;
 
-/// Maximum number of expired keys that one round takes on.
-const MOST_DUE: usize = 1_024;
-
-/// Number of collections that a round searches for other leftovers.
+/// Number of expired keys that a round takes on, and of collections that it searches besides.
 const SEARCHED: usize = 4_096;
+
+/// Number of changes of keys in a round after which the next round begins at once.
+const BUSY: usize = SEARCHED / 2;
+
+/// Maximum number of keys that are noted for the next round. The search finds further ones.
+const MOST_NOTED: usize = 100_000;
+
+/// Bytes that a table counts for a lifetime's record, beside the key of its collection.
+const LIFETIME: usize = 66;
 
 /// The result of a step of [`Writer::upkeep`](crate::Writer::upkeep).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -35,14 +41,40 @@ pub struct Upkeep {
 
 /// Facts about the cluster that a step needs.
 pub(crate) struct Knowledge<'k> {
-    /// Assumed largest difference between two clocks, in milliseconds.
-    pub(crate) max_drift: u64,
-    /// Number of records after which a step ends.
-    pub(crate) step: usize,
+    pub(crate) limits: Limits,
+    /// The writes that this node has.
+    pub(crate) seen: Arc<VersionVector>,
+    /// The writes that every member of the cluster has.
+    pub(crate) stable: VersionVector,
+    store: &'k dyn Store,
+}
+
+impl<'k> Knowledge<'k> {
+    pub(crate) fn of<S: Store>(table: &'k Table<S>, limits: Limits) -> Knowledge<'k> {
+        let seen = Arc::new(table.seen());
+        let stable = seen.iter().map(|(origin, _)| (origin, table.stable(origin))).collect();
+        Knowledge { limits, seen, stable, store: table.store() }
+    }
+
     /// Returns true if every member of the cluster has what a record holds here.
-    pub(crate) is_stable: &'k dyn Fn(&[u8]) -> bool,
-    /// Returns true if every member of the cluster has a write.
-    pub(crate) is_stable_write: &'k dyn Fn(Dot) -> bool,
+    pub(crate) fn is_stable(&self, record: &[u8]) -> bool {
+        self.covers(&self.stable, record)
+    }
+
+    /// Returns true if `vector` covers all that a record holds here.
+    pub(crate) fn covers(&self, vector: &VersionVector, record: &[u8]) -> bool {
+        let mut all = true;
+        self.store.entries(record, &mut |entry| all &= vector.covers(entry.dot));
+        all
+    }
+
+    /// Returns the bytes of a record's key and values.
+    pub(crate) fn size(&self, part: PartKey<'_>) -> usize {
+        let record = part.to_bytes();
+        let mut size = record.len();
+        self.store.entries(&record, &mut |entry| size += entry.value.map_or(0, <[u8]>::len));
+        size
+    }
 }
 
 /// Members that a step dropped because their key shows another type, with their records' keys.
@@ -53,139 +85,127 @@ pub(crate) type Losers = Vec<(Vec<u8>, Entry)>;
 pub(crate) struct Cleaner {
     /// The keys that the present round has yet to visit.
     keys: BTreeSet<Box<[u8]>>,
-    /// Number of keys that the present round has changed.
+    /// Number of visits of the present round that have changed their key.
     changed: usize,
     last_round: Millis,
     /// The cursor at which the next round goes on searching.
     cursor: u64,
-    floors: Floors,
-}
-
-/// Earlier floors of collections whose lifetime is written too often to ever be stable.
-#[derive(Default)]
-struct Floors(BTreeMap<Box<[u8]>, Floor>);
-
-struct Floor {
-    /// The floor of a lifetime that every member of the cluster has.
-    stable: Millis,
-    /// A later write of the lifetime, with its floor.
-    next: (Dot, Millis),
-}
-
-impl Floors {
-    /// Notes the present write of a lifetime with its floor, and returns the latest stable floor.
-    fn note(&mut self, key: &[u8], present: (Dot, Millis), knowledge: &Knowledge<'_>) -> Millis {
-        // Keys that have calmed down are never removed one by one. The busy ones return.
-        if self.0.len() >= SEARCHED {
-            self.0.clear();
-        }
-        let floor = self.0.entry(key.into()).or_insert(Floor { stable: Millis(0), next: present });
-        if (knowledge.is_stable_write)(floor.next.0) {
-            *floor = Floor { stable: floor.next.1, next: present };
-        }
-        floor.stable
-    }
+    /// The keys under which this node's writes have left something, for the next round.
+    noted: BTreeSet<Box<[u8]>>,
+    /// Bytes of the lifetimes of the noted keys that have no members.
+    noted_bytes: usize,
+    waiting: Waiting,
 }
 
 impl Cleaner {
-    /// Begins a round if one is due. Returns true if the present round has keys left.
-    pub(crate) fn has_work(&mut self, records: &dyn Records, now: Millis, max_drift: u64) -> bool {
-        // If more keys have expired than one round takes on, the next one begins at once.
-        let is_due =
-            now.0.abs_diff(self.last_round.0) >= ROUND.min(max_drift) || self.changed >= MOST_DUE;
-        if self.keys.is_empty() && is_due {
-            self.last_round = now;
-            self.changed = 0;
-            self.keys.extend(records.due(Millis(now.0.saturating_sub(max_drift)), MOST_DUE));
-            self.cursor = records.scan_collections(self.cursor, SEARCHED, &mut |found| {
-                let mut has_string = false;
-                records.read(found.key(), now, &mut |_| has_string = true);
-                if has_losers(found, has_string) || found.remains().next().is_some() {
-                    self.keys.insert(found.key().into());
-                }
-            });
+    /// Notes a collection that this node has written to, if it has leftovers.
+    pub(crate) fn note(&mut self, found: &dyn Collection) {
+        if self.noted.len() < MOST_NOTED
+            && leftovers::has_any(found)
+            && self.noted.insert(found.key().into())
+            && found.of().is_none()
+        {
+            self.noted_bytes += LIFETIME + found.key().len();
         }
+    }
+
+    /// Approximate number of bytes that the next round frees without a further delete.
+    pub(crate) fn noted_bytes(&self) -> usize {
+        self.noted_bytes
+    }
+
+    /// Begins a round if one is due. A node that does not lead visits only the keys that it has
+    /// written itself. Returns true if there is work for the leader besides.
+    pub(crate) fn begin_round(
+        &mut self,
+        records: &dyn Records,
+        now: Millis,
+        max_drift: u64,
+        leads: bool,
+    ) -> bool {
+        let is_time = now.0.abs_diff(self.last_round.0) >= ROUND.min(max_drift);
+        if self.has_work() || !is_time && self.changed < BUSY {
+            return false;
+        }
+        self.changed = 0;
+        let mut keys = records.due(Millis(now.0.saturating_sub(max_drift)), SEARCHED);
+        self.cursor = records.scan_collections(self.cursor, SEARCHED, &mut |found| {
+            let mut has_string = false;
+            records.read(found.key(), now, &mut |_| has_string = true);
+            let is_new = || !self.waiting.has(found.key()) && !self.noted.contains(found.key());
+            if has_losers(found, has_string) || leftovers::has_any(found) && is_new() {
+                keys.push(found.key().into());
+            }
+        });
+        if is_time {
+            self.last_round = now;
+            self.noted_bytes = 0;
+            self.keys = mem::take(&mut self.noted);
+            self.keys.extend(self.waiting.keys().map(Box::from));
+        }
+        let needs_leader = !leads && !keys.is_empty();
+        self.keys.extend(keys.into_iter().filter(|_| leads));
+        needs_leader
+    }
+
+    /// Adds about `most` keys with leftovers to the round if it has none: first those that have
+    /// expired by `due`, then those that wait. Returns false if there are none but spared ones.
+    pub(crate) fn find_dead(
+        &mut self,
+        records: &dyn Records,
+        due: Millis,
+        most: usize,
+        is_spared: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        if !self.has_work() {
+            self.keys.extend(records.due(due, most).into_iter().filter(|key| !is_spared(key)));
+        }
+        if !self.has_work() {
+            let waiting = self.waiting.keys().filter(|key| !is_spared(key));
+            self.keys.extend(waiting.take(most).map(Box::from));
+        }
+        self.has_work()
+    }
+
+    /// Returns true if the present round has keys left.
+    pub(crate) fn has_work(&self) -> bool {
         !self.keys.is_empty()
     }
 
-    /// Ends the present round.
+    /// Drops all work, because another node must do it.
     pub(crate) fn give_up(&mut self) {
-        self.keys.clear();
-        self.changed = 0;
+        *self = Cleaner { last_round: self.last_round, cursor: self.cursor, ..Cleaner::default() };
     }
 
-    /// Cleans the next keys of the round in `transaction`. Returns the members that lost.
+    /// Cleans the next keys of the round in `transaction`, except those that are spared. Returns
+    /// the members that lost.
     pub(crate) fn step(
         &mut self,
         transaction: &mut Transaction<'_>,
         knowledge: &Knowledge<'_>,
+        is_spared: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Losers, TransactionError> {
         let mut losers = Losers::new();
-        for _ in 0..knowledge.step {
+        let mut unfinished = Vec::new();
+        for _ in 0..knowledge.limits.step {
             let Some(key) = self.keys.pop_first() else { break };
-            let Some(found) = transaction.collection(&key) else { continue };
+            let waited = self.waiting.remove(&key);
+            let found = transaction.collection(&key).filter(|_| !is_spared(&key));
+            let Some(found) = found else { continue };
             let before = transaction.written();
-            let is_unfinished = drop_remains(transaction, &*found, knowledge, &mut self.floors)?;
+            if leftovers::free(transaction, &*found, knowledge, waited, &mut self.waiting)? {
+                unfinished.push(key);
+            }
             drop_losers(transaction, &*found, knowledge, &mut losers)?;
             let after = transaction.written();
-            if is_unfinished {
-                self.keys.insert(key);
-                break;
-            }
             self.changed += usize::from(after > before);
-            if after >= knowledge.step {
+            if after >= knowledge.limits.step {
                 break;
             }
         }
+        self.keys.extend(unfinished);
         Ok(losers)
     }
-}
-
-/// Confirms that a collection has expired, or deletes some records that readers do not see. Returns
-/// true if more can be deleted at once.
-fn drop_remains(
-    transaction: &mut Transaction<'_>,
-    found: &dyn Collection,
-    knowledge: &Knowledge<'_>,
-    floors: &mut Floors,
-) -> Result<bool, TransactionError> {
-    let now = transaction.start.now;
-    let record = PartKey::lifetime(found.key());
-    let lifetime = found.lifetime();
-    if let Some(lifetime) = lifetime.filter(|lifetime| lifetime.deadline <= now) {
-        // The end is written late, so that a node with a fast clock does not decide for all.
-        if lifetime.deadline.plus(knowledge.max_drift) <= now {
-            transaction.put_part(record, &lifetime.ended().to_bytes(), None)?;
-        }
-        return Ok(false);
-    }
-    let is_stable = |part: PartKey<'_>| (knowledge.is_stable)(&part.to_bytes());
-    let is_settled = is_stable(record);
-    let busy = lifetime.filter(|lifetime| !is_settled && lifetime.expires().is_some());
-    let floor = busy.and_then(|Lifetime { floor, .. }| {
-        let dot = transaction.record(&record.to_bytes(), |entry| Some(entry?.dot))?;
-        Some(floors.note(found.key(), (dot, floor), knowledge))
-    });
-    let remains: Vec<PartKey<'_>> = found.remains().take(knowledge.step).collect();
-    let mut dropped = 0;
-    for part in remains.iter().copied().filter(|part| is_stable(*part)) {
-        // No lifetime brings back a reset, or a member below a stable floor.
-        let is_over = |entry: EntryRef<'_>| {
-            Some(entry.original().stamp.millis()) < floor
-                || entry.value.is_some_and(|it| part.is_reset(it))
-        };
-        if is_settled || transaction.record(&part.to_bytes(), |entry| entry.is_some_and(is_over)) {
-            transaction.delete_part(part)?;
-            dropped += 1;
-        }
-    }
-    // The lifetime hides the remains, so it goes with the last of them.
-    let is_last = is_settled && dropped == remains.len() && dropped < knowledge.step;
-    if is_last && lifetime.is_some_and(|lifetime| lifetime.expires().is_none()) {
-        transaction.delete_part(record)?;
-    }
-    // A busy key always has some remains that are too young.
-    Ok(remains.len() == knowledge.step && 2 * dropped > remains.len())
 }
 
 /// Deletes the members that readers cannot see, because the key shows a string or another type.
@@ -199,7 +219,7 @@ fn drop_losers(
     // Drop nothing until every node has all records: one in transit could change the type.
     let is_settled = || {
         let mut parts = found.entries().map(|(part, _)| part.to_bytes());
-        (knowledge.is_stable)(found.key()) && parts.all(|record| (knowledge.is_stable)(&record))
+        knowledge.is_stable(found.key()) && parts.all(|record| knowledge.is_stable(&record))
     };
     if !has_losers(found, has_string) || !is_settled() {
         return Ok(());

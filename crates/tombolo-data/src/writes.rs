@@ -1,6 +1,6 @@
 //! The writes that a transaction has gathered, and its collections as these writes leave them.
 
-use crate::encoding::PartKey;
+use crate::encoding::{Lifetime, PartKey, Role};
 use crate::records::Collection;
 use crate::slots::{Reusable, Slots};
 use crate::written_keys::WrittenKeys;
@@ -80,7 +80,7 @@ struct Touched {
     copy: Option<Arc<dyn Collection>>,
     /// The numbers of the writes that the copy lacks.
     pending: Vec<usize>,
-    /// True if a member was removed.
+    /// True if a member was removed, or a new collection has replaced one that expired.
     has_shrunk: bool,
 }
 
@@ -326,7 +326,11 @@ fn touch(touched: &mut Slots<Touched>, record: &[u8], write: &mut Write, at: usi
     let Some(part) = PartKey::parse(record) else { return };
     let known = touched.find(part.key).unwrap_or_else(|| touched.push(part.key));
     let (_, touched) = touched.get_mut(known);
-    touched.has_shrunk |= write.kind == Kind::Delete || part.is_reset(&write.value);
+    let follows_another = |lifetime: Lifetime| lifetime.floor > Millis(0) && !lifetime.has_ended();
+    touched.has_shrunk |= write.kind == Kind::Delete
+        || part.is_reset(&write.value)
+        || part.role == Role::Lifetime
+            && Lifetime::parse(&write.value).is_some_and(follows_another);
     if !std::mem::replace(&mut write.is_pending, true) {
         touched.pending.push(at);
     }

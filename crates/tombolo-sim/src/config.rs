@@ -59,6 +59,8 @@ pub struct Config {
     pub max_drift: u64,
     /// Size of each table's conflict ledger, in bytes.
     pub ledger_bytes: usize,
+    /// Memory of the leftovers that may wait for an absent member, in bytes.
+    pub waiting_bytes: usize,
     /// Starts every node in the end phase, so that all tombstones must disappear.
     pub whole_at_end: bool,
     /// Enables snapshots on disk, from which restarted nodes read their tables.
@@ -84,7 +86,7 @@ impl Config {
     pub fn of(rng: &mut Rng, steps: usize) -> Config {
         let crowd = rng.below(150) == 0;
         let tables = 1 + usize::from(rng.chance(25));
-        Config {
+        let config = Config {
             nodes: if crowd { 9 + rng.below(4) } else { [2, 3, 3, 3, 4, 4, 5][rng.below(7)] },
             keys: 3 + rng.below(4),
             tables: (0..tables).map(|_| some_declaration(rng)).collect(),
@@ -104,6 +106,7 @@ impl Config {
             max_drift: [10, 40, 40, 300][rng.below(4)],
             // 1,000 bytes hold a few entries, so that the ledger overflows.
             ledger_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
+            waiting_bytes: Limits::default().waiting_bytes,
             whole_at_end: crowd || rng.chance(60),
             snapshots: rng.chance(40),
             flipped_bits: rng.chance(10),
@@ -115,6 +118,11 @@ impl Config {
             database: false,
             calm: false,
             short_of_memory: false,
+        };
+        // A tombstone that goes early has the effect of a member that is forgotten.
+        Config {
+            waiting_bytes: if config.forgetting { 128 } else { config.waiting_bytes },
+            ..config
         }
     }
 
@@ -143,6 +151,7 @@ impl Config {
             database: true,
             calm,
             short_of_memory,
+            waiting_bytes: *[0, 1_000].get(rng.clone().below(8)).unwrap_or(&faults.waiting_bytes),
             ..faults
         }
     }
@@ -184,6 +193,7 @@ impl Config {
             flapping: 0,
             max_drift: 40,
             ledger_bytes: 1 << 20,
+            waiting_bytes: Limits::default().waiting_bytes,
             whole_at_end: false,
             snapshots: false,
             flipped_bits: false,
@@ -194,6 +204,11 @@ impl Config {
             calm: false,
             short_of_memory: false,
         }
+    }
+
+    /// Tests if leftovers may go before they are stable, because few of them may wait.
+    pub fn frees_early(&self) -> bool {
+        self.waiting_bytes < Limits::default().waiting_bytes
     }
 
     /// Tests if the schedule has many nodes that all join at once.
@@ -241,6 +256,7 @@ impl Config {
             // others.
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
             step: 1,
+            waiting_bytes: self.waiting_bytes,
         }
     }
 }

@@ -7,7 +7,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// The tombstones of a table. There may be millions while a member is away.
+/// The tombstones of a table.
 #[derive(Default, Debug)]
 pub struct Tombstones {
     /// The key of each tombstone, to find the tombstone in the store once it is stable.

@@ -110,6 +110,22 @@ impl<S: Store> Table<S> {
         self.stability.set_members(others);
     }
 
+    /// Returns true if a member of the cluster has no link to this node.
+    pub fn lacks_members(&self) -> bool {
+        self.absent().next().is_some()
+    }
+
+    /// Returns true if a member without a link has reported the write `dot`, or if the write comes
+    /// from a process without a link.
+    pub fn absent_may_have(&self, Dot { origin, seq }: Dot) -> bool {
+        let is_foreign = origin != self.me() && !self.is_attached(origin);
+        self.absent().any(|member| is_foreign || self.stability.reach(member, origin) >= seq)
+    }
+
+    fn absent(&self) -> impl Iterator<Item = Incarnation> {
+        self.stability.members().iter().copied().filter(|member| !self.is_attached(*member))
+    }
+
     /// Adds a report: the member `about` has seen `changes`, in addition to its earlier reports.
     ///
     /// Returns true if `about` has seen an event that this node lacks, and there is no link to the

@@ -44,6 +44,8 @@ pub struct Limits {
     pub feed_bytes: usize,
     /// Number of records that one step of the upkeep changes.
     pub step: usize,
+    /// Memory limit of the tombstones and other leftovers that wait for an absent member, in bytes.
+    pub waiting_bytes: usize,
 }
 
 impl Default for Limits {
@@ -55,6 +57,7 @@ impl Default for Limits {
             ledger_bytes: 1 << 20,
             feed_bytes: 4 << 20,
             step: 256,
+            waiting_bytes: 2 << 20,
         }
     }
 }

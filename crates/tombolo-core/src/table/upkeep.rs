@@ -14,6 +14,9 @@ const ROUNDS: usize = 16;
 /// little.
 const LOOKED_AT: usize = 100_000;
 
+/// Approximate memory of a tombstone, in bytes.
+const TOMBSTONE: usize = 128;
+
 /// The expired values that a node may remove. A removal spreads to the other nodes (rule 9).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sweep {
@@ -96,16 +99,26 @@ impl<S: Store> Table<S> {
 
     /// Drops stable tombstones, which are unnecessary because no member can still send an older
     /// event. Drops at most [`Limits::step`](super::Limits::step), and returns their number.
+    ///
+    /// Tombstones beyond [`Limits::waiting_bytes`](super::Limits::waiting_bytes) wait only for the
+    /// members that are linked.
     pub fn drop_stable(&mut self, now: Millis) -> usize {
         if self.paused {
             return 0;
         }
-        let Table { content, stability, .. } = self;
+        let Table { content, stability, peers, limits, .. } = self;
         let replica = content.replica();
         // More reports may count now, because this node's `seen` has advanced since they arrived.
         stability.count(replica, now);
         let stable = |origin| stability.stable(origin, replica);
-        let found = replica.tombstones().stable(stable, self.limits.step);
+        let tombstones = replica.tombstones();
+        let mut found = tombstones.stable(stable, limits.step);
+        let surplus = tombstones.len().saturating_sub(limits.waiting_bytes / TOMBSTONE);
+        if found.len() < surplus.min(limits.step) {
+            let is_linked = |member| peers.get(member).is_some();
+            let shared = |origin| stability.stable_among(is_linked, origin, replica);
+            found = tombstones.stable(shared, surplus.min(limits.step));
+        }
         for (key, dot) in &found {
             content.merge(key, &[*dot], None);
         }

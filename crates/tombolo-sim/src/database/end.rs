@@ -1,11 +1,15 @@
 //! The checks of the database after everything has healed and settled.
 
-use crate::model::{Content, Type};
+use crate::model::{Item, Type};
 use crate::violation::Checked;
 use crate::world::World;
+use std::collections::BTreeMap;
 use tombolo_core::Consistency;
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
+
+/// Lower bound of the memory that the upkeep counts for a leftover, in bytes.
+const LEFTOVER: usize = 400;
 
 impl World {
     /// Checks that all nodes show the same, that the merge rules allow it, and that nothing else is
@@ -43,42 +47,49 @@ impl World {
         is_covered && alive.len() == self.config.nodes
     }
 
-    /// Checks that every record is a part of what readers see. Only a deadline that lies ahead may
-    /// stay without its collection.
+    /// Checks that every record is a part of what readers see. While writes cannot become stable,
+    /// the others must fit the memory for leftovers.
     pub(crate) fn check_leftovers(&self) -> Checked {
-        if !self.is_upkeep_due() {
-            return Ok(());
-        }
+        let is_due = self.is_upkeep_due();
         let process = self.alive()[0];
         let time = self.clients.latest;
         let shown = self.shown_at(process, time).content;
-        let mut left = None;
-        let mut elements = 0;
+        let mut left = Vec::new();
+        let mut elements: BTreeMap<String, usize> = BTreeMap::new();
         self.procs[process].look(self.database(), |t| {
             t.store().each(&mut |record, entry| {
                 let subject = Subject::of(record);
-                elements +=
-                    usize::from(matches!(subject.aspect, Aspect::Member(CollectionType::List, _)));
-                if entry.value.is_some_and(|value| !is_needed(subject, value, &shown, time)) {
-                    left = Some(format!("{subject:?} {:?}", entry.dot));
+                let key = String::from_utf8_lossy(subject.key).into_owned();
+                let item = shown.keys.get(&key);
+                let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
+                if !is_due && (lives_on || self.clients.history.may_hide(&key)) {
+                    return;
                 }
+                let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));
+                if matches!(subject.aspect, Aspect::Member(CollectionType::List, _)) {
+                    let number = elements.entry(key).or_default();
+                    *number += 1;
+                    is_left |= item.is_some_and(|list| *number > list.members.len());
+                }
+                left.extend(is_left.then(|| format!("{subject:?} {:?}", entry.dot)));
             });
         });
-        let lists = shown.keys.values().filter(|item| item.of == Type::List);
-        if elements != lists.map(|list| list.members.len()).sum::<usize>() {
-            left.get_or_insert_with(|| "an element of a list".to_string());
+        // Each node lets the leftovers of its own writes wait.
+        let may_wait = self.config.waiting_bytes / LEFTOVER * self.config.nodes;
+        if left.len() <= if is_due { 0 } else { may_wait } {
+            return Ok(());
         }
-        left.map_or(Ok(()), |left| {
-            let text = format!("{left} is left beside {shown:?}");
-            Err(self.broken(process, "nothing hidden is left", text))
-        })
+        let text = format!("{left:?} is left beside {shown:?}");
+        Err(self.broken(process, "nothing hidden is left", text))
     }
 }
 
-fn is_needed(subject: Subject<'_>, value: &[u8], shown: &Content, time: u64) -> bool {
-    let item = shown.keys.get(&*String::from_utf8_lossy(subject.key));
+fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&Item>, time: u64) -> bool {
     let (of, name) = match subject.aspect {
-        Aspect::Lifetime => return subject.expiry(value).is_some_and(|at| millis_at(at).0 > time),
+        Aspect::Lifetime => {
+            return item.is_some()
+                && subject.expiry(value).is_some_and(|at| millis_at(at).0 > time);
+        }
         Aspect::String => (CollectionType::Counter, &[][..]),
         Aspect::Member(of, name) | Aspect::Increments(of, name) => (of, name),
     };

@@ -18,6 +18,8 @@ use tombolo_data::{Aspect, Pressure, Records, Subject};
 pub(crate) struct Before {
     shown: Shown,
     knew: Vec<Known>,
+    /// The keys of the records that make what is shown, without lifetimes.
+    needed: BTreeSet<Vec<u8>>,
     /// Memory of the table's records, in bytes.
     bytes: usize,
     /// The shortage of memory on the executing node, or on the client's node if that is worse.
@@ -44,10 +46,20 @@ impl World {
     pub(crate) fn before_commit(&mut self, process: usize, time: Option<Millis>) -> Before {
         let time = time.map_or_else(|| self.time_of_next(process), |time| time.0);
         let tables = self.procs[process].node.tables();
+        let shown = self.shown_at(process, time);
+        let reader = tables.reader(self.database());
+        let records = |(key, item): (&String, &Item)| {
+            let found = reader.as_ref().and_then(|it| it.collection(key.as_bytes(), Millis(time)));
+            let parts = found.iter().flat_map(|found| found.entries()).map(|(part, _)| part);
+            let parts =
+                parts.filter(|part| part.role.of().map(|of| of as u8) == Some(item.of as u8));
+            parts.map(|part| part.to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
+        };
         Before {
-            shown: self.shown_at(process, time),
+            needed: shown.content.keys.iter().flat_map(records).collect(),
+            shown,
             knew: self.knowledge(process),
-            bytes: tables.reader(self.database()).map_or(0, |reader| Records::bytes(&reader)),
+            bytes: reader.as_ref().map_or(0, Records::bytes),
             pressure: tables.pressure.get(),
         }
     }
@@ -73,7 +85,11 @@ impl World {
     ) {
         let has_written = matches!(ending, Ending::Executed { has_written: true, .. });
         let own = packets.pop_if(|_| has_written).unwrap_or_default();
-        let evictions = packets.concat();
+        let (freed, evictions): (Vec<_>, Vec<_>) =
+            packets.into_iter().partition(|dots| self.frees_only(&before, dots));
+        self.note_freed(&freed.concat());
+        self.note_lost_markers(&freed.concat());
+        let evictions = evictions.concat();
         let time = work.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
         let mut model = before.shown.content.clone();
         let expected = work.commands.iter().map(|command| model.run(time, command)).collect();
@@ -192,6 +208,23 @@ impl World {
     pub(crate) fn note_freed(&mut self, dots: &[Dot]) {
         let commits = self.commits_replaced_by(dots);
         self.clients.history.freed(&commits);
+    }
+
+    /// Records that the writes `dots` have not waited for stability.
+    pub(super) fn note_lost_markers(&mut self, dots: &[Dot]) {
+        let is_marker = |op: &Op| {
+            let subject = Subject::of(&op.key);
+            let is_reset = |dot: &Dot| self.op(*dot).value.iter().any(|it| subject.is_removal(it));
+            subject.aspect == Aspect::Lifetime || op.replaces.iter().any(is_reset)
+        };
+        let deletes = dots.iter().copied().filter(|dot| self.op(*dot).value.is_none());
+        let markers: Vec<Dot> = deletes.filter(|dot| is_marker(self.op(*dot))).collect();
+        self.keys_written(&markers).iter().for_each(|key| self.clients.history.lost_marker(key));
+    }
+
+    /// Tests if the writes `dots`, which made room, replace no record that readers saw.
+    fn frees_only(&self, before: &Before, dots: &[Dot]) -> bool {
+        dots.iter().all(|dot| !before.needed.contains(&*self.op(*dot).key))
     }
 
     /// Checks that the ledger has each member that the upkeep has deleted by the writes `dots`,

@@ -161,6 +161,9 @@ impl World {
             let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
             let (upkeep, packets) = done.expect("the process has the database");
             packets.iter().for_each(|_| self.sight(Sight::Cleaned));
+            if self.config.frees_early() {
+                self.note_lost_markers(&packets.concat());
+            }
             upkeep.conflicts.iter().for_each(|_| self.sight(Sight::TypeLost));
             if let Err(violation) = self.check_losers(process, &packets.concat()) {
                 self.found.get_or_insert(violation);

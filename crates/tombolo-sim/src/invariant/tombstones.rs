@@ -2,11 +2,15 @@
 //!
 //! After every member is up and everything has settled, no tombstone is left, and `removed_ahead`
 //! has no dot of a live origin. Only dots that no survivor can ever cover stay: they were lost with
-//! their origin before any other node had all earlier ones.
+//! their origin before any other node had all earlier ones. While a member is down, the tombstones
+//! fit their memory limit.
 
 use super::{Checked, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, TableId};
+
+/// Lower bound of the memory that a table counts for a tombstone, in bytes.
+const TOMBSTONE: usize = 100;
 
 pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
@@ -24,7 +28,8 @@ pub(super) fn check(world: &World) -> Checked {
             let lost = |dot: &Dot| !lives(dot) && me.seen_of(table, dot.origin) < dot.seq;
             let kept = tombstones(world, *process, table);
             // While a member is down, its reports are missing and no new delete is stable.
-            if let Some(dot) = kept.into_iter().find(|dot| everybody && !lost(dot)) {
+            let may_wait = if everybody { 0 } else { world.config.waiting_bytes / TOMBSTONE };
+            if let Some(dot) = kept.into_iter().filter(|dot| !lost(dot)).nth(may_wait) {
                 return Err(left(me.slot, format!("the tombstone {dot:?} is left")));
             }
         }

@@ -24,6 +24,9 @@ struct Key {
     states: Vec<(usize, Option<Item>)>,
     /// True once the rules say nothing about the key any more.
     is_open: bool,
+    /// True once a lifetime or a reset may have gone before every member had it. The rules say
+    /// nothing about writes that are concurrent to such a delete.
+    lost_marker: bool,
 }
 
 /// A process whose content is checked.
@@ -55,6 +58,7 @@ impl History {
             if key.states.last().is_none_or(|(last, _)| *last != number) {
                 let lacks = |by: usize| self.commits[number].knew[by] != Known::Wholly;
                 key.facts.has_forked |= key.states.iter().any(|(by, _)| lacks(*by));
+                key.is_open |= key.lost_marker && key.facts.has_forked;
                 key.states.push((number, item.cloned()));
             }
             key.facts.record(&self.commits, Effect::clone(effect), item);
@@ -65,6 +69,13 @@ impl History {
     pub(crate) fn freed(&mut self, commits: &BTreeSet<usize>) {
         let facts = self.keys.values_mut().flat_map(|key| &mut key.facts.all);
         facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.may_be_freed = true);
+    }
+
+    /// Records that a lifetime or a reset of a key was deleted, perhaps before it was stable.
+    pub(crate) fn lost_marker(&mut self, key: &str) {
+        let key = self.keys.entry(key.to_string()).or_default();
+        key.lost_marker = true;
+        key.is_open |= key.facts.has_forked;
     }
 
     /// Ends all checks of a key.

@@ -7,6 +7,7 @@
 //! | command | effect |
 //! |---|---|
 //! | `declare TEXT` | sets the table's declaration for nodes that start later |
+//! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
 //! | `crash N`, `restart N` | ends a process; starts a new one with the same node name |
 //! | `twin N` | starts a new process with the same node name while the old one runs |
@@ -44,6 +45,7 @@
 //! | `expect N KEY VALUE` | tests the visible value on N; `-` means none |
 //! | `siblings N KEY VALUE…` | tests the visible values of a key on N, in byte order |
 //! | `tombstones N COUNT` | tests the number of tombstones on N |
+//! | `records N COUNT` | tests the number of records with a value on N |
 //! | `alarms N COUNT`, `ledger N COUNT` | tests the number of undecided keys, or ledger entries |
 //! | `hidden N COUNT` | tests the number of hidden records on N |
 //! | `outcomes KEY COUNT` | tests the number of outcomes that were ever written to a key |
@@ -109,6 +111,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             return done.err().map(drop).ok_or(Violation { invariant: SCRIPT, slots, text });
         }
         "declare" => world.config.tables[0] = declaration(&words[1..]),
+        "leftovers" => world.config.waiting_bytes = number(1),
         "start" | "restart" | "twin" => {
             let all = words[1] == "all";
             let nodes = if all { world.config.nodes } else { words.len() - 1 };

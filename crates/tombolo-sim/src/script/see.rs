@@ -8,10 +8,11 @@ use crate::world::World;
 use tombolo_core::{TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const WORDS: [&str; 21] = [
+pub(super) const WORDS: [&str; 22] = [
     "expect",
     "siblings",
     "tombstones",
+    "records",
     "alarms",
     "ledger",
     "hidden",
@@ -74,6 +75,7 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "links" => world.network.peers(process).len().to_string(),
         "members" => world.procs[process].node.members().others().count().to_string(),
         "tombstones" => of_table(world, process, |t| t.tombstones()).to_string(),
+        "records" => of_table(world, process, |t| t.len()).to_string(),
         "alarms" => of_table(world, process, |t| t.alarms()).to_string(),
         "ledger" => of_table(world, process, |t| t.ledger().len()).to_string(),
         "hidden" => of_table(world, process, |t| t.hidden()).to_string(),

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use tombolo_core::Millis;
 use tombolo_data::Collection as _;
-use tombolo_data::encoding::{Lifetime, PartKey};
+use tombolo_data::encoding::PartKey;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key of a collection, with its position in scan order.
@@ -74,7 +74,7 @@ struct State {
     in_order: Ranked<Placed>,
     /// Number of keys without a string that have members which readers see.
     shown: usize,
-    /// The keys that have a lifetime, sorted by deadline, including those of packed collections.
+    /// The keys that have a deadline, sorted by it, including those of packed collections.
     due: BTreeSet<(Millis, Box<[u8]>)>,
 }
 
@@ -117,7 +117,7 @@ impl Collections {
     }
 
     /// Number of keys with members, without the counters that have a string. An expired collection
-    /// counts until it is next accessed.
+    /// counts until the leader confirms its end.
     pub fn len(&self) -> usize {
         self.packed_shown.load(Ordering::Relaxed) + self.read(|state| state.shown)
     }
@@ -134,10 +134,13 @@ impl Collections {
 
     /// Updates the counters and the deadline index for a change of a page.
     pub(crate) fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
-        let len = |page: Option<&Record>| page.map_or(0, |page| Page::of(page).len());
-        let deadline = |page: Option<&Record>| {
-            page.and_then(|it| Page::of(it).lifetime()).map(|it| it.deadline)
+        let has_ended =
+            |page: &Page<'_>| page.lifetime().is_some_and(|it| page.is_over(it, it.floor));
+        let len = |page: Option<&Record>| {
+            page.map(Page::of).filter(|page| !has_ended(page)).map_or(0, Page::len)
         };
+        let deadline =
+            |page: Option<&Record>| page.and_then(|it| Page::of(it).lifetime()?.expires());
         let had = len(before);
         let has = len(after);
         change(&self.packed_shown, (had > 0).into(), (has > 0).into());
@@ -248,13 +251,11 @@ impl Collections {
         self.pages.any(dice % MEMBERS, |page| !page.shown().is_empty(), as_collection)
     }
 
-    /// The keys of at most `most` collections whose deadline is `now` or earlier, or whose expiry
-    /// was removed.
+    /// The keys of at most `most` collections whose deadline is `now` or earlier.
     pub(crate) fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
         self.read(|state| {
-            let ended = state.due.iter().rev().take_while(|(at, _)| *at == Lifetime::NEVER);
             let due = state.due.iter().take_while(|(deadline, _)| *deadline <= now);
-            due.chain(ended).take(most).map(|(_, key)| key.clone()).collect()
+            due.take(most).map(|(_, key)| key.clone()).collect()
         })
     }
 
@@ -318,7 +319,7 @@ impl State {
         // Copy on write: the collection is cloned only if a reader still holds it.
         let collection = Arc::make_mut(place).spread_mut();
         let was_shown = collection.is_counted();
-        let deadline = |collection: &Spread| collection.lifetime().map(|it| it.deadline);
+        let deadline = |collection: &Spread| collection.lifetime()?.expires();
         let before = deadline(collection);
         change(collection);
         let is_shown = collection.is_counted();
@@ -370,6 +371,10 @@ impl Changing<'_> {
             // A new lifetime hides nothing yet. The first reader after its deadline hides the
             // members.
             collection.set(role, name, record);
+            // A collection that has ended must not count as a key on a node where nobody reads it.
+            if let Some(ended) = collection.lifetime().filter(|lifetime| lifetime.has_ended()) {
+                collection.settle(ended.floor);
+            }
         });
         self.collections.spread.store(self.state.in_order.len(), Ordering::Release);
     }

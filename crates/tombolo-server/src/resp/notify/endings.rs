@@ -3,7 +3,7 @@
 //! The table reports only changes of single records. Clients expect one `del` or `expired` event
 //! for the whole key.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use tombolo::WatchEvent;
@@ -16,8 +16,8 @@ use super::notices::{EXPIRED, Name};
 /// The collections of a table that are expiring or losing members.
 #[derive(Default)]
 pub(super) struct Endings {
-    /// Keys that were reported as expired, and whose records are still being deleted.
-    expired: HashSet<Arc<[u8]>>,
+    /// Keys whose lifetime has ended and is not deleted yet. True once the expiry was reported.
+    expired: HashMap<Arc<[u8]>, bool>,
     /// Key of the collection from which the latest events deleted records.
     shrunk: Option<Arc<[u8]>>,
 }
@@ -41,7 +41,10 @@ impl Endings {
             // increments.
             let has_increments = || table.look(|at| at.has_remains(key));
             let is_over = is_string && expires.is_some_and(|at| at <= cluster_time());
-            if self.expired.contains(key) || is_over && has_increments() {
+            if let Some(is_reported) = self.expired.get_mut(key) {
+                return if std::mem::replace(is_reported, true) { &[] } else { EXPIRED };
+            }
+            if is_over && has_increments() {
                 return &[];
             }
             if !is_string {
@@ -72,12 +75,10 @@ impl Endings {
         };
         if subject.is_removal(value) {
             // The lifetime of a deleted collection ends too. Report an expiry only if records
-            // remain.
-            if !table.look(|at| at.has_remains(key)) {
-                return &[];
-            }
-            self.expired.insert(Arc::clone(key));
-            return EXPIRED;
+            // remain, or else when the delete of one follows.
+            let has_remains = table.look(|at| at.has_remains(key));
+            self.expired.insert(Arc::clone(key), has_remains);
+            return if has_remains { EXPIRED } else { &[] };
         }
         if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
     }
