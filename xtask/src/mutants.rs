@@ -141,7 +141,11 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
 }
 
 fn path_of(mutant: &Mutant) -> PathBuf {
-    let name = if mutant.name.starts_with("data:") { "tombolo-data" } else { "tombolo-core" };
+    let name = match mutant.name.split_once(':') {
+        Some(("data", _)) => "tombolo-data",
+        Some(("store", _)) => "tombolo-store",
+        _ => "tombolo-core",
+    };
     Path::new("crates").join(name).join("src").join(mutant.file)
 }
 

@@ -103,7 +103,7 @@ pub enum Command {
     Check(Box<ServeArgs>),
     /// Backs up the tables of a running node into a file.
     Backup(AtNode<BackupArgs>),
-    /// Restores the records of a backup that the tables lack. Deletes nothing.
+    /// Gives each key of a backup its saved type, value and expiry, on every node.
     Restore(AtNode<RestoreArgs>),
 }
 
@@ -467,6 +467,10 @@ pub struct RestoreArgs {
     /// Checks the file and reports what would be restored. Writes nothing.
     #[arg(long)]
     pub dry_run: bool,
+    /// Also deletes the keys that the backup lacks. With a backup of all tables, that empties the
+    /// tables that it lacks.
+    #[arg(long)]
+    pub exact: bool,
     /// Restores only this table.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,

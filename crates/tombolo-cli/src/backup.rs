@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use tombolo::backup::RestoredTable;
 use tombolo_server::http::view::RestoreView;
 
@@ -47,6 +47,12 @@ fn save(api: &Api, args: &BackupArgs, unfinished: &Path) -> anyhow::Result<u64> 
     let downloaded = api.download(&path, &mut out);
     // Flush first: the download would report a file error as an error of the node.
     out.flush().map_err(failed)?;
+    if downloaded.is_err() && out.get_ref().metadata().is_ok_and(|file| file.len() > 0) {
+        bail!(
+            "the backup broke off: the node has ended, or its tables changed faster than the file \
+             was written. Its log says which. Try again, over a faster connection or with --table"
+        );
+    }
     let count = downloaded?;
     // Without this sync, a power failure could leave an incomplete file under the final name.
     out.get_ref().sync_all().map_err(failed)?;
@@ -61,9 +67,13 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
         view = send(api, args, false)?;
     }
     print_line(if view.dry_run { "would be done:" } else { "done:" });
-    view.tables.iter().for_each(|table| print_line(line(table)));
+    view.tables.iter().for_each(|table| print_line(line(table, args.exact)));
     if view.tables.is_empty() {
         print_line("  nothing: the backup has no such table");
+    }
+    if !view.down.is_empty() {
+        let down = printable(&view.down.join(", "));
+        print_line(format!("not on these members until they return: {down}"));
     }
     // A table that is declared differently here was skipped. The exit status has to say so.
     Ok(status_of(view.tables.iter().all(|table| table.refused.is_none())))
@@ -75,11 +85,12 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
     // The body is streamed, but the HTTP header needs its length in advance.
     let length = file.metadata().with_context(failed)?.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
-    let path = format!("restore?dry_run={dry_run}{}", table.unwrap_or_default());
+    let path =
+        format!("restore?dry_run={dry_run}&exact={}{}", args.exact, table.unwrap_or_default());
     Ok(api.parsed(&api.upload(&path, file, length)?)?)
 }
 
-fn line(table: &RestoredTable) -> String {
+fn line(table: &RestoredTable, exact: bool) -> String {
     let name = printable(&table.name);
     if let Some(refused) = &table.refused {
         return format!("  table {name}: nothing, because {}", printable(refused));
@@ -87,8 +98,10 @@ fn line(table: &RestoredTable) -> String {
     let [added, changed, same, expired] =
         [table.added, table.changed, table.same, table.expired].map(grouped);
     let new = if table.created { " (new)" } else { "" };
+    let deleted =
+        if exact { format!(", {} deleted", grouped(table.deleted)) } else { String::new() };
     format!(
         "  table {name}{new}: {added} added, {changed} changed, {same} the same, \
-         {expired} expired and left out"
+         {expired} expired and left out{deleted}"
     )
 }

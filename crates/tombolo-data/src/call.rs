@@ -1,13 +1,14 @@
 //! Calls: the content of every request to a leader (rule 12).
 //!
 //! A call names a procedure, which fills a transaction on the leader. Programs register their own.
-//! Two are built in: one executes [operations](crate::AtomicOp), the other makes the writes of a
-//! transaction that ran on the asker's node.
+//! Three are built in: one executes [operations](crate::AtomicOp), one makes the writes of a
+//! transaction that ran on the asker's node, and one restores [saved](crate::saved) keys.
 
 use crate::error::TransactionError;
 use crate::operation::{AtomicOp, AtomicResult};
 use crate::reads::Reads;
 use crate::rules::Pressure;
+use crate::saved;
 use crate::transaction::{Draft, Transaction};
 use crate::writes::Kind;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,9 @@ const OPERATIONS: &str = "tombolo.operations";
 
 /// Name of the procedure that makes the writes of a proposal.
 const PROPOSAL: &str = "tombolo.proposal";
+
+/// Name of the procedure that restores saved keys.
+const RESTORE: &str = "tombolo.restore";
 
 /// A call of a procedure.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -53,6 +57,12 @@ impl<'a> Call<'a> {
     pub fn of_operations(operations: &[AtomicOp], argument: &'a mut Vec<u8>) -> Call<'a> {
         *argument = encode(&operations);
         Call { procedure: OPERATIONS, argument, ..Call::default() }
+    }
+
+    /// The call that does what [`saved::restore`] does. [`Call::results`] decodes the answer, which
+    /// has no results.
+    pub fn of_restore(pieces: &'a [u8]) -> Call<'a> {
+        Call { procedure: RESTORE, argument: pieces, ..Call::default() }
     }
 
     /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.
@@ -95,6 +105,7 @@ impl<'a> Call<'a> {
     pub fn built_in(&self) -> Option<&'static Procedure<'static>> {
         match self.procedure {
             OPERATIONS => Some(&execute_operations),
+            RESTORE => Some(&restore),
             PROPOSAL => Some(&make_writes),
             _ => None,
         }
@@ -128,6 +139,11 @@ fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result
         transaction.roll_back();
     }
     Ok(encode(&results))
+}
+
+fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<Vec<u8>, Refused> {
+    let done = transaction.attempt(|transaction| saved::restore(transaction, pieces));
+    Ok(encode(&done.map(|()| Vec::<AtomicResult>::new())))
 }
 
 fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {

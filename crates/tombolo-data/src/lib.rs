@@ -31,6 +31,7 @@ mod reads;
 mod recent;
 mod records;
 mod rules;
+pub mod saved;
 mod scan;
 mod set;
 mod slots;

@@ -71,7 +71,7 @@ pub struct Config {
     pub disagree: bool,
     /// Enables drops of tables.
     pub dropping: bool,
-    /// Makes syncs and snapshots walk the shipping store, which takes one step for a small table.
+    /// Makes syncs walk the shipping store, which takes one step for a small table.
     pub shipped_walks: bool,
     /// Makes the only table a database, whose clients send the commands of Redis.
     pub database: bool,

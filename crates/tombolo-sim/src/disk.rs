@@ -1,7 +1,8 @@
 //! Disks of the nodes, which outlive their processes.
 
+use crate::backups::Backup;
 use std::collections::BTreeMap;
-use tombolo_core::{Declaration, Dot, Dropped, Epochs, Member, TableId, VersionVector};
+use tombolo_core::{Declaration, Dot, Dropped, Entry, Epochs, Member, TableId, VersionVector};
 
 /// A snapshot of one table, as its file holds it.
 #[derive(Clone, Debug)]
@@ -12,8 +13,6 @@ pub struct Snapshot {
     pub(crate) members: Vec<Member>,
     /// The messages of the sync response that make up the snapshot, one per frame.
     pub(crate) frames: Vec<Vec<u8>>,
-    /// `seen` of the process at the end of the snapshot.
-    pub(crate) seen: VersionVector,
 }
 
 /// A snapshot that is being written.
@@ -21,6 +20,19 @@ pub struct Snapshot {
 pub struct Recording {
     pub(crate) process: usize,
     pub(crate) snapshot: Snapshot,
+    /// The messages that are not written yet.
+    pub(crate) rest: tombolo_store::Recording,
+    /// The table when the snapshot began.
+    pub(crate) moment: Moment,
+}
+
+/// The state of a table at one moment.
+#[derive(PartialEq, Default, Debug)]
+pub(crate) struct Moment {
+    pub(crate) seen: VersionVector,
+    pub(crate) removed_ahead: Vec<Dot>,
+    /// Every entry with its key, sorted by dot.
+    pub(crate) entries: Vec<(Box<[u8]>, Entry)>,
 }
 
 /// The disks of all nodes.
@@ -32,17 +44,6 @@ pub struct Disks {
     pub(crate) open: BTreeMap<(usize, TableId), Recording>,
     /// The tables that each node knew to be dropped. Every drop is written to disk at once.
     pub(crate) dropped: BTreeMap<usize, Vec<Dropped>>,
-    /// `seen` of each snapshot from which a process was started.
-    pub(crate) started_from: BTreeMap<TableId, Vec<VersionVector>>,
-}
-
-impl Disks {
-    /// Tests if `event`, and the events that it replaced, may both be missing in a snapshot that
-    /// was used: stability dropped the event before the snapshot reached its key. A sync has the
-    /// same gap until its last step, but there the responder is alive and has seen the event. A
-    /// snapshot outlives its process.
-    pub(crate) fn may_have_dropped(&self, table: TableId, event: Dot) -> bool {
-        let records = self.started_from.get(&table);
-        records.is_some_and(|records| records.iter().any(|seen| seen.covers(event)))
-    }
+    /// Backups that are being made, by process and table.
+    pub(crate) backups: BTreeMap<(usize, TableId), Backup>,
 }

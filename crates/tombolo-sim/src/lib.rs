@@ -10,6 +10,7 @@
 //! Threads, sockets, real time and the inner workings of the core are outside the simulation.
 
 mod atomic;
+mod backups;
 mod calls;
 mod check;
 mod clients;

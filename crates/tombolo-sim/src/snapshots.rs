@@ -1,13 +1,12 @@
 //! Snapshots that nodes write to disk, and processes that start from them.
 
-use crate::disk::{Recording, Snapshot};
+use crate::disk::{Moment, Recording, Snapshot};
 use crate::sight::Sight;
+use crate::tables::SimTable;
+use crate::violation::Violation;
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{
-    Answered, DeclareError, Epochs, Incarnation, Message, Replayed, SyncBody, TableId,
-    VersionVector,
-};
+use tombolo_core::{ChunkKey, DeclareError, Incarnation, Message, Replayed, SyncBody, TableId};
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// Number of snapshots that are kept for each table of a node. The older ones stand for a disk that
@@ -22,6 +21,9 @@ impl World {
         // Write only a few steps at a time, so that client writes interleave with the snapshot.
         for _ in 0..1 + self.rng.below(12) {
             self.record(process, id);
+        }
+        if self.config.database {
+            (0..3).for_each(|_| self.back_up(process, id));
         }
     }
 
@@ -42,33 +44,31 @@ impl World {
         let Some(Message::Declare { name, declaration, epochs }) = declared else { return };
         if !open {
             let members = self.procs[process].node.members().to_tell();
-            let begin = self.procs[process].look(id, |t| t.record());
-            let frames = Vec::new();
-            let seen = VersionVector::default();
-            let mut snapshot = Snapshot { name, declaration, epochs, members, frames, seen };
-            snapshot.frames.extend(begin.map(|body| encode(id, body)));
-            self.disks.open.insert(key, Recording { process, snapshot });
+            let begin =
+                |t: &mut SimTable| (tombolo_store::Recording::begin(t, usize::MAX), held(t));
+            let Some((rest, moment)) = self.procs[process].look(id, begin) else { return };
+            let snapshot = Snapshot { name, declaration, epochs, members, frames: Vec::new() };
+            self.disks.open.insert(key, Recording { process, snapshot, rest, moment });
             return;
         }
-        let step = self.procs[process].look(id, |t| t.record_step());
         let Some(recording) = self.disks.open.get_mut(&key) else { return };
-        if let Some(Answered::Send(_, body)) = step {
-            let done = matches!(body, SyncBody::Done { .. });
-            recording.snapshot.frames.push(encode(id, body));
-            if done {
-                self.recorded(process, key, &epochs);
-            }
+        let body = recording.rest.next().expect("it is open").expect("it has no limit");
+        let done = matches!(body, SyncBody::Done { .. });
+        recording.snapshot.frames.push(encode(id, body));
+        if done {
+            self.recorded(key);
         }
     }
 
-    /// Completes a snapshot. It is discarded if the table was altered meanwhile, because its
-    /// entries do not say by which declaration they were written.
-    fn recorded(&mut self, process: usize, key: (usize, TableId), epochs: &Epochs) {
-        let Some(Recording { mut snapshot, .. }) = self.disks.open.remove(&key) else { return };
-        if snapshot.epochs != *epochs {
-            return;
+    /// Completes a snapshot, and checks that it equals its table at its beginning.
+    fn recorded(&mut self, key: (usize, TableId)) {
+        let Some(Recording { snapshot, moment, .. }) = self.disks.open.remove(&key) else { return };
+        let saved = saved(&snapshot);
+        if saved != moment {
+            let text = format!("the snapshot is {saved:?}, and the table was {moment:?}");
+            let invariant = "a snapshot is one moment";
+            self.found.get_or_insert(Violation { invariant, slots: vec![key.0], text });
         }
-        snapshot.seen = self.procs[process].look(key.1, |t| t.seen()).unwrap_or_default();
         self.trace.say(self.now, &[key.0], || format!("has a snapshot of {}", snapshot.name));
         let kept = self.disks.complete.entry(key).or_default();
         kept.push(snapshot);
@@ -112,7 +112,7 @@ impl World {
         self.local(process);
         let now = self.steady();
         let slot = self.procs[process].slot;
-        let Snapshot { name, declaration, epochs, members, frames, seen } = snapshot;
+        let Snapshot { name, declaration, epochs, members, frames } = snapshot;
         let node = &mut self.procs[process].node;
         let restored = node.restore(now, &name, declaration, epochs, &members);
         if let Err(DeclareError::Dropped(_)) = restored {
@@ -132,14 +132,37 @@ impl World {
         // After an incomplete replay the entries stay, but `seen` does not advance (rule 4e).
         self.procs[process].look(id, |t| t.drop_replay());
         self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
-        if let Replayed::Complete(report) = came {
-            // Only a complete replay has advanced `seen`.
-            self.disks.started_from.entry(id).or_default().push(seen);
-            if report.brought > 0 {
-                self.sight(Sight::FromSnapshot);
-            }
+        if matches!(came, Replayed::Complete(report) if report.brought > 0) {
+            self.sight(Sight::FromSnapshot);
         }
     }
+}
+
+/// Returns the state of a table, by the reference store.
+fn held(table: &SimTable) -> Moment {
+    let mut entries = Vec::new();
+    table.store().each(&mut |key, entry| entries.push((key.into(), entry.to_entry())));
+    entries.sort_by_key(|(_, entry)| entry.dot);
+    Moment { seen: table.seen(), removed_ahead: table.origins().removed_ahead(), entries }
+}
+
+/// Returns the state that a snapshot holds.
+fn saved(snapshot: &Snapshot) -> Moment {
+    let mut moment = Moment::default();
+    for frame in &snapshot.frames {
+        match decode(frame) {
+            SyncBody::Begin(begin) => moment.seen = begin.seen.into_iter().collect(),
+            SyncBody::Chunk(chunk) => {
+                for ChunkKey { key, entries, .. } in chunk.keys {
+                    moment.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
+                }
+            }
+            SyncBody::Done { removed_ahead, .. } => moment.removed_ahead = removed_ahead,
+            other => panic!("a snapshot has {other:?}"),
+        }
+    }
+    moment.entries.sort_by_key(|(_, entry)| entry.dot);
+    moment
 }
 
 fn encode(table: TableId, body: SyncBody) -> Vec<u8> {

@@ -1,5 +1,6 @@
 //! The store of a simulated table: the shipping store, beside the core's reference store.
 
+use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use tombolo_core::{BTreeStore, Dot, EntryRef, Incarnation, Store};
 use tombolo_data::Arrivals;
@@ -31,6 +32,18 @@ impl SimStore {
 impl AsMut<Arrivals> for SimStore {
     fn as_mut(&mut self) -> &mut Arrivals {
         self.shipped.as_mut()
+    }
+}
+
+impl Borrow<ConcurrentStore> for SimStore {
+    fn borrow(&self) -> &ConcurrentStore {
+        &self.shipped
+    }
+}
+
+impl BorrowMut<ConcurrentStore> for SimStore {
+    fn borrow_mut(&mut self) -> &mut ConcurrentStore {
+        &mut self.shipped
     }
 }
 

@@ -8,12 +8,13 @@
 //! in short steps, and let a growing table move to larger arrays one shard at a time. A table
 //! opened with [`Order::Ordered`] also has an index of its keys, which only changes when a key is
 //! added or removed. Members of [`Collections`] are records too. Those of a small collection lie
-//! together in one allocation.
+//! together in one allocation. A [`Capture`] reads a table as it was at one moment.
 //!
 //! Types that show a record to users, such as [`Sibling`], are here and not in the core, because
 //! their times are `SystemTime` and the core is `no_std`.
 
 mod block;
+mod capture;
 mod collections;
 mod fetch;
 mod heap;
@@ -23,6 +24,7 @@ mod map;
 mod page;
 mod reader;
 mod record;
+mod recording;
 mod records;
 mod resolver;
 mod source;
@@ -31,12 +33,14 @@ mod sync;
 mod view;
 mod walk;
 
+pub use capture::{Capture, Captured, Grain, Overrun};
 pub use collections::{Collection, Collections};
 pub use heap::{
     Compaction, CountedSystem, allocated_elsewhere, allocated_records, give_back, note_growth,
 };
 pub use kept::Kept;
 pub use reader::{Ordered, Reader, Spot};
+pub use recording::Recording;
 pub use records::Records;
 pub use resolver::{Resolution, Resolver, Sibling};
 pub use store::{ConcurrentStore, Order, SHARDS};

@@ -1,5 +1,6 @@
 //! The write handle of a table.
 
+use crate::capture::{Capture, Captures, Grain};
 use crate::collections::Collections;
 use crate::heap::Compaction;
 use crate::index::Index;
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use tombolo_core::{Dot, EntryRef, Incarnation, Store};
+use tombolo_core::{Dot, EntryRef, Incarnation, Stamp, Store};
 use tombolo_data::Arrivals;
 use tombolo_data::encoding::{PartKey, RESERVED};
 
@@ -77,6 +78,7 @@ impl Records {
             removed: 0,
             batch: None,
             arrivals: Arrivals::default(),
+            captures: Captures::default(),
         };
         (store, Reader::new(records))
     }
@@ -92,6 +94,7 @@ pub struct ConcurrentStore {
     removed: usize,
     batch: Option<Batch>,
     arrivals: Arrivals,
+    captures: Captures,
 }
 
 /// The changes of a batch that is not committed: the future content of each key. The maps change
@@ -103,6 +106,13 @@ impl ConcurrentStore {
     /// Number of bytes of all values, as [`Reader::bytes`] returns it.
     pub fn bytes(&self) -> usize {
         self.records.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Begins a capture of the table as it is now, in constant time. `clock` is the table's latest
+    /// stamp. The capture fails once it holds `room` bytes of what writers have replaced.
+    pub fn capture(&mut self, grain: Grain, clock: Stamp, room: usize) -> Capture {
+        assert!(self.batch.is_none(), "a capture holds whole batches");
+        self.captures.begin(&self.records, grain, clock, room)
     }
 
     /// Does one step of a compaction, starting at `from` (0 at first): moves records to the pages
@@ -268,6 +278,8 @@ impl ConcurrentStore {
                 Ok(after) => pages.push((key, after)),
                 Err(Unfit) => {
                     let old = before.iter().flat_map(|page| Page::of(page).records());
+                    // A capture has these members in the page, and must not find them again.
+                    let old = old.inspect(|old| self.captures.keep(&self.records, old.key()));
                     let old = old.map(|record| (record.key().into(), Some(record)));
                     let all: Batch = old.chain(parts).collect();
                     records.extend(all);
@@ -310,6 +322,7 @@ impl Store for ConcurrentStore {
     }
 
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
+        self.captures.keep(&self.records, key);
         if let Some(value) = new.and_then(|entry| entry.value) {
             self.arrivals.note(key, value);
         }

@@ -1,5 +1,6 @@
 //! Decoders of this crate, for `fuzz/`. They exist only in builds of cargo-fuzz.
 
+use crate::backup::RestoreOptions;
 use crate::codec::field::Path;
 use crate::codec::{decode_value, encode_value, key};
 use crate::mesh::handshake::{self, Local, TIME_LIMIT};
@@ -60,9 +61,9 @@ fn restore(block: &[u8]) {
     writer.raw().extend_from_slice(block);
     writer.end(&mut backup);
     let (runtime, node) = &*NODE;
-    let mut restore = node.restore(None, true);
+    let mut restore = node.restore(RestoreOptions { dry_run: true, ..RestoreOptions::default() });
     if runtime.block_on(restore.feed(&backup)).is_ok() {
-        restore.finish().expect("the container is complete");
+        let _ = runtime.block_on(restore.finish());
     }
 }
 

@@ -1,5 +1,6 @@
 //! The list of mutants.
 
+mod captures;
 mod data;
 mod records;
 mod tables;
@@ -12,7 +13,7 @@ pub(super) struct Mutant {
     /// to catch it, because the simulator's schedules do not show the mistake, or too seldom.
     pub(super) seeds: u64,
     /// File to change, in the source of the core. That of a mutant whose name begins with `data:`
-    /// is in the source of `tombolo-data`.
+    /// or `store:` is in the source of that crate.
     pub(super) file: &'static str,
     /// The text to replace, which must occur exactly once.
     pub(super) right: &'static str,
@@ -22,5 +23,5 @@ pub(super) struct Mutant {
 
 /// Every mutant. The numbers are those of the rules in `docs/replication.md`.
 pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
-    records::MUTANTS.iter().chain(tables::MUTANTS).chain(data::MUTANTS)
+    records::MUTANTS.iter().chain(tables::MUTANTS).chain(data::MUTANTS).chain(captures::MUTANTS)
 }

@@ -12,6 +12,9 @@ use crate::text::printable;
 /// Time limit for a response. The slowest is a digest, which walks a whole table.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Time limit for the response to an upload. A restore writes, deletes and waits for peers first.
+const UPLOAD_PATIENCE: Duration = Duration::from_secs(300);
+
 /// Usual time limit for a status.
 pub const STATUS_WITHIN: Duration = Duration::from_secs(5);
 
@@ -106,7 +109,7 @@ impl Api {
     /// As [`Api::get`].
     pub fn post(&self, path: &str, body: &Value) -> Result<String, ApiError> {
         let json = body.to_string();
-        self.upload(path, json.as_bytes(), json.len() as u64)
+        self.checked(self.request("POST", path).exchange(json.as_bytes(), json.len() as u64))
     }
 
     /// Copies the resource at `path`, which may be of any length, to `out`. Returns its length.
@@ -130,7 +133,8 @@ impl Api {
     ///
     /// As [`Api::get`].
     pub fn upload(&self, path: &str, file: impl Read, length: u64) -> Result<String, ApiError> {
-        self.checked(self.request("POST", path).exchange(file, length))
+        let request = Request { timeout: UPLOAD_PATIENCE, ..self.request("POST", path) };
+        self.checked(request.exchange(file, length))
     }
 
     fn request<'a>(&'a self, method: &'a str, path: &str) -> Request<'a> {

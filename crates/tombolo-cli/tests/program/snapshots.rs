@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use crate::common::{Node, free_ports, tombolo, wait_for, wait_until};
 use rustix::process::Signal;
@@ -183,4 +184,74 @@ fn a_backup_to_a_full_disk_names_the_disk_and_not_the_node() {
     assert_eq!(output.status.code(), Some(1), "{said}");
     assert!(said.contains("cannot write"), "{said}");
     assert!(!path.exists());
+}
+
+const JOBS: i64 = 3_000;
+
+/// Moves jobs and money in transactions, until the node is gone or `is_over`.
+fn transfer(address: &str, is_over: &AtomicBool) -> std::io::Result<()> {
+    let mut client = Client::connect(address, crate::common::PATIENCE)?;
+    for round in (0..JOBS).cycle().take_while(|_| !is_over.load(Relaxed)) {
+        let lists = if round < JOBS / 2 { ["waiting", "active"] } else { ["active", "waiting"] };
+        client.call(&["MULTI"])?;
+        client.call(&["LMOVE", lists[0], lists[1], "LEFT", "RIGHT"])?;
+        client.call(&["DECRBY", &format!("account:{round}"), "7"])?;
+        client.call(&["INCRBY", &format!("account:{}", round * 31 % JOBS), "7"])?;
+        client.call(&["EXEC"])?;
+    }
+    Ok(())
+}
+
+/// Checks that no job and no money was lost or doubled.
+fn assert_whole(node: &Node) {
+    let count = "local jobs, count, money = {}, 0, 0
+        for _, list in ipairs{'waiting', 'active'} do
+            for _, job in ipairs(redis.call('LRANGE', list, 0, -1)) do
+                assert(not jobs[job])
+                jobs[job], count = true, count + 1
+                money = money + redis.call('GET', 'account:' .. job)
+            end
+        end
+        return count .. ' ' .. money";
+    let expected = format!("{JOBS} {}", 100 * JOBS);
+    assert_eq!(node.call(&["EVAL", count, "0"]), Reply::Bulk(Some(expected)));
+}
+
+#[test]
+fn snapshots_and_backups_of_a_node_under_transfers_hold_whole_transactions() {
+    let folder = tempfile::tempdir().unwrap();
+    let [dir, backup] = ["snapshots", "backup"].map(|name| folder.path().join(name));
+    let [dir, backup] = [&dir, &backup].map(|path| path.to_str().unwrap());
+    let arguments = ["--snapshot-dir", dir, "--snapshot-every", "20ms"];
+    let ports = free_ports(3);
+    let mut node = Node::start_on(ports, "solo", &arguments);
+    node.wait_until_ready();
+    let fill = "for job = 0, ARGV[1] - 1 do
+        redis.call('RPUSH', 'waiting', job) redis.call('SET', 'account:' .. job, 100) end";
+    node.call(&["EVAL", fill, "0", &JOBS.to_string()]);
+    let saved_at = |node: &Node| Some(node.status()?.snapshots?.tables.get("default")?.at);
+    for _ in 0..3 {
+        let is_over = AtomicBool::new(false);
+        let address = node.resp();
+        std::thread::scope(|scope| {
+            scope.spawn(|| transfer(&address, &is_over));
+            for _ in 0..3 {
+                let before = saved_at(&node);
+                wait_until("another snapshot", || saved_at(&node) > before);
+            }
+            let status = run(&node, &["backup", backup]).0;
+            node.process.signal(Signal::KILL);
+            is_over.store(true, Relaxed);
+            assert_eq!(status, 0);
+        });
+        node.process.wait();
+        node = Node::start_on(ports, "solo", &arguments);
+        node.wait_until_ready();
+        assert_whole(&node);
+        assert_eq!(node.call(&["SET", "newer", "1"]), ok());
+        let (status, said) = run(&node, &["restore", backup, "--exact"]);
+        assert!(status == 0 && said.contains(" deleted"), "{said}");
+        assert_eq!(node.call(&["EXISTS", "newer"]), Reply::Integer(0));
+        assert_whole(&node);
+    }
 }

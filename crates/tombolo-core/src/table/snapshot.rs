@@ -1,20 +1,19 @@
 //! Snapshots: a table is recorded, and later filled from the recording.
 //!
-//! A recording is the response of a sync (rule 4) to a peer that has nothing and reads it later. It
-//! is made in the same short steps, concurrently with writers. It is replayed by the same code,
-//! which advances `seen` last. So a restart from a recording keeps the guarantees of a sync. A
-//! value that was deleted before the recording is not in it. A value that was deleted later is
-//! removed by the first sync, as on a node that was away.
+//! A recording has the form of a sync response (rule 4) to a peer that has nothing, but all of it is
+//! of one moment. It is replayed by the code of a sync, which advances `seen` last. A value that was
+//! deleted after that moment is removed by the first sync, as on a node that was away.
 
 use super::Table;
 use crate::id::Incarnation;
-use crate::message::{Ask, SyncBody};
+use crate::message::{Begin, Chunk, SyncBody};
 use crate::store::Store;
-use crate::sync::{Aim, Answered, Finished, SyncReport};
+use crate::sync::{Aim, Finished, SyncReport};
 use crate::time::Millis;
+use alloc::vec;
 use alloc::vec::Vec;
 
-/// The placeholder peer: the asker while a snapshot is recorded, and the responder in a replay.
+/// The placeholder for the responder in a replay.
 const RECORD: Incarnation = Incarnation::NOBODY;
 
 /// Result of replaying one message of a snapshot.
@@ -29,22 +28,25 @@ pub enum Replayed {
 }
 
 impl<S: Store> Table<S> {
-    /// Begins recording a snapshot: captures the state of the table in one step, and returns the
-    /// first message. An unfinished recording is dropped.
-    pub fn record(&mut self) -> SyncBody {
-        // An empty request stands for a peer that has nothing, so the response contains everything.
-        self.answer(RECORD, 0, Ask::default())
-    }
-
-    /// Does a bounded step of the recording: scans some records, or returns one chunk.
-    /// [`SyncBody::Done`] is the last message.
-    pub fn record_step(&mut self) -> Answered {
-        self.answer_step(RECORD)
-    }
-
-    /// Drops an unfinished recording.
-    pub fn drop_record(&mut self) {
-        self.responses.close(RECORD);
+    /// Returns the messages that open a recording of the table as it is now, and the one that
+    /// closes it. Between them belong chunks with all entries that the store holds now.
+    pub fn record(&self) -> (Vec<SyncBody>, SyncBody) {
+        let origins = self.origins();
+        let mut opening = vec![SyncBody::Begin(Begin {
+            seen: self.seen().iter().collect(),
+            clock: self.last_stamp(),
+            fingerprint: self.fingerprint(),
+            lacking: origins.iter().map(|origin| origins.live_count(origin)).sum(),
+        })];
+        let executed = self.content.executed();
+        let mut next = 0;
+        while next < executed.learned() {
+            let (requests, after) = executed.after(next, self.limits.chunk_bytes);
+            opening.push(SyncBody::Chunk(Chunk { requests, ..Chunk::default() }));
+            next = after;
+        }
+        // Live dots tell an asker what to remove, and a replay finds an empty table.
+        (opening, SyncBody::Done { live: Vec::new(), removed_ahead: origins.removed_ahead() })
     }
 
     /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.

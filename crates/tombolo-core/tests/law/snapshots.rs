@@ -5,18 +5,22 @@ use crate::replica::Replica;
 use crate::replica::history::history;
 use crate::replica::setup::any_setup;
 use proptest::prelude::*;
-use tombolo_core::{Answered, Millis, Replayed, SyncBody, VersionVector};
+use std::collections::BTreeMap;
+use tombolo_core::{Chunk, ChunkKey, Entry, Millis, Replayed, Store, SyncBody, VersionVector};
 
 /// The pieces of a whole record.
-fn record(replica: &mut Replica) -> Vec<SyncBody> {
-    let mut pieces = vec![replica.table.record()];
-    loop {
-        match replica.table.record_step() {
-            Answered::Nothing => return pieces,
-            Answered::Walked => {}
-            Answered::Send(_, piece) => pieces.push(piece),
-        }
+fn record(replica: &Replica) -> Vec<SyncBody> {
+    let (mut pieces, closing) = replica.table.record();
+    let mut keys: BTreeMap<Box<[u8]>, Vec<Entry>> = BTreeMap::new();
+    replica.table.store().walk_all(&mut |key, entry| {
+        keys.entry(key.into()).or_default().push(entry.to_entry());
+    });
+    for (key, entries) in keys {
+        let keys = vec![ChunkKey { key, others: Vec::new(), entries }];
+        pieces.push(SyncBody::Chunk(Chunk { keys, ..Chunk::default() }));
     }
+    pieces.push(closing);
+    pieces
 }
 
 proptest! {
@@ -28,8 +32,8 @@ proptest! {
         turns in gaps(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let mut recorded = told(&history, LEFT, &turns);
-        let pieces = record(&mut recorded);
+        let recorded = told(&history, LEFT, &turns);
+        let pieces = record(&recorded);
         let replay = |pieces: &[SyncBody]| {
             let mut replica = Replica::new(RIGHT, &history.setup);
             replica.adopt(recorded.epoch);

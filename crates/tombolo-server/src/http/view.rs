@@ -48,8 +48,10 @@ pub struct ReadyView {
 pub struct RestoreView {
     /// True if nothing was written.
     pub dry_run: bool,
-    /// One entry for each table of the backup.
+    /// One entry for each table that the restore concerns.
     pub tables: Vec<RestoredTable>,
+    /// Members that were down, and get the data when they return.
+    pub down: Vec<String>,
 }
 
 /// Response to a request that was refused.

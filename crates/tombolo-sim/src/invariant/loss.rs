@@ -41,14 +41,13 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
     let mut open = vec![op];
     while let Some(op) = open.pop() {
         for by in beaters(view, op) {
-            let counts = deletes_count || world.disks.may_have_dropped(view.table, by.dot);
-            let ended = is_banished(world, view, by) || counts && is_delete(by);
+            let ended = is_banished(world, view, by) || deletes_count && is_delete(by);
             if ended || view.knows(by.dot) {
                 return true;
             }
             // In a table with tombstones, the process must know the replacement itself, not only a
             // successor of the replacement.
-            if counts && checked.insert(by.dot) {
+            if deletes_count && checked.insert(by.dot) {
                 open.push(by);
             }
         }

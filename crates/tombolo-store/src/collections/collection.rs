@@ -68,7 +68,7 @@ impl Collection {
 
     /// The collection in a page as it is at `now`. None if the page has neither members nor a
     /// lifetime.
-    pub(super) fn of_page(record: Record, now: impl FnOnce() -> Millis) -> Option<Collection> {
+    pub(crate) fn of_page(record: Record, now: impl FnOnce() -> Millis) -> Option<Collection> {
         let page = Page::of(&record);
         let lifetime = page.lifetime();
         if page.len() == 0 && lifetime.is_none() {
@@ -87,6 +87,14 @@ impl Collection {
             Arc::make_mut(&mut self).spread_mut().drop_hash();
         }
         self
+    }
+
+    /// The collection with this index as it is at `now`.
+    pub(crate) fn at(mut index: Arc<Collection>, now: Millis) -> Arc<Collection> {
+        if index.spread().is_some_and(|spread| !spread.is_settled(now)) {
+            Arc::make_mut(&mut index).spread_mut().settle(now);
+        }
+        index
     }
 
     /// The members that are not hidden, by type.

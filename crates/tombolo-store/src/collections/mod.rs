@@ -22,6 +22,7 @@ use ranked::{Item, Ranked};
 use spread::Spread;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use tombolo_core::Millis;
@@ -176,6 +177,36 @@ impl Collections {
     /// True if a key has a collection that is not packed into a page.
     pub(crate) fn is_spread(&self, key: &[u8]) -> bool {
         self.spread() > 0 && self.read(|state| state.find(key).is_some())
+    }
+
+    /// The index of a collection that is not packed into a page.
+    pub(crate) fn index(&self, key: &[u8]) -> Option<Arc<Collection>> {
+        (self.spread() > 0).then(|| self.read(|state| state.find(key).cloned()))?
+    }
+
+    /// Passes about `most` indexes at the first of `positions` to `see`, each with its position.
+    /// Returns the position up to which none was left out.
+    pub(crate) fn indexes(
+        &self,
+        positions: RangeInclusive<u64>,
+        most: usize,
+        mut see: impl FnMut(u64, Arc<Collection>),
+    ) -> u64 {
+        self.read(|state| {
+            let first = state.in_order.rank((*positions.start(), &[]));
+            let mut last = *positions.end();
+            for (count, placed) in state.in_order.range(first..state.in_order.len()).enumerate() {
+                if placed.position > last {
+                    break;
+                }
+                let index = state.find(&placed.key).expect("every placed key has an index");
+                see(placed.position, Arc::clone(index));
+                if count == most {
+                    last = placed.position;
+                }
+            }
+            last
+        })
     }
 
     /// True if a key has records of a collection, visible or not.

@@ -1,6 +1,7 @@
 //! The record map through its public interface.
 
 mod batches;
+mod captures;
 mod collections;
 mod common;
 mod contract;

@@ -59,7 +59,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Declaration, DeclareError, Effect, Event, Message, Millis, Node, NodeId, TableId,
+    Declaration, DeclareError, Effect, Event, Incarnation, Message, Millis, Node, NodeId, TableId,
 };
 
 /// Maximum number of refused tables that the status lists for each peer.
@@ -184,6 +184,16 @@ impl Engine {
 
     pub(crate) fn table(&self, id: TableId) -> Option<Arc<SharedTable>> {
         self.registry.table(id)
+    }
+
+    /// Returns the other members with their names, except those that said goodbye and so apply no
+    /// more writes.
+    pub(crate) fn other_members(&self) -> Vec<(Incarnation, String)> {
+        let node = self.node.lock();
+        let awaited = node.members().awaited();
+        let ids = node.members().others().map(|known| &known.member.id);
+        let counted = ids.filter(|id| awaited.contains(&id.incarnation()));
+        counted.map(|id| (id.incarnation(), id.name.clone())).collect()
     }
 
     /// Runs a task until it ends or the node stops.

@@ -3,6 +3,7 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Mutex that notifies a waiting task when it is unlocked and its contents have changes to report.
@@ -19,8 +20,16 @@ impl<T> BellLock<T> {
     }
 
     pub(crate) fn lock(&self) -> BellGuard<'_, T> {
-        let ring = Ring { bell: &self.bell, due: false };
-        BellGuard { guard: self.inner.lock(), ring, has_news: self.has_news }
+        self.guard(self.inner.lock())
+    }
+
+    /// Locks the mutex, unless that takes longer than `patience`.
+    pub(crate) fn try_lock_for(&self, patience: Duration) -> Option<BellGuard<'_, T>> {
+        Some(self.guard(self.inner.try_lock_for(patience)?))
+    }
+
+    fn guard<'a>(&'a self, guard: MutexGuard<'a, T>) -> BellGuard<'a, T> {
+        BellGuard { guard, ring: Ring { bell: &self.bell, due: false }, has_news: self.has_news }
     }
 
     /// Waits for the next notification. One that came while no task waited counts.

@@ -2,6 +2,7 @@
 
 pub(crate) mod acknowledged;
 pub(crate) mod callers;
+pub(crate) mod capture;
 pub(crate) mod fragment;
 pub(crate) mod hub;
 mod lines;

@@ -1,7 +1,7 @@
 //! Snapshots: files from which a restarted node fills its tables.
 //!
-//! A snapshot of a table is the response of a sync (rule 4), recorded into a file. The node's next
-//! process replays it like a first sync. A blocking thread writes the file in short steps, while
+//! A snapshot is a table at one moment, in the form of a sync response (rule 4). The node's next
+//! process replays it like a first sync. A blocking thread writes the file from a capture, while
 //! writers continue. The file replaces the previous snapshot once it is complete and on disk.
 
 mod container;
@@ -27,7 +27,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval_at};
-use tombolo_core::{Answered, Message, SyncBody, TableId, VersionVector};
+use tombolo_core::{Message, TableId, VersionVector};
+use tombolo_store::Recording;
 
 /// Time limit for the previous process of the node to release the directory.
 const LOCK_PATIENCE: Duration = Duration::from_secs(3);
@@ -36,6 +37,12 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(3);
 /// centuries.
 const SHORTEST: Duration = Duration::from_millis(1);
 const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+
+/// Bytes of replaced records that may wait for the disk, beyond a share for the table's size.
+/// That share lets a snapshot outlast a write which replaces the whole table at once.
+const LEAST_ROOM: usize = 64 << 20;
+
+const TOO_SLOW: &str = "the table changes far faster than the disk takes it; use a faster disk";
 
 /// Writes the snapshots of a node.
 pub(crate) struct Keeper {
@@ -163,7 +170,7 @@ impl Keeper {
     }
 }
 
-/// Writes a snapshot of a table if it changed. Each step holds the table's lock only briefly.
+/// Writes a snapshot of a table if it changed. Only its beginning takes the table's lock.
 fn save_table(
     engine: &Engine,
     table: &SharedTable,
@@ -175,41 +182,27 @@ fn save_table(
         let Some((declare, members)) = declared(engine, table) else { return Ok(None) };
         let Message::Declare { name, epochs, .. } = &declare else { return Ok(None) };
         let epoch = epochs.current();
-        // The state and the beginning of the file are read in one step. Otherwise a change between
-        // the two would count as saved.
-        let (state, begin) = table.peek(|machine| {
+        // The state is that of the recording's moment. Otherwise a change between the two would
+        // count as saved.
+        let (state, recording) = table.peek(|machine| {
             let state = State { seen: machine.seen(), fingerprint: machine.fingerprint(), epoch };
             let changed = before != Some(&state);
-            (state, changed.then(|| machine.record()))
+            let room = LEAST_ROOM + 2 * machine.store().bytes();
+            (state, changed.then(|| Recording::begin(machine, room)))
         });
-        let Some(begin) = begin else { return Ok(None) };
-        let dropped = DropRecord(table);
+        let Some(recording) = recording else { return Ok(None) };
+        // Entries of a new epoch would need a declaration that the file does not have.
+        if declared(engine, table).is_none_or(|(again, _)| again != declare) {
+            continue;
+        }
         let mut file = Unfinished::create(path_of(dir, name), &header(engine))?;
         file.push(&declare)?;
         file.push(&Message::Members(members))?;
-        let step = |body| Message::Sync { table: table.id, session: 0, body };
-        file.push(&step(begin))?;
-        loop {
-            match table.peek(|machine| machine.record_step()) {
-                Answered::Nothing => return Err(io::Error::other("the record was dropped")),
-                Answered::Walked => {}
-                Answered::Send(_, body) => {
-                    let done = matches!(body, SyncBody::Done { .. });
-                    file.push(&step(body))?;
-                    if done {
-                        break;
-                    }
-                }
-            }
-            // Gives way to writers that wait for the table's lock.
-            std::thread::yield_now();
+        for body in recording {
+            let body = body.map_err(|_| io::Error::other(TOO_SLOW))?;
+            file.push(&Message::Sync { table: table.id, session: 0, body })?;
         }
-        drop(dropped);
-        // If the table was altered meanwhile, start again: the entries of the new epoch need a
-        // declaration that the file does not have.
-        if declared(engine, table).is_some_and(|(again, _)| again == declare) {
-            return file.finish().map(|bytes| Some((state, bytes)));
-        }
+        return file.finish().map(|bytes| Some((state, bytes)));
     }
 }
 
@@ -220,15 +213,6 @@ fn header(engine: &Engine) -> Header {
         node: engine.me.name.clone(),
         started: engine.me.started,
         written: now().0,
-    }
-}
-
-/// Guard that ends the table's snapshot recording when writing ends, even after an error.
-struct DropRecord<'a>(&'a SharedTable);
-
-impl Drop for DropRecord<'_> {
-    fn drop(&mut self) {
-        self.0.peek(|machine| machine.drop_record());
     }
 }
 

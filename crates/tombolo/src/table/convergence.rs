@@ -30,14 +30,7 @@ pub struct Digest {
 impl RawTable {
     /// Compares this table with that of every other member, by the last report of each.
     pub fn converged(&self) -> Convergence {
-        let others: Vec<(Incarnation, String)> = {
-            let node = self.engine().node.lock();
-            // A member that said goodbye applies no more writes, so it is left out.
-            let awaited = node.members().awaited();
-            let ids = node.members().others().map(|known| &known.member.id);
-            let counted = ids.filter(|id| awaited.contains(&id.incarnation()));
-            counted.map(|id| (id.incarnation(), id.name.clone())).collect()
-        };
+        let others = self.engine().other_members();
         let start = |(_, node): &(Incarnation, String)| {
             let node = node.clone();
             Standing { node, known: true, lacks: 0, ahead: 0, differs: false }

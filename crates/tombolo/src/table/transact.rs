@@ -298,6 +298,25 @@ impl RawTable {
         Ok((acked, results.pop().ok_or(AtomicError::Lost)?))
     }
 
+    /// Writes saved pieces of keys to a fragment, as one transaction where the table's consistency
+    /// says. Waits for its acknowledgements.
+    pub(crate) async fn restore_pieces(
+        &self,
+        part: &SharedTable,
+        pieces: &[u8],
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(), AtomicError> {
+        let run =
+            |at: &mut Transaction<'_>| Ok::<_, AtomicError>(data::saved::restore(at, pieces)?);
+        if self.try_here(part, Order::Table, ack, timeout, run).await?.is_none() {
+            let (_, answer) =
+                self.ask_leader(part, data::Call::of_restore(pieces), ack, timeout).await?;
+            data::Call::results(&answer).ok_or(AtomicError::Lost)??;
+        }
+        Ok(())
+    }
+
     async fn operate(
         &self,
         ops: &[AtomicOp],

@@ -1,29 +1,37 @@
 //! Backups and restores.
 
 use crate::common::{PATIENCE, content, cut_apart, equal, start, transact, until, value, whole};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tombolo::backup::{RestoreError, RestoredTable};
+use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored, RestoredTable};
 use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
 use tombolo::{Ack, Consistency, Declaration, Kind, Node, Policy, Versioned};
 
-fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
-    let mut backup = node.backup(only);
-    let mut file = Vec::new();
-    while let Some(piece) = backup.next_piece() {
-        file.extend_from_slice(&piece);
-    }
-    file
+pub fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
+    node.backup(only).unwrap().flat_map(Result::unwrap).collect()
 }
 
-async fn restored(node: &Node, file: &[u8], dry_run: bool) -> Vec<RestoredTable> {
-    let mut restore = node.restore(None, dry_run);
+pub fn options(dry_run: bool, exact: bool) -> RestoreOptions {
+    RestoreOptions { only: None, dry_run, exact }
+}
+
+pub async fn try_restore(
+    node: &Node,
+    file: &[u8],
+    options: RestoreOptions,
+) -> Result<Restored, RestoreError> {
+    let mut restore = node.restore(options);
     for piece in file.chunks(10_000) {
-        restore.feed(piece).await.unwrap();
+        restore.feed(piece).await?;
     }
-    restore.finish().unwrap()
+    restore.finish().await
 }
 
-fn counts(table: &RestoredTable) -> [u64; 4] {
+pub async fn restored(node: &Node, file: &[u8], dry_run: bool) -> Vec<RestoredTable> {
+    try_restore(node, file, options(dry_run, false)).await.unwrap().tables
+}
+
+pub fn counts(table: &RestoredTable) -> [u64; 4] {
     [table.added, table.changed, table.same, table.expired]
 }
 
@@ -118,12 +126,11 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
     assert!(refused.contains("kind=bag") && refused.contains("kind=set"), "{refused}");
     assert_eq!(counts(&tables[1]), [0; 4]);
     let has = |name: &str| linked.raw_table(name).is_some_and(|t| value(&t, b"k").is_some());
-    until("the other node has them", || has("a") && has("c")).await;
+    assert!(has("a") && has("c"));
 
     let fresh = start("n4", &[]).await;
-    let mut restore = fresh.restore(Some("c"), false);
-    restore.feed(&all).await.unwrap();
-    assert_eq!(restore.finish().unwrap().len(), 1);
+    let only = RestoreOptions { only: Some("c".into()), ..RestoreOptions::default() };
+    assert_eq!(try_restore(&fresh, &all, only).await.unwrap().tables.len(), 1);
     assert_eq!(fresh.raw_tables().len(), 1);
     assert!(file(&one, Some("c")).len() < all.len());
 }
@@ -134,12 +141,12 @@ async fn a_truncated_or_corrupt_backup_is_reported() {
     let table = node.create_table("t", Declaration::default()).await.unwrap();
     table.put(b"k", &[1; 500], None).unwrap();
     let mut bytes = file(&node, None);
-    let mut restore = node.restore(None, true);
+    let mut restore = node.restore(options(true, false));
     restore.feed(&bytes[..bytes.len() - 1]).await.unwrap();
-    assert!(matches!(restore.finish(), Err(RestoreError::Damage(_))));
+    assert!(matches!(restore.finish().await, Err(RestoreError::Damage(_))));
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    let mut restore = node.restore(None, false);
+    let mut restore = node.restore(options(false, false));
     assert!(matches!(restore.feed(&bytes).await, Err(RestoreError::Damage(_))));
 }
 
@@ -207,4 +214,52 @@ async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
         bag.add(&[key], b"object", None).unwrap();
     }
     assert_eq!(counts(&restored(&node, &file(&node, None), true).await[0]), [0, 0, 50, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_one_moment_of_all_tables_and_fragments() {
+    let node = start("n1", &[]).await;
+    let split = Declaration { fragments: 4, ..Declaration::default() };
+    let split = node.create_table("split", split).await.unwrap();
+    let plain = node.create_table("plain", Declaration::database(Consistency::Eventual)).await;
+    let tables = [split, plain.unwrap()];
+    // Writes one key after the other, so that every state is a prefix of the writes.
+    let write = |number: u32| {
+        let table = &tables[number as usize % 2];
+        table.put(&(number % 4_000).to_be_bytes(), &number.to_be_bytes(), None).unwrap();
+    };
+    (0..4_000).for_each(write);
+    let is_over = AtomicBool::new(false);
+    let files: Vec<Vec<u8>> = std::thread::scope(|scope| {
+        scope.spawn(|| (4_000..).take_while(|_| !is_over.load(Relaxed)).for_each(write));
+        let files = scope.spawn(|| (0..5).map(|_| file(&node, None)).collect()).join();
+        is_over.store(true, Relaxed);
+        files.unwrap()
+    });
+    for file in files {
+        restored(&node, &file, false).await;
+        let values = tables.iter().flat_map(content).map(|(_, value)| value.try_into().unwrap());
+        let mut numbers: Vec<u32> = values.map(u32::from_be_bytes).collect();
+        numbers.sort_unstable();
+        assert!(numbers.iter().copied().eq(numbers[0]..numbers[0] + 4_000));
+    }
+}
+
+#[tokio::test]
+async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
+    let node = start("n1", &[]).await;
+    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let large = vec![1; 1 << 20];
+    (0..80).for_each(|key| _ = table.put(&[key], &large, None).unwrap());
+    let mut stalled = node.backup(None).unwrap();
+    let mut quick = node.backup(None).unwrap();
+    let mut file = Vec::new();
+    for key in 0..80 {
+        table.put(&[key], b"new", None).unwrap();
+        file.extend(quick.next().unwrap().unwrap());
+    }
+    file.extend(quick.flat_map(Result::unwrap));
+    assert_eq!(stalled.next(), Some(Err(BackupError::TooSlow { table: "t".into() })));
+    assert_eq!(stalled.next(), None, "the file gets no trailer");
+    assert_eq!(counts(&restored(&node, &file, true).await[0]), [0, 80, 0, 0]);
 }

@@ -31,6 +31,7 @@ mod ordered;
 mod pausing;
 mod procedures;
 mod relay;
+mod restores;
 mod rolling;
 mod snapshots;
 mod stored_types;

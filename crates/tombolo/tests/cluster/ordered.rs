@@ -146,16 +146,13 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
         assert_eq!(shop.set("likes").remove("bob").await, Ok(was_there));
         assert_eq!(shop.sorted_set("board").remove("bob").await, Ok(was_there));
     }
-    let mut backup = nodes[1].backup(None);
-    let file: Vec<u8> = std::iter::from_fn(|| backup.next_piece()).flatten().collect();
+    let file = crate::backups::file(&nodes[1], None);
     for key in ["visits", "cart", "likes", "board"] {
         assert_eq!(shop.delete(key).await, Ok(true));
     }
     assert_eq!(shop.raw().look(|at| at.keys()), 0);
 
-    let mut restore = nodes[1].restore(None, false);
-    restore.feed(&file).await.unwrap();
-    restore.finish().unwrap();
+    crate::backups::restored(&nodes[1], &file, false).await;
     assert_eq!(shop.counter("visits").get(), Ok(7));
     assert_eq!(shop.map("cart").entries(), Ok([("apples".into(), "4".into())].into()));
     assert_eq!(shop.set("likes").members(), Ok(vec![b"ada".to_vec()]));

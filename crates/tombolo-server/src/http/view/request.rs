@@ -16,6 +16,8 @@ pub(in crate::http) struct RestoreQuery {
     pub(in crate::http) table: Option<String>,
     #[serde(default)]
     pub(in crate::http) dry_run: bool,
+    #[serde(default)]
+    pub(in crate::http) exact: bool,
 }
 
 #[derive(Debug, Deserialize)]

@@ -1,0 +1,324 @@
+//! Keys as a backup holds them: type, value and expiry, and nothing of the records behind them.
+//!
+//! A key is saved in pieces. A string or a small collection is one piece; a large collection is
+//! several, in the order of its members.
+
+use crate::encoding::CollectionType;
+use crate::error::TransactionError;
+use crate::list::End;
+use crate::members::Members;
+use crate::records::Member;
+use crate::time::{millis_at, moment};
+use crate::transaction::Transaction;
+use crate::value::Value;
+use serde::{Deserialize, Serialize, Serializer};
+use std::time::SystemTime;
+use tombolo_core::Millis;
+
+/// Largest number of members in a piece.
+const MEMBERS: usize = 1_024;
+
+/// Bytes of members at which a piece ends.
+const BYTES: usize = 64 << 10;
+
+/// A key, or a part of a large collection.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Piece<'a> {
+    /// The key, as users know it.
+    #[serde(serialize_with = "in_one")]
+    pub key: &'a [u8],
+    expires: Option<u64>,
+    #[serde(borrow)]
+    content: Content<'a>,
+    /// True if no other piece of the key comes before.
+    pub is_first: bool,
+    /// True if no other piece of the key follows.
+    pub is_last: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Content<'a> {
+    Missing,
+    String(#[serde(serialize_with = "in_one")] &'a [u8]),
+    Members(Type, #[serde(borrow)] Vec<Item<'a>>),
+}
+
+/// The type of a collection, as a file names it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+enum Type {
+    Hash,
+    Set,
+    SortedSet,
+    List,
+}
+
+/// A field with its value and expiry, a member with its score, or an element, which has no name.
+#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Item<'a> {
+    #[serde(serialize_with = "in_one")]
+    name: &'a [u8],
+    #[serde(serialize_with = "in_one")]
+    value: &'a [u8],
+    expires: Option<u64>,
+}
+
+/// Encodes bytes with one copy, where serde would take them one by one.
+fn in_one<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bytes(bytes)
+}
+
+fn millis(at: Option<SystemTime>) -> Option<u64> {
+    at.map(|at| millis_at(at).0)
+}
+
+fn time(at: Option<u64>) -> Option<SystemTime> {
+    at.map(|at| moment(Millis(at)))
+}
+
+fn has_passed(expires: Option<u64>, now: Millis) -> bool {
+    expires.is_some_and(|at| at <= now.0)
+}
+
+/// The members of a collection from some rank on.
+#[derive(Clone, Debug)]
+struct Remaining {
+    of: Type,
+    members: Members,
+    rank: usize,
+}
+
+impl Remaining {
+    fn of(value: Value<'_>) -> Option<Remaining> {
+        let members = value.members()?;
+        let of = match members.of() {
+            CollectionType::Hash => Type::Hash,
+            CollectionType::Set => Type::Set,
+            CollectionType::SortedSet => Type::SortedSet,
+            CollectionType::List => Type::List,
+            CollectionType::Counter => unreachable!("readers see a counter as a string"),
+        };
+        Some(Remaining { of, members, rank: 0 })
+    }
+
+    /// The members that have not expired, each with the rank after it.
+    fn items(&self) -> impl Iterator<Item = (usize, Item<'_>)> {
+        let ranked = (self.rank + 1..).zip(self.members.range(self.rank..self.members.ranks()));
+        let shown = ranked.filter(|(_, member)| self.members.shows(*member));
+        shown.map(|(next, member)| (next, self.item(member)))
+    }
+
+    fn item<'m>(&self, member: Member<'m>) -> Item<'m> {
+        let name = if self.of == Type::List { &[] } else { member.name() };
+        Item { name, value: member.value(), expires: millis(member.expires()) }
+    }
+}
+
+/// A collection that is being saved.
+#[derive(Debug)]
+pub struct Saving {
+    key: Box<[u8]>,
+    remaining: Remaining,
+}
+
+impl Saving {
+    /// Appends the first piece of a key to `out`. Returns the rest, if there is more.
+    pub fn begin(key: &[u8], value: Value<'_>, out: &mut Vec<u8>) -> Option<Saving> {
+        let (content, expires) = match value {
+            Value::Missing => (Content::Missing, None),
+            Value::String(text) => (Content::String(text.bytes()), millis(text.expires())),
+            members => {
+                return Saving { key: key.into(), remaining: Remaining::of(members)? }.go_on(out);
+            }
+        };
+        Piece { key, expires, content, is_first: true, is_last: true }.encode(out);
+        None
+    }
+
+    /// Appends the next piece to `out`. Returns the rest, if there is more.
+    pub fn go_on(mut self, out: &mut Vec<u8>) -> Option<Saving> {
+        let Remaining { of, ref members, rank } = self.remaining;
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut next = None;
+        for (after, item) in self.remaining.items() {
+            if items.len() == MEMBERS || bytes >= BYTES {
+                next = Some(after - 1);
+                break;
+            }
+            bytes += item.name.len() + item.value.len();
+            items.push(item);
+        }
+        let expires = millis(members.expires());
+        let content = Content::Members(of, items);
+        Piece { key: &self.key, expires, content, is_first: rank == 0, is_last: next.is_none() }
+            .encode(out);
+        self.remaining.rank = next?;
+        Some(self)
+    }
+}
+
+impl<'a> Piece<'a> {
+    /// Decodes the first piece in `bytes`. Returns it with the remaining bytes, or `None` if no
+    /// backup has such a piece.
+    pub fn decode(bytes: &'a [u8]) -> Option<(Piece<'a>, &'a [u8])> {
+        let (piece, rest): (Piece<'a>, _) = postcard::take_from_bytes(bytes).ok()?;
+        let is_valid = match &piece.content {
+            Content::Missing | Content::String(_) => piece.is_first && piece.is_last,
+            Content::Members(Type::SortedSet, items) => items.iter().all(|it| it.score().is_some()),
+            Content::Members(..) => true,
+        };
+        is_valid.then_some((piece, rest))
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector takes any size");
+    }
+
+    /// The approximate number of writes that restoring the piece takes.
+    pub fn writes(&self) -> usize {
+        self.items().len().max(1)
+    }
+
+    fn of(&self) -> Option<Type> {
+        if let Content::Members(of, _) = self.content { Some(of) } else { None }
+    }
+
+    fn items(&self) -> &[Item<'a>] {
+        if let Content::Members(_, items) = &self.content { items } else { &[] }
+    }
+
+    /// Writes the piece. The first one of a key replaces whatever the key holds.
+    fn restore(&self, transaction: &mut Transaction<'_>) -> Result<(), TransactionError> {
+        let key = self.key;
+        let of = match self.content {
+            Content::Missing => return transaction.delete(key).map(drop),
+            Content::String(value) => return transaction.put(key, value, time(self.expires)),
+            Content::Members(of, _) => of,
+        };
+        if self.is_first {
+            transaction.delete(key)?;
+        }
+        let now = transaction.start.now;
+        let mut items = self.items().iter().filter(|item| !has_passed(item.expires, now));
+        match of {
+            Type::Hash => {
+                let mut hash = transaction.hash_mut(key)?;
+                items.try_for_each(|it| hash.insert(it.name, it.value, time(it.expires)).map(drop))
+            }
+            Type::Set => {
+                let mut set = transaction.set_mut(key)?;
+                items.try_for_each(|item| set.insert(item.name).map(drop))
+            }
+            Type::SortedSet => {
+                let mut set = transaction.sorted_set_mut(key)?;
+                items.try_for_each(|it| set.insert(it.name, it.score().unwrap_or(0.0)).map(drop))
+            }
+            Type::List => {
+                transaction.list_mut(key)?.push(End::Right, items.map(|it| it.value)).map(drop)
+            }
+        }?;
+        // Every piece sets the expiry. If that passes between two pieces, the second would
+        // otherwise begin a collection that never expires.
+        time(self.expires).map_or(Ok(()), |at| transaction.set_expiry(key, Some(at)))
+    }
+}
+
+impl Item<'_> {
+    fn score(&self) -> Option<f64> {
+        Some(f64::from_be_bytes(self.value.try_into().ok()?)).filter(|score| !score.is_nan())
+    }
+}
+
+/// Writes encoded pieces in their order. A [`Value::Missing`] that was saved deletes its key.
+///
+/// # Errors
+///
+/// [`TransactionError`]. [`TransactionError::WrongType`] also stands for bytes that are no pieces.
+pub fn restore(
+    transaction: &mut Transaction<'_>,
+    mut pieces: &[u8],
+) -> Result<(), TransactionError> {
+    while !pieces.is_empty() {
+        let (piece, rest) = Piece::decode(pieces).ok_or(TransactionError::WrongType)?;
+        piece.restore(transaction)?;
+        pieces = rest;
+    }
+    Ok(())
+}
+
+/// The state in which a restore finds a saved key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Found {
+    /// The table has the key with the same type, value and expiry.
+    Same,
+    /// The table lacks the key.
+    Missing,
+    /// The table has another type, value or expiry.
+    Different,
+    /// The saved key has expired, or all its fields have.
+    Expired,
+}
+
+/// A comparison of a saved key with what a table held when the comparison began.
+#[derive(Debug)]
+pub struct Comparison {
+    /// The key, and the type of its collection.
+    subject: (Box<[u8]>, Option<Type>),
+    now: Millis,
+    /// The result for the pieces so far, unless they have expired.
+    found: Found,
+    /// True if anything in the pieces so far has not expired.
+    is_alive: bool,
+    /// The members in the table that were not compared yet.
+    remaining: Option<Remaining>,
+}
+
+impl Comparison {
+    /// Begins to compare the key of `piece`, whose value in a table at `now` is `held`. With
+    /// `has_ttl`, the table gives an expiry to every value that has none.
+    pub fn begin(piece: &Piece<'_>, held: Value<'_>, has_ttl: bool, now: Millis) -> Comparison {
+        let remaining = Remaining::of(held.clone());
+        let of = piece.of();
+        let is_alike = match (&piece.content, &held) {
+            (Content::String(saved), Value::String(text)) => *saved == text.bytes(),
+            _ => remaining.as_ref().is_some_and(|remaining| Some(remaining.of) == of),
+        };
+        let found = match held {
+            Value::Missing => Found::Missing,
+            _ if !is_alike => Found::Different,
+            _ if piece.expires.is_none() && has_ttl => Found::Same,
+            held if piece.expires == millis(held.clone().expires()) => Found::Same,
+            _ => Found::Different,
+        };
+        Comparison { subject: (piece.key.into(), of), now, found, is_alive: false, remaining }
+    }
+
+    /// Compares the next piece, which at first is the one that began the comparison. Returns false,
+    /// and does nothing, if it is of another key or type.
+    pub fn add(&mut self, piece: &Piece<'_>) -> bool {
+        if (&*self.subject.0, self.subject.1) != (piece.key, piece.of()) {
+            return false;
+        }
+        let now = self.now;
+        let mut saved = piece.items().iter().filter(|it| !has_passed(it.expires, now)).peekable();
+        let has_content = matches!(piece.content, Content::String(_)) || saved.peek().is_some();
+        self.is_alive |= has_content && !has_passed(piece.expires, now);
+        let Some(remaining) = self.remaining.as_mut().filter(|_| self.found == Found::Same) else {
+            return true;
+        };
+        let mut rank = remaining.rank;
+        let mut held = remaining.items().inspect(|(next, _)| rank = *next);
+        let is_equal = saved.all(|item| held.next().is_some_and(|(_, held)| held == *item));
+        if !is_equal || piece.is_last && held.next().is_some() {
+            self.found = Found::Different;
+        }
+        drop(held);
+        remaining.rank = rank;
+        true
+    }
+
+    /// Returns the result, after the last piece.
+    pub fn found(&self) -> Found {
+        if self.is_alive { self.found } else { Found::Expired }
+    }
+}

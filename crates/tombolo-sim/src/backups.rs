@@ -1,0 +1,101 @@
+//! Backups that processes make while clients write, and restores of them.
+
+use crate::tables::SimWriter;
+use crate::violation::Violation;
+use crate::world::World;
+use std::collections::BTreeMap;
+use std::fmt;
+use tombolo_core::{Millis, TableId};
+use tombolo_data::saved::{self, Saving};
+use tombolo_data::time::millis_at;
+use tombolo_data::{Transaction, Value};
+use tombolo_store::{Capture, Grain};
+
+/// The encoded pieces of each key.
+type Saved = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A backup that is being made.
+pub(crate) struct Backup {
+    capture: Capture,
+    at: Millis,
+    /// The keys that the capture has yielded.
+    saved: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The keys that readers saw when the backup began.
+    shown: Saved,
+}
+
+impl fmt::Debug for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backup").field("at", &self.at).finish_non_exhaustive()
+    }
+}
+
+impl World {
+    /// Saves the next key of a database's backup, or begins a backup. A complete one is checked.
+    pub(crate) fn back_up(&mut self, process: usize, id: TableId) {
+        let tables = self.procs[process].node.tables();
+        let Some(mut backup) = self.disks.backups.remove(&(process, id)) else {
+            let begun = tables.write(id, begin).map(|(backup, _)| ((process, id), backup));
+            return self.disks.backups.extend(begun);
+        };
+        if let Some(captured) = backup.capture.next() {
+            let Backup { capture, at, saved, .. } = &mut backup;
+            let captured = captured.expect("the capture has no limit");
+            capture.show(captured, *at, |key, value| saved.push((key.into(), pieces(key, value))));
+            self.disks.backups.insert((process, id), backup);
+            return;
+        }
+        backup.saved.sort();
+        let shown = Vec::from_iter(backup.shown);
+        let broken = if backup.saved == shown {
+            let wrong = tables.write(id, |writer| restore(&mut writer.begin(), &shown));
+            wrong.and_then(|(wrong, _)| wrong).map(|text| ("a restore makes keys equal", text))
+        } else {
+            let text = format!("the backup is {:?}, and the table was {shown:?}", backup.saved);
+            Some(("a backup is one moment", text))
+        };
+        if let Some((invariant, text)) = broken {
+            let slots = vec![self.procs[process].slot];
+            self.found.get_or_insert(Violation { invariant, slots, text });
+        }
+    }
+}
+
+fn begin(writer: &mut SimWriter<'_>) -> Backup {
+    let mut transaction = writer.begin();
+    let mut keys: Vec<Vec<u8>> = Vec::new();
+    transaction.for_each_key(|key| keys.push(key.into()));
+    let mut read = |key: Vec<u8>| (key.clone(), transaction.value(&key, |it| pieces(&key, it)));
+    let shown = keys.into_iter().map(&mut read).collect();
+    let clock = writer.table.last_stamp();
+    let capture = writer.table.store_mut().shipped.capture(Grain::Keys, clock, usize::MAX);
+    Backup { capture, at: millis_at(transaction.now()), saved: Vec::new(), shown }
+}
+
+fn pieces(key: &[u8], value: Value<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let mut rest = Saving::begin(key, value, &mut bytes);
+    while let Some(saving) = rest {
+        rest = saving.go_on(&mut bytes);
+    }
+    bytes
+}
+
+/// Restores keys over what they hold by now, in a transaction that is never committed. Describes
+/// the first key that then differs from its backup.
+fn restore(transaction: &mut Transaction<'_>, keys: &[(Vec<u8>, Vec<u8>)]) -> Option<String> {
+    let now = millis_at(transaction.now());
+    keys.iter().find_map(|(key, saved)| {
+        saved::restore(transaction, saved).expect("a transaction without a limit takes any key");
+        let (piece, _) = saved::Piece::decode(saved).expect("it was encoded above");
+        let (found, restored) = transaction.value(key, |value| {
+            let mut comparison = saved::Comparison::begin(&piece, value.clone(), false, now);
+            comparison.add(&piece);
+            (comparison.found(), pieces(key, value))
+        });
+        let is_gone = found == saved::Found::Expired && restored == pieces(key, Value::Missing);
+        let is_right = found == saved::Found::Same || is_gone;
+        (!is_right)
+            .then(|| format!("{piece:?} is restored as {:?}", saved::Piece::decode(&restored)))
+    })
+}

@@ -1,0 +1,307 @@
+//! Captures: a table as it was at one moment, read while writers go on.
+//!
+//! A capture walks the keys in the order of their positions. Before the writer first changes a key
+//! that the walk has not passed, it hands the key's content to the capture, and the walk skips that
+//! key. So the capture yields each key once, unchanged. Records, pages and indexes are immutable
+//! and shared, so nothing is copied.
+//!
+//! The walk needs no lock of the table: a key that it reads has not changed, and cannot change
+//! while the walk holds the capture's lock. That lock comes before the index of collections.
+
+use crate::collections::Collection;
+use crate::page::Page;
+use crate::record::Record;
+use crate::records::Records;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tombolo_core::{EntryRef, Millis, Stamp};
+use tombolo_data::encoding::{PartKey, RESERVED};
+use tombolo_data::{Collection as _, Value, stored};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The position behind all keys.
+const END: u128 = 1 << 64;
+
+/// Number of pages, and of indexes, after which a step of the walk ends.
+const STEP: usize = 256;
+
+/// Bytes of records after which a step of the walk ends.
+const STEP_BYTES: usize = 1 << 20;
+
+/// Bytes that a capture needs to remember a key, or to queue its content.
+const OVERHEAD: usize = 32;
+
+/// The unit in which a capture yields a table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Grain {
+    /// Every record by itself, also those that readers do not see.
+    Records,
+    /// Every key as users know it, with all members of its collection.
+    Keys,
+}
+
+/// Error of a capture whose reader fell so far behind the writers that it exceeded its memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Overrun;
+
+/// The content of one key at the moment of a capture.
+#[derive(Default)]
+pub struct Captured {
+    record: Option<Record>,
+    page: Option<Record>,
+    index: Option<Arc<Collection>>,
+}
+
+impl Captured {
+    /// The key. `None` if it held nothing.
+    fn key(&self) -> Option<&[u8]> {
+        let record = self.record.as_ref().or(self.page.as_ref());
+        record.map(Record::key).or_else(|| Some(self.index.as_ref()?.key()))
+    }
+
+    /// Adds another part of the same key's content.
+    fn add(&mut self, other: Captured) {
+        self.record = self.record.take().or(other.record);
+        self.page = self.page.take().or(other.page);
+        self.index = self.index.take().or(other.index);
+    }
+
+    /// Bytes that the content keeps from being freed, without the members of an index.
+    fn size(&self) -> usize {
+        OVERHEAD + self.record.iter().chain(&self.page).map(Record::size).sum::<usize>()
+    }
+
+    /// Passes the key of each record to `see`, with all its entries.
+    pub(crate) fn for_each(&self, mut see: impl FnMut(&[u8], &[EntryRef<'_>])) {
+        if let Some(record) = &self.record {
+            see(record.key(), &record.events().iter().map(Record::entry).collect::<Vec<_>>());
+        }
+        self.page.iter().for_each(|page| Page::of(page).for_each(&mut see));
+    }
+}
+
+/// A table as it was at one moment; from [`ConcurrentStore::capture`]. It yields each key once, in
+/// no order. Dropping it ends the capture.
+///
+/// [`ConcurrentStore::capture`]: crate::ConcurrentStore::capture
+pub struct Capture {
+    records: Arc<Records>,
+    grain: Grain,
+    progress: Arc<Mutex<Progress>>,
+}
+
+/// The state of a capture, which its reader shares with the table's writer.
+struct Progress {
+    grain: Grain,
+    /// The position up to which the walk has passed the keys.
+    passed: u128,
+    /// The keys ahead of the walk that have changed: the position and a second hash of each.
+    changed: BTreeSet<(u64, u64)>,
+    /// Content that waits for the reader, each with its share of `queued`.
+    ready: VecDeque<(Captured, usize)>,
+    /// Bytes of the content that the writer has handed over.
+    queued: usize,
+    /// Bytes of replaced members, which the indexes that the reader has not finished may keep.
+    pinned: usize,
+    /// The table's clock at the moment. No record of the capture has a later stamp.
+    clock: Stamp,
+    /// Limit of the bytes that the capture holds.
+    room: usize,
+    is_overrun: bool,
+}
+
+impl Iterator for Capture {
+    type Item = Result<Captured, Overrun>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let mut progress = lock(&self.progress);
+            if progress.is_overrun {
+                return Some(Err(Overrun));
+            }
+            // Content that was handed over goes first, because only that takes memory.
+            if let Some((captured, size)) = progress.ready.pop_front() {
+                progress.queued -= size;
+                return Some(Ok(captured));
+            }
+            debug_assert_eq!(progress.queued, 0, "the queue gives back what it was counted with");
+            progress.pinned = 0;
+            let from = u64::try_from(progress.passed).ok()?;
+            progress.walk(&self.records, from);
+        }
+    }
+}
+
+impl Capture {
+    /// Passes what readers saw of `captured` at the time `now` to `see`: keys with their values.
+    /// With [`Grain::Keys`] that is one key at most. With [`Grain::Records`] all values are strings.
+    pub fn show(&self, captured: Captured, now: Millis, mut see: impl FnMut(&[u8], Value<'_>)) {
+        let look = self.records.lens.look(|| now);
+        let mut show = |key: &[u8], string: Option<EntryRef<'_>>, found| {
+            stored::value(string, found, now, |value| {
+                if !value.is_missing() {
+                    see(key, value);
+                }
+            });
+        };
+        let Some(key) = captured.key() else { return };
+        let mut collection = None;
+        if self.grain == Grain::Keys {
+            let packed = captured.page.clone().and_then(|page| Collection::of_page(page, || now));
+            let indexed = || Some(Collection::at(captured.index.clone()?, now));
+            collection = packed
+                .map(Arc::new)
+                .or_else(indexed)
+                .map(|found| found.without_expired_hash(now) as _);
+        } else if let Some(page) = &captured.page {
+            look.show_page(page, |key, entry| show(key, Some(entry), None));
+        }
+        look.show(key, captured.record.as_ref(), |string| show(key, string, collection));
+    }
+}
+
+impl Progress {
+    /// Does the step of the walk that begins at the position `from`.
+    fn walk(&mut self, records: &Records, from: u64) {
+        let (mut found, mut end) = find(records, self.grain, from);
+        found.retain(|(position, captured)| {
+            let is_changed = |key| self.changed.contains(&(*position, xxh3_64(key)));
+            u128::from(*position) < end && !captured.key().is_some_and(is_changed)
+        });
+        found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
+        let mut bytes = 0;
+        let mut last = from;
+        for (position, captured) in found {
+            if bytes >= STEP_BYTES && position != last {
+                end = position.into();
+                break;
+            }
+            last = position;
+            bytes += captured.size();
+            match self.ready.back_mut().filter(|(before, _)| before.key() == captured.key()) {
+                Some((before, _)) => before.add(captured),
+                None => self.ready.push_back((captured, 0)),
+            }
+        }
+        assert!(end > self.passed, "every step of the walk advances");
+        self.passed = end;
+        while self.changed.first().is_some_and(|(position, _)| u128::from(*position) < end) {
+            self.changed.pop_first();
+        }
+    }
+
+    /// Takes what a change of `record` would destroy.
+    fn keep(&mut self, records: &Records, record: &[u8]) {
+        let part = PartKey::parse(record);
+        if let Some(part) = part {
+            self.keep_key(records, part.key);
+        }
+        if part.is_none() || self.grain == Grain::Records {
+            self.keep_key(records, record);
+        } else if let Some(member) = records.map.pin().get(record) {
+            let is_captured = member.events().iter().any(|it| it.entry().stamp <= self.clock);
+            self.pinned += if is_captured { member.size() } else { 0 };
+        }
+        if self.queued + self.pinned + OVERHEAD * self.changed.len() > self.room {
+            self.is_overrun = true;
+            self.changed.clear();
+            self.ready = VecDeque::new();
+        }
+    }
+
+    /// Queues the content of `key`, unless the reader has it or will get it already.
+    fn keep_key(&mut self, records: &Records, key: &[u8]) {
+        let position = records.map.position(key);
+        debug_assert_eq!(position, records.pages.position(key), "both maps have one order");
+        if u128::from(position) < self.passed || !self.changed.insert((position, xxh3_64(key))) {
+            return;
+        }
+        let captured = Captured {
+            record: records.map.pin().get(key).as_deref().cloned(),
+            page: records.pages.pin().get(key).as_deref().cloned(),
+            index: (self.grain == Grain::Keys).then(|| records.collections.index(key)).flatten(),
+        };
+        if captured.key().is_some() {
+            let size = captured.size();
+            self.queued += size;
+            self.ready.push_back((captured, size));
+        }
+    }
+}
+
+/// Finds some records, pages and indexes from the position `from` on, each by itself. Also returns
+/// the position before which none is missing.
+fn find(records: &Records, grain: Grain, from: u64) -> (Vec<(u64, Captured)>, u128) {
+    let map = records.map.pin();
+    let step = map.step(from);
+    let end = step.next.map_or(END, u128::from);
+    let wanted = |record: &Record| grain == Grain::Records || !record.key().starts_with(&RESERVED);
+    let mut found = Vec::new();
+    for (position, record) in step.items.filter(|(_, record)| wanted(record)) {
+        found.push((position, Captured { record: Some(record.clone()), ..Captured::default() }));
+    }
+    let pages = records.pages.pin();
+    let enough = found.len() + STEP;
+    let mut next = u128::from(from);
+    while next < end && found.len() < enough {
+        let step = pages.step(next as u64);
+        for (position, page) in step.items {
+            found.push((position, Captured { page: Some(page.clone()), ..Captured::default() }));
+        }
+        next = step.next.map_or(END, u128::from);
+    }
+    let last = (end.min(next) - 1) as u64;
+    if grain == Grain::Records {
+        return (found, u128::from(last) + 1);
+    }
+    let reached = records.collections.indexes(from..=last, STEP, |position, index| {
+        found.push((position, Captured { index: Some(index), ..Captured::default() }));
+    });
+    (found, u128::from(reached) + 1)
+}
+
+fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
+    progress.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The open captures of a table, as its writer has them.
+#[derive(Default)]
+pub(crate) struct Captures(Vec<Weak<Mutex<Progress>>>);
+
+impl Captures {
+    /// Begins a capture of `records` as they are now.
+    pub(crate) fn begin(
+        &mut self,
+        records: &Arc<Records>,
+        grain: Grain,
+        clock: Stamp,
+        room: usize,
+    ) -> Capture {
+        let progress = Arc::new(Mutex::new(Progress {
+            grain,
+            passed: 0,
+            changed: BTreeSet::new(),
+            ready: VecDeque::new(),
+            queued: 0,
+            pinned: 0,
+            clock,
+            room,
+            is_overrun: false,
+        }));
+        self.0.retain(|earlier| earlier.strong_count() > 0);
+        self.0.push(Arc::downgrade(&progress));
+        Capture { records: Arc::clone(records), grain, progress }
+    }
+
+    /// Hands to each capture what a change of `record` would destroy. Call this before the change,
+    /// and without the lock of the index of collections.
+    #[inline]
+    pub(crate) fn keep(&self, records: &Records, record: &[u8]) {
+        for progress in self.0.iter().filter_map(Weak::upgrade) {
+            let mut progress = lock(&progress);
+            if !progress.is_overrun {
+                progress.keep(records, record);
+            }
+        }
+    }
+}

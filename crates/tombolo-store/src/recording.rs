@@ -1,0 +1,82 @@
+//! Recordings: the messages of a snapshot, made from a capture.
+
+use crate::capture::{Capture, Grain, Overrun};
+use crate::store::ConcurrentStore;
+use std::borrow::BorrowMut;
+use std::collections::VecDeque;
+use std::fmt;
+use tombolo_core::{Chunk, ChunkKey, EntryRef, Store, SyncBody, Table};
+
+/// The messages that [`Table::replay`] makes a table of, equal to the recorded table at the moment
+/// of [`Recording::begin`]. Taking them needs no access to the table.
+pub struct Recording {
+    opening: std::vec::IntoIter<SyncBody>,
+    capture: Capture,
+    /// Entries that the capture has yielded, and that no chunk holds yet.
+    keys: VecDeque<ChunkKey>,
+    chunk_bytes: usize,
+    closing: Option<SyncBody>,
+}
+
+impl fmt::Debug for Recording {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Recording").finish_non_exhaustive()
+    }
+}
+
+impl Recording {
+    /// Begins a recording that may hold `room` bytes of records which writers have replaced.
+    pub fn begin<S>(table: &mut Table<S>, room: usize) -> Recording
+    where
+        S: Store + BorrowMut<ConcurrentStore>,
+    {
+        let (opening, closing) = table.record();
+        let clock = table.last_stamp();
+        Recording {
+            opening: opening.into_iter(),
+            capture: table.store_mut().borrow_mut().capture(Grain::Records, clock, room),
+            keys: VecDeque::new(),
+            chunk_bytes: table.limits().chunk_bytes,
+            closing: Some(closing),
+        }
+    }
+
+    /// Returns the next entry of the table.
+    fn next_key(&mut self) -> Result<Option<ChunkKey>, Overrun> {
+        if self.keys.is_empty()
+            && let Some(captured) = self.capture.next()
+        {
+            captured?.for_each(|key, entries| self.keys.extend(one_by_one(key, entries)));
+        }
+        Ok(self.keys.pop_front())
+    }
+
+    fn next_message(&mut self) -> Result<Option<SyncBody>, Overrun> {
+        let mut chunk = Chunk::default();
+        let mut bytes = 0;
+        while bytes < self.chunk_bytes
+            && let Some(key) = self.next_key()?
+        {
+            let values = key.entries.iter().filter_map(|entry| entry.value.as_deref());
+            bytes += 64 + key.key.len() + values.map(<[u8]>::len).sum::<usize>();
+            chunk.keys.push(key);
+        }
+        Ok(if bytes > 0 { Some(SyncBody::Chunk(chunk)) } else { self.closing.take() })
+    }
+}
+
+impl Iterator for Recording {
+    type Item = Result<SyncBody, Overrun>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.opening.next().map(Ok).or_else(|| self.next_message().transpose())
+    }
+}
+
+/// Returns each entry of a key by itself, because siblings together may exceed a message.
+fn one_by_one(key: &[u8], entries: &[EntryRef<'_>]) -> impl Iterator<Item = ChunkKey> {
+    entries.iter().map(move |entry| {
+        let others = entries.iter().map(|other| other.dot).filter(|dot| *dot != entry.dot);
+        ChunkKey { key: key.into(), others: others.collect(), entries: vec![entry.to_entry()] }
+    })
+}

@@ -1,0 +1,154 @@
+//! Captures: the table of one moment, whatever is written while they are read.
+
+use crate::common::{NOW, Writer};
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tombolo_core::{Stamp, Store};
+use tombolo_data::encoding::PartKey;
+use tombolo_data::{CollectionType, Value};
+use tombolo_store::{Capture, Captured, Grain, Order, Overrun};
+
+/// Values by the keys of their records.
+type Content = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn member(key: u16, name: u16) -> Vec<u8> {
+    let [key, name] = [key, name].map(u16::to_be_bytes);
+    PartKey::member(CollectionType::List, &key, &name).to_bytes()
+}
+
+fn string(key: u16) -> Vec<u8> {
+    format!("string {key}").into_bytes()
+}
+
+fn begin(writer: &mut Writer, grain: Grain, room: usize) -> Capture {
+    writer.store.capture(grain, Stamp(u64::MAX), room)
+}
+
+/// Adds what a capture has yielded to `content`, which must not have it yet.
+fn add(capture: &Capture, captured: Captured, content: &mut Content) {
+    let mut add = |key: Vec<u8>, value: &[u8]| assert_eq!(content.insert(key, value.into()), None);
+    capture.show(captured, NOW, |key, value| match value {
+        Value::String(text) => add(key.into(), text.bytes()),
+        list => {
+            for element in list.members().unwrap().iter() {
+                let part = PartKey::member(CollectionType::List, key, element.name());
+                add(part.to_bytes(), element.value());
+            }
+        }
+    });
+}
+
+/// Reads at most `count` keys of a capture.
+fn read(capture: &mut Capture, count: usize, content: &mut Content) {
+    for _ in 0..count {
+        let Some(captured) = capture.next() else { return };
+        add(capture, captured.unwrap(), content);
+    }
+}
+
+/// A batch of writes: keys with the length of their new values. Long members leave their page.
+fn writes() -> impl Strategy<Value = Vec<(Vec<u8>, Option<usize>)>> {
+    let members = (0..12u16, 0..6u16).prop_map(|(key, name)| member(key, name));
+    let keys = prop_oneof![(0..12u16).prop_map(string), members];
+    prop::collection::vec((keys, prop::option::of(prop_oneof![1..9usize, 600..1_200usize])), 1..5)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn captures_that_overlap_each_yield_the_table_of_their_beginning(
+        steps in prop::collection::vec((writes(), 0..8u8, 0..3usize), 1..80),
+    ) {
+        let (mut writer, _) = Writer::open(Order::Hashed);
+        let mut model = Content::new();
+        let mut open = Vec::new();
+        for (number, (writes, dice, count)) in steps.into_iter().enumerate() {
+            if let Some(grain) = [Grain::Keys, Grain::Records].get(usize::from(dice)) {
+                open.push((begin(&mut writer, *grain, usize::MAX), Content::new(), model.clone()));
+            }
+            if writes.len() > 1 {
+                writer.store.begin();
+            }
+            for (key, length) in writes {
+                if let Some(length) = length {
+                    writer.put(&key, &vec![number as u8; length]);
+                    model.insert(key, vec![number as u8; length]);
+                } else {
+                    writer.remove(&key);
+                    model.remove(&key);
+                }
+            }
+            writer.store.commit();
+            open.iter_mut().for_each(|(capture, content, _)| read(capture, count, content));
+        }
+        for (mut capture, mut content, expected) in open {
+            read(&mut capture, usize::MAX, &mut content);
+            prop_assert_eq!(content, expected);
+        }
+    }
+}
+
+#[test]
+fn a_large_table_is_captured_beside_a_thread_that_rewrites_it() {
+    let (mut writer, _) = Writer::open(Order::Hashed);
+    let mut expected = Content::new();
+    for key in 0..20_000 {
+        // Every tenth collection is too large for a page.
+        let length = if key % 10 == 0 { 2_100 } else { 1 };
+        expected.extend([(string(key), vec![0]), (member(key, 0), vec![0; length])]);
+    }
+    expected.iter().for_each(|(key, value)| writer.put(key, value));
+    let captures = [Grain::Keys, Grain::Records].map(|grain| begin(&mut writer, grain, usize::MAX));
+    let is_over = AtomicBool::new(false);
+    let contents = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for key in (0..25_000).cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                writer.remove(&string(key));
+                writer.put(&member(key, 1), &[1; 2_100][..1 + usize::from(key % 3) * 1_049]);
+            }
+        });
+        let reader = scope.spawn(|| {
+            captures.map(|mut capture| {
+                let mut content = Content::new();
+                read(&mut capture, usize::MAX, &mut content);
+                content
+            })
+        });
+        let contents = reader.join();
+        is_over.store(true, Ordering::Relaxed);
+        contents.unwrap()
+    });
+    assert!(contents.iter().all(|content| *content == expected));
+}
+
+#[test]
+fn a_capture_fails_only_if_its_reader_falls_behind() {
+    let keys: [fn(u16) -> Vec<u8>; 2] = [string, |name| member(name % 4, name)];
+    for (key, grain) in keys.into_iter().flat_map(|it| [(it, Grain::Keys), (it, Grain::Records)]) {
+        let (mut writer, _) = Writer::open(Order::Hashed);
+        (0..1_000).for_each(|number| writer.put(&key(number), &[0; 1_000]));
+        let mut stalled = begin(&mut writer, grain, 100_000);
+        let mut quick = begin(&mut writer, grain, 100_000);
+        let mut content = Content::new();
+        for number in 0..1_000 {
+            writer.put(&key(number), b"new");
+            read(&mut quick, 2, &mut content);
+        }
+        read(&mut quick, usize::MAX, &mut content);
+        assert_eq!(content.values().filter(|value| value.len() == 1_000).count(), 1_000);
+        assert_eq!(stalled.next().unwrap().err(), Some(Overrun));
+    }
+}
+
+#[test]
+fn keys_that_come_and_go_count_against_the_room_of_a_capture() {
+    let (mut writer, _) = Writer::open(Order::Hashed);
+    let mut stalled = begin(&mut writer, Grain::Records, 10_000);
+    for key in (0..1_000).map(string) {
+        writer.put(&key, b"brief");
+        writer.remove(&key);
+    }
+    assert_eq!(stalled.next().unwrap().err(), Some(Overrun));
+}

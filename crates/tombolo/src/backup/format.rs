@@ -1,0 +1,66 @@
+//! The content of a backup's blocks: a header, the declarations of its tables, then pieces of keys.
+//!
+//! The pieces of different tables alternate, so each begins with the number of its table. Within a
+//! table, the pieces of one key follow each other. No piece spans two blocks.
+
+use crate::snapshot::{Damage, content, message};
+use serde::{Deserialize, Serialize};
+use tombolo_core::{Declaration, Epochs, Message};
+use tombolo_data::saved::Piece;
+
+/// Tags that precede a table and a piece.
+const TABLE: u8 = 1;
+const PIECE: u8 = 2;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) cluster: String,
+    pub(super) node: String,
+    /// Time of the backup, in milliseconds since the Unix epoch.
+    pub(super) at: u64,
+    /// True if the backup has every table of its node.
+    pub(super) has_all_tables: bool,
+}
+
+/// An item of a backup after its header.
+pub(super) enum Item<'a> {
+    /// A table. Tables are numbered in their order, from 0.
+    Table(String, Declaration),
+    /// A piece of a key in the table with this number, decoded and encoded.
+    Piece(usize, Piece<'a>, &'a [u8]),
+}
+
+/// Appends a table.
+pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: Declaration) {
+    out.push(TABLE);
+    // Save no epochs: a table that a restore creates has never been altered.
+    let declare = Message::Declare { name: name.into(), declaration, epochs: Epochs::default() };
+    tombolo_wire::encode_message(out, &declare);
+}
+
+/// Appends what precedes a piece of the table with this number.
+pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
+    out.push(PIECE);
+    out.extend_from_slice(&table.to_le_bytes());
+}
+
+/// Decodes the first item in `bytes`. Returns it with the remaining bytes.
+pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
+    match bytes.split_first() {
+        Some((&TABLE, rest)) => match message(rest)? {
+            Some((Message::Declare { name, declaration, .. }, rest)) => {
+                Ok((Item::Table(name, declaration), rest))
+            }
+            _ => Err(content("a table has no declaration")),
+        },
+        Some((&PIECE, rest)) => read_piece(rest).ok_or_else(|| content("a key is malformed")),
+        _ => Err(content("something is neither a table nor a key")),
+    }
+}
+
+fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {
+    let (table, bytes) = bytes.split_first_chunk()?;
+    let (piece, rest) = Piece::decode(bytes)?;
+    let encoded = &bytes[..bytes.len() - rest.len()];
+    Some((Item::Piece(u32::from_le_bytes(*table) as usize, piece, encoded), rest))
+}

@@ -1,0 +1,36 @@
+//! Backups: the keys of tables at one moment in a file, which a restore applies as new writes.
+//!
+//! A backup has no dots and no stamps, so it can be restored into any cluster at any time.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # use tombolo::backup::RestoreOptions;
+//! # let node = tombolo::Node::builder().name("a").listen("127.0.0.1:0".parse()?);
+//! # let node = node.start().await?;
+//! let online = node.table::<String, u32>("online").await?;
+//! online.insert("ada", &3).await?;
+//! let mut file = Vec::new();
+//! for bytes in node.backup(None)? {
+//!     file.extend(bytes?);
+//! }
+//!
+//! online.delete("ada").await?;
+//! let mut restore = node.restore(RestoreOptions::default());
+//! restore.feed(&file).await?;
+//! assert_eq!(restore.finish().await?.tables[0].added, 1);
+//! assert_eq!(online.get("ada")?, Some(3));
+//! # Ok(())
+//! # }
+//! ```
+
+mod format;
+mod report;
+mod restore;
+mod save;
+mod target;
+
+pub use crate::snapshot::Damage;
+pub use report::{RestoreError, Restored, RestoredTable};
+pub use restore::{Restore, RestoreOptions};
+pub use save::{Backup, BackupError};

@@ -1,0 +1,75 @@
+//! The results of a restore.
+
+use crate::model::atomic::AtomicError;
+use crate::node::CreateError;
+use crate::snapshot::Damage;
+use serde::{Deserialize, Serialize};
+
+/// Result of a restore, or of its dry run.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The tables of the backup, then those that an exact restore has emptied.
+    pub tables: Vec<RestoredTable>,
+    /// Names of the members that were down, and get the data when they return. All others have it.
+    pub down: Vec<String>,
+}
+
+/// Result of a restore, or of its dry run, for one table. A collection counts as one key, and so
+/// does each object of a bag.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RestoredTable {
+    /// Name of the table.
+    pub name: String,
+    /// True if the table did not exist and was created.
+    pub created: bool,
+    /// Keys that the table lacked.
+    pub added: u64,
+    /// Keys that the table held with another type, value or expiry.
+    pub changed: u64,
+    /// Keys that the table already held with the same type, value and expiry.
+    pub same: u64,
+    /// Keys left out because they expired after the backup was made.
+    pub expired: u64,
+    /// Keys that an exact restore deleted, because the backup lacks them.
+    pub deleted: u64,
+    /// Reason why the table was skipped: it is declared differently here.
+    pub refused: Option<String>,
+}
+
+/// Error that ended a restore. Keys before the error may have been restored, unless it was a dry
+/// run. The restore can be repeated: it finds these keys unchanged.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The backup cannot be read. Every key is restored whole or untouched, and none was deleted.
+    #[error("the backup cannot be used: {0}")]
+    Damage(#[from] Damage),
+    /// A table cannot be created.
+    #[error("table {table:?} cannot be created: {error}")]
+    Create {
+        /// Name of the table.
+        table: String,
+        /// Reason why the table could not be created.
+        error: CreateError,
+    },
+    /// A table cannot be written. One large collection may hold only some of its saved members.
+    #[error("table {table:?} is restored only in part: {error}; then run the restore again")]
+    Write {
+        /// Name of the table.
+        table: String,
+        /// Reason why the write failed.
+        error: Box<AtomicError>,
+    },
+    /// Everything is restored on this node, but nodes that were up have not confirmed it in time.
+    #[error(
+        "everything was written, but {} did not confirm it in time; keep this node running, and \
+         run the restore again to wait for that",
+        nodes.join(", ")
+    )]
+    Late {
+        /// Names of these nodes.
+        nodes: Vec<String>,
+    },
+}

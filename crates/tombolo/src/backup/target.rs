@@ -1,0 +1,211 @@
+//! The restore of one table.
+
+use super::report::{RestoreError, RestoredTable};
+use crate::clock::now;
+use crate::engine::rounds::give_way;
+use crate::model::atomic::AtomicError;
+use crate::model::error::WriteError;
+use crate::model::receipt::Ack;
+use crate::snapshot::content;
+use crate::table::RawTable;
+use std::collections::HashSet;
+use std::time::Duration;
+use tombolo_data::Value;
+use tombolo_data::saved::{Comparison, Found, Piece, Saving};
+use xxhash_rust::xxh3::xxh3_128;
+
+/// Time limit for one transaction to find its leader, and to be acknowledged.
+const WAIT: Duration = Duration::from_secs(10);
+
+/// Number of writes at which a transaction ends. It holds the table's lock on every node.
+const WRITES: usize = 1_024;
+
+/// Bytes of pieces at which a transaction ends.
+const BYTES: usize = 256 << 10;
+
+/// A table that keys are restored to.
+pub(super) struct Target {
+    pub(super) report: RestoredTable,
+    /// `None` in a dry run, if a restore would create the table.
+    pub(super) table: Option<RawTable>,
+    dry_run: bool,
+    /// Hashes of the keys that the backup has, if the others are to be deleted.
+    saved: Option<HashSet<u128>>,
+    /// The key whose pieces are arriving. It is written only once all are here, so that a file
+    /// which ends early leaves no key half replaced.
+    open: Option<Open>,
+    /// Pieces that wait for their transaction, for each fragment.
+    unwritten: Vec<Pieces>,
+    ack: Ack,
+}
+
+struct Open {
+    comparison: Comparison,
+    pieces: Vec<Pieces>,
+    bytes: usize,
+}
+
+/// Encoded pieces of keys.
+#[derive(Clone, Default)]
+struct Pieces {
+    bytes: Vec<u8>,
+    writes: usize,
+}
+
+impl Target {
+    pub(super) fn new(
+        report: RestoredTable,
+        table: Option<RawTable>,
+        dry_run: bool,
+        exact: bool,
+    ) -> Target {
+        let fragments = table.as_ref().map_or(0, |table| table.parts().len());
+        Target {
+            report,
+            table,
+            dry_run,
+            saved: exact.then(HashSet::new),
+            open: None,
+            unwritten: vec![Pieces::default(); fragments],
+            ack: Ack::All,
+        }
+    }
+
+    /// Bytes of the key that is not complete yet.
+    pub(super) fn open_bytes(&self) -> usize {
+        self.open.as_ref().map_or(0, |open| open.bytes)
+    }
+
+    /// Takes the next piece of the table. The last piece of a key restores the key, if it differs.
+    pub(super) async fn take(
+        &mut self,
+        piece: &Piece<'_>,
+        encoded: &[u8],
+    ) -> Result<(), RestoreError> {
+        let mut open = match self.open.take() {
+            None if piece.is_first => {
+                Open { comparison: self.compare(piece), pieces: Vec::new(), bytes: 0 }
+            }
+            Some(open) if !piece.is_first => open,
+            _ => return Err(content("the pieces of a key are not in their order").into()),
+        };
+        if !open.comparison.add(piece) {
+            return Err(content("a key has a piece of another one").into());
+        }
+        open.bytes += encoded.len();
+        if !self.dry_run {
+            open.pieces.push(Pieces { bytes: encoded.to_vec(), writes: piece.writes() });
+        }
+        if !piece.is_last {
+            self.open = Some(open);
+            return Ok(());
+        }
+        let found = open.comparison.found();
+        *match found {
+            Found::Same => &mut self.report.same,
+            Found::Missing => &mut self.report.added,
+            Found::Different => &mut self.report.changed,
+            Found::Expired => &mut self.report.expired,
+        } += 1;
+        if let Some(saved) = self.saved.as_mut().filter(|_| found != Found::Expired) {
+            saved.insert(xxh3_128(piece.key));
+        }
+        if matches!(found, Found::Missing | Found::Different) {
+            for pieces in open.pieces {
+                self.write(piece.key, pieces).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn compare(&self, piece: &Piece<'_>) -> Comparison {
+        let Some(table) = &self.table else {
+            return Comparison::begin(piece, Value::Missing, false, now());
+        };
+        let part = table.part(piece.key);
+        let has_ttl = part.rules().ttl.is_some();
+        part.look(|at| {
+            let now = tombolo_data::time::millis_at(at.now());
+            at.value(piece.key, |held| Comparison::begin(piece, held, has_ttl, now))
+        })
+    }
+
+    /// Deletes the keys that the backup lacks, if the restore is exact.
+    pub(super) async fn delete_others(&mut self) -> Result<(), RestoreError> {
+        let (Some(table), Some(mut known)) = (self.table.clone(), self.saved.take()) else {
+            return Ok(());
+        };
+        let mut cursor = 0;
+        loop {
+            let (keys, next) = some_keys(&table, cursor);
+            // A scan may show a key twice, and it must count once.
+            for key in keys.into_iter().filter(|key| known.insert(xxh3_128(key))) {
+                self.report.deleted += 1;
+                let mut delete = Pieces { bytes: Vec::new(), writes: 1 };
+                Saving::begin(&key, Value::Missing, &mut delete.bytes);
+                self.write(&key, delete).await?;
+            }
+            cursor = next;
+            if cursor == 0 {
+                return self.flush().await;
+            }
+            give_way().await;
+        }
+    }
+
+    /// Adds pieces of `key` to the next transaction of its fragment, and runs that once it is full.
+    async fn write(&mut self, key: &[u8], pieces: Pieces) -> Result<(), RestoreError> {
+        let Some(table) = self.table.as_ref().filter(|_| !self.dry_run) else { return Ok(()) };
+        let fragment = usize::from(table.part(key).fragment);
+        let unwritten = &mut self.unwritten[fragment];
+        unwritten.bytes.extend(pieces.bytes);
+        unwritten.writes += pieces.writes;
+        if unwritten.writes >= WRITES || unwritten.bytes.len() >= BYTES {
+            self.commit(fragment).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes all pieces that wait.
+    pub(super) async fn flush(&mut self) -> Result<(), RestoreError> {
+        for fragment in 0..self.unwritten.len() {
+            self.commit(fragment).await?;
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self, fragment: usize) -> Result<(), RestoreError> {
+        let Pieces { bytes, .. } = std::mem::take(&mut self.unwritten[fragment]);
+        let Some(table) = self.table.as_ref().filter(|_| !bytes.is_empty()) else { return Ok(()) };
+        match table.restore_pieces(&table.parts()[fragment], &bytes, self.ack, WAIT).await {
+            Ok(()) => {}
+            // Acknowledgements only keep the send queues short. A peer that is too slow for that
+            // gets the rest by a sync, and the end of the restore waits for it.
+            Err(AtomicError::Timeout(_)) => self.ack = Ack::Local,
+            Err(error) => return Err(self.failure(error)),
+        }
+        Ok(())
+    }
+
+    /// The error for a key that is larger than the node's memory.
+    pub(super) fn too_large(&self) -> RestoreError {
+        self.failure(WriteError::MemoryFull.into())
+    }
+
+    fn failure(&self, error: AtomicError) -> RestoreError {
+        RestoreError::Write { table: self.report.name.clone(), error: Box::new(error) }
+    }
+}
+
+/// Continues a scan of a table's keys. Returns some of them, and the next cursor.
+fn some_keys(table: &RawTable, cursor: u64) -> (Vec<Box<[u8]>>, u64) {
+    let mut keys = Vec::new();
+    let next = match table.takes_collections() {
+        true => table.look(|at| {
+            keys.clear();
+            at.scan(cursor, WRITES, |key| keys.push(key.into()))
+        }),
+        false => table.scan(cursor, WRITES, |key, _| keys.push(key.into())),
+    };
+    (keys, next)
+}

@@ -1,0 +1,46 @@
+//! Captures of several tables at one moment, for backups.
+
+use super::lock::BellGuard;
+use super::{Machine, SharedTable};
+use crate::clock::now;
+use std::time::Duration;
+use tombolo_core::Millis;
+use tombolo_store::{Capture, Grain};
+
+/// Time for which the locks of some tables are held while another one is busy.
+const PATIENCE: Duration = Duration::from_millis(5);
+
+/// Bytes of replaced records that the capture of a small table may hold.
+const ROOM: usize = 64 << 20;
+
+/// Bytes that a capture may hold however low the node's memory limit is.
+const LEAST_ROOM: usize = 16 << 20;
+
+/// Begins a capture of each table, all at one moment. Returns them with the time of that moment.
+///
+/// This is the only place that holds the locks of several tables, and it never waits long for one
+/// while it holds another.
+pub(crate) fn capture_all(tables: &[&SharedTable]) -> (Vec<Capture>, Millis) {
+    let mut machines = Vec::with_capacity(tables.len());
+    while let Some(table) = tables.get(machines.len()) {
+        match table.machine.try_lock_for(PATIENCE) {
+            Some(machine) => machines.push(machine),
+            None => {
+                machines.clear();
+                drop(table.machine.lock());
+            }
+        }
+    }
+    let begin = |(table, machine): (&&SharedTable, &mut BellGuard<'_, Machine>)| {
+        let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
+        let clock = machine.table.last_stamp();
+        machine.table.store_mut().capture(grain, clock, room(table))
+    };
+    (tables.iter().zip(&mut machines).map(begin).collect(), now())
+}
+
+/// Returns the bytes that a capture may hold: so few that a slow reader does not fill the node.
+fn room(table: &SharedTable) -> usize {
+    let spare = (table.memory.room() / 16).max(LEAST_ROOM);
+    (table.records.bytes() / 4).max(ROOM).min(spare)
+}

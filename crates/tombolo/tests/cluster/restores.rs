@@ -1,0 +1,256 @@
+//! Restores work on keys: afterwards each equals the backup's, on every node.
+
+use crate::backups::{counts, file, options, restored, try_restore};
+use crate::common::{PATIENCE, cluster, content, cut_apart, declare, start, until};
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+use tombolo::backup::{RestoreError, RestoreOptions};
+use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
+use tombolo::{Ack, AtomicError, Consistency, Declaration, Evict, Kind, Node};
+
+/// Returns three nodes with an ordered database. The last one follows.
+async fn database() -> (Vec<Node>, Vec<RawTable>) {
+    let (nodes, _) = cluster(3).await;
+    let tables = declare(&nodes, "db", &Declaration::database(Consistency::Ordered)).await;
+    assert_ne!(tables[2].info().leader, nodes[2].name());
+    (nodes, tables)
+}
+
+async fn write(
+    table: &RawTable,
+    mut run: impl FnMut(&mut Transaction<'_>) -> Result<(), TransactionError>,
+) {
+    let run = |at: &mut Transaction<'_>| Ok::<_, AtomicError>(run(at)?);
+    table.transaction(b"", Ack::All, PATIENCE, run).await.unwrap();
+}
+
+/// Returns type, value and expiry of every key as text. The names of elements are left out.
+fn keys(table: &RawTable) -> BTreeMap<String, String> {
+    table.look(|at| {
+        let mut keys = Vec::new();
+        at.for_each_key(|key| keys.push(String::from_utf8(key.into()).unwrap()));
+        let described = keys.into_iter().map(|key| {
+            let expires = at.value(key.as_bytes(), |value| value.expires());
+            let text = match at.value(key.as_bytes(), |value| value.members()) {
+                None => format!("{:?}", at.get(key.as_bytes())),
+                Some(members) => {
+                    let is_list = members.of() == tombolo::raw::CollectionType::List;
+                    let item = |it: Member<'_>| {
+                        format!("{:?}", ((!is_list).then_some(it.name()), it.value(), it.expires()))
+                    };
+                    format!("{:?} {}", members.of(), members.iter().map(item).collect::<String>())
+                }
+            };
+            (key, format!("{text} {expires:?}"))
+        });
+        described.collect()
+    })
+}
+
+fn after(seconds: u64) -> Option<SystemTime> {
+    Some(cluster_time() + Duration::from_secs(seconds))
+}
+
+/// Gives `key` a value of the type with the number `of`, in a shape that depends on `variant`.
+fn fill(at: &mut Transaction<'_>, key: &[u8], of: u8, variant: u8) -> Result<(), TransactionError> {
+    at.delete(key)?;
+    let names = [[b"z", b"a", b"m"], [b"a", b"m", b"z"]][usize::from(variant % 2)];
+    for name in names {
+        match of {
+            0 => at.put(key, name, None)?,
+            1 => drop(at.add(key, 1 + i64::from(variant))?),
+            2 => drop(at.hash_mut(key)?.insert(name, b"1", after(900).filter(|_| name == b"m"))?),
+            3 => drop(at.hash_mut(key)?.add(name, 100 + i64::from(variant))?),
+            4 => drop(at.set_mut(key)?.insert(&[name[0], variant])?),
+            5 => drop(at.sorted_set_mut(key)?.add(name, 0.5 + f64::from(variant))?),
+            _ => drop(at.list_mut(key)?.push(End::Right, [&name[..]].into_iter())?),
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_restores_every_type_over_every_other_on_every_node() {
+    let (nodes, tables) = database().await;
+    let pairs = || (0..7).flat_map(|saved| (0..7).map(move |live| (saved, live)));
+    let name = |saved: u8, live: u8, kind: &str| format!("{saved} {live} {kind}").into_bytes();
+    write(&tables[0], |at| {
+        pairs().try_for_each(|(saved, live)| {
+            fill(at, &name(saved, live, "lasts"), saved, 0)?;
+            fill(at, &name(saved, live, "expires"), saved, 0)?;
+            at.set_expiry(&name(saved, live, "expires"), after(1_000))
+        })
+    })
+    .await;
+    let saved = keys(&tables[0]);
+    let file = file(&nodes[1], Some("db"));
+    write(&tables[0], |at| {
+        pairs().try_for_each(|(saved, live)| {
+            fill(at, &name(saved, live, "expires"), live, 1)?;
+            fill(at, &name(saved, live, "lasts"), live, 1)?;
+            at.set_expiry(&name(saved, live, "lasts"), after(2_000))
+        })
+    })
+    .await;
+
+    assert_eq!(counts(&restored(&nodes[2], &file, false).await[0]), [0, 98, 0, 0]);
+    tables.iter().for_each(|table| assert_eq!(keys(table), saved));
+    assert_eq!(counts(&restored(&nodes[2], &file, false).await[0]), [0, 0, 98, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_differs_only_in_its_members_or_their_order_is_restored() {
+    let (nodes, tables) = database().await;
+    write(&tables[0], |at| {
+        fill(at, b"order", 2, 0)?;
+        at.hash_mut(b"order")?.set_expiry(b"m", None)?;
+        (0..8).try_for_each(|of| fill(at, &[b'0' + of], of, 0))
+    })
+    .await;
+    let saved = keys(&tables[0]);
+    let file = file(&nodes[0], Some("db"));
+    write(&tables[0], |at| {
+        at.add(b"1", -90)?;
+        at.hash_mut(b"2")?.set_expiry(b"m", None)?;
+        at.hash_mut(b"3")?.add(b"a", -90)?;
+        fill(at, b"order", 2, 1)?;
+        at.hash_mut(b"order")?.set_expiry(b"m", None)?;
+        at.set_mut(b"4")?.remove(b"a\0")?;
+        at.sorted_set_mut(b"5")?.add(b"a", -90.0)?;
+        at.list_mut(b"6")?.push(End::Right, [&b"more"[..]].into_iter())?;
+        fill(at, b"7", 7, 1)
+    })
+    .await;
+    assert_eq!(counts(&restored(&nodes[0], &file, false).await[0]), [0, 8, 1, 0]);
+    assert_eq!(keys(&tables[1]), saved);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_collections_are_restored_in_pieces_and_a_cut_file_leaves_them_alone() {
+    let (nodes, tables) = database().await;
+    // Text that does not compress, so that a collection spans several blocks.
+    let text =
+        |number: u32| format!("{:x?}", [1, 2, 3, 4, 5, 6].map(|it| (!number).wrapping_pow(9 * it)));
+    let texts: Vec<String> = (0..5_000).map(text).collect();
+    write(&tables[0], |at| {
+        at.list_mut(b"list")?.push(End::Left, texts.iter().map(String::as_bytes))?;
+        let mut hash = at.hash_mut(b"hash")?;
+        texts.iter().try_for_each(|text| hash.insert(text.as_bytes(), b"1", None).map(drop))?;
+        at.set_expiry(b"list", after(1_000))
+    })
+    .await;
+    let saved = keys(&tables[0]);
+    let file = file(&nodes[0], Some("db"));
+    assert_eq!(counts(&restored(&nodes[2], &file, false).await[0]), [0, 0, 2, 0]);
+    write(&tables[0], |at| {
+        at.list_mut(b"list")?.pop(End::Right, 1, |_| ())?;
+        at.hash_mut(b"hash")?.insert(b"more", b"1", None)?;
+        at.put(b"new", b"1", None)
+    })
+    .await;
+    let changed = keys(&tables[0]);
+
+    for eighths in 1..=8 {
+        let cut = &file[..file.len() * eighths / 8 - 1];
+        let failed = try_restore(&nodes[2], cut, options(false, true)).await;
+        assert!(matches!(failed, Err(RestoreError::Damage(_))), "{failed:?}");
+        let now = keys(&tables[0]);
+        assert!(changed.iter().all(|(key, it)| now[key] == *it || now[key] == saved[key]));
+    }
+    try_restore(&nodes[2], &file, options(false, true)).await.unwrap();
+    assert!(tables.iter().all(|table| keys(table) == saved));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
+    let (nodes, tables) = database().await;
+    let mut soon = cluster_time();
+    write(&tables[0], |at| {
+        soon = at.now() + Duration::from_secs(2);
+        at.hash_mut(b"fields")?.insert(b"brief", b"1", Some(soon))?;
+        at.hash_mut(b"some")?.insert(b"brief", b"1", Some(soon))?;
+        at.hash_mut(b"some")?.insert(b"lasting", b"1", None)?;
+        (0..7).try_for_each(|of| {
+            fill(at, &[b'0' + of], of, 0)?;
+            at.set_expiry(&[b'0' + of], Some(soon))
+        })
+    })
+    .await;
+    let file = file(&nodes[0], Some("db"));
+    until("they have expired", || cluster_time() >= soon).await;
+    let some = keys(&tables[0])["some"].clone();
+    write(&tables[0], |at| at.delete(b"some").and(at.put(b"2", b"newer", None))).await;
+
+    let report = restored(&nodes[2], &file, false).await;
+    assert_eq!(counts(&report[0])[..3], [1, 0, 0]);
+    assert_eq!(keys(&tables[0]).into_keys().collect::<Vec<_>>(), ["2", "some"]);
+    assert_eq!(keys(&tables[0])["some"], some);
+    try_restore(&nodes[2], &file, options(false, true)).await.unwrap();
+    assert_eq!(keys(&tables[0]).into_keys().collect::<Vec<_>>(), ["some"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
+    let (nodes, tables) = database().await;
+    let bag = Declaration { kind: Kind::Bag, fragments: 4, ..Declaration::default() };
+    let bag = nodes[2].create_table("bag", bag).await.unwrap();
+    bag.add(b"key", b"saved", None).unwrap();
+    write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
+    let saved = keys(&tables[0]);
+    let [all, one] = [None, Some("db")].map(|only| file(&nodes[2], only));
+    write(&tables[0], |at| {
+        (0..3_000).try_for_each(|it| fill(at, format!("{it}").as_bytes(), (it % 7) as u8, 0))
+    })
+    .await;
+    (0..9).for_each(|key| _ = bag.add(&[key], b"new", None).unwrap());
+    let later = nodes[2].create_table("later", Declaration::default()).await.unwrap();
+    later.put(b"key", b"new", None).unwrap();
+    let deleted = async |file, options| {
+        let tables = try_restore(&nodes[2], file, options).await.unwrap().tables;
+        Vec::from_iter(tables.iter().map(|table| format!("{} {}", table.name, table.deleted)))
+    };
+
+    assert_eq!(deleted(&one, options(true, true)).await, ["db 3000"]);
+    let only = RestoreOptions { only: Some("bag".into()), ..options(true, true) };
+    assert_eq!(deleted(&all, only).await, ["bag 9"]);
+    for dry_run in [true, false] {
+        let expected = ["bag 9", "db 3000", "t 0", "later 1"];
+        assert_eq!(deleted(&all, options(dry_run, true)).await, expected);
+    }
+    tables.iter().for_each(|table| assert_eq!(keys(table), saved));
+    assert_eq!(nodes[0].raw_table("bag").unwrap().len(), 1);
+    assert!(nodes[0].raw_table("later").unwrap().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_ends_only_when_the_peers_have_the_data_even_if_it_writes_nothing() {
+    let (nodes, tables) = cluster(2).await;
+    let pause = tables[1].pause();
+    tables[0].put(b"key", b"1", None).unwrap();
+    let file = file(&nodes[0], None);
+    let mut restore = std::pin::pin!(try_restore(&nodes[0], &file, options(false, false)));
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut restore).await.is_err());
+    drop(pause);
+    assert_eq!(restore.await.unwrap().down, [""; 0]);
+    assert_eq!(content(&tables[1]), content(&tables[0]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_names_the_members_that_are_down() {
+    let (nodes, tables) = cluster(3).await;
+    cut_apart(&nodes[..2], &nodes[2..]);
+    until("the link is gone", || tables[0].info().other_nodes == ["n2"]).await;
+    tables[0].put(b"key", b"1", None).unwrap();
+    let restored = try_restore(&nodes[0], &file(&nodes[0], None), options(false, false)).await;
+    assert_eq!(restored.unwrap().down, ["n3"]);
+}
+
+#[tokio::test]
+async fn a_table_with_other_limits_of_memory_is_restored() {
+    let [one, two] = [start("n1", &[]).await, start("n2", &[]).await];
+    let table = one.create_table("t", Declaration::default()).await.unwrap();
+    table.put(b"key", b"1", None).unwrap();
+    let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
+    two.create_table("t", evicting).await.unwrap();
+    assert_eq!(counts(&restored(&two, &file(&one, None), false).await[0]), [1, 0, 0, 0]);
+}
