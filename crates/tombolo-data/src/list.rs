@@ -84,8 +84,8 @@ impl ListMut<'_, '_> {
         let before = around.next().unwrap_or_default();
         let transaction = &mut self.0.transaction;
         let after = around.next();
-        let unique = transaction.unique_above(Place::latest_behind(before, after));
-        let name = Place::behind(before, transaction.start.writer, unique);
+        let unique = transaction.unique_above(0);
+        let name = Place::between(before, after, transaction.start.writer, unique);
         debug_assert!(
             before < &name[..] && after.is_none_or(|after| &name[..] < after),
             "places have the order of the list"

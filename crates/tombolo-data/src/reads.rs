@@ -112,10 +112,12 @@ fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
     found
 }
 
-/// Hashes the dot and the value. The dot alone would not do: a value that a policy merges from
-/// siblings has the dot of the newest one, whichever older siblings a node has.
+/// Hashes the dot, which stands for the value, so that the time does not grow with a string. Only
+/// an outcome's value is hashed too: one that a policy merges from siblings has the dot of the
+/// newest one, whichever older siblings a node has.
 fn of_record(key: &[u8], entry: &EntryRef<'_>) -> u64 {
-    fingerprint_of(key, entry).unwrap_or(0)
+    let value = entry.value.map(|value| if entry.mark.outcome { value } else { &[] });
+    fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)
 }
 
 fn of_members(found: Option<&dyn Collection>) -> u64 {

@@ -31,6 +31,7 @@ mod source;
 mod store;
 mod sync;
 mod view;
+mod visits;
 mod walk;
 
 pub use capture::{Capture, Captured, Grain, Overrun};
@@ -45,3 +46,4 @@ pub use records::Records;
 pub use resolver::{Resolution, Resolver, Sibling};
 pub use store::{ConcurrentStore, Order, SHARDS};
 pub use view::{Newest, Shown, View};
+pub use visits::visits;

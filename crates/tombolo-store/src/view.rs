@@ -6,7 +6,7 @@ use crate::record::{Rare, Record};
 use arc_swap::{ArcSwapOption, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use tombolo_core::{EntryRef, Incarnation, Millis};
+use tombolo_core::{EntryRef, Incarnation, Mark, Millis};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
 /// replaced.
@@ -24,7 +24,7 @@ pub trait View: Send + Sync {
 pub enum Shown {
     /// One of the siblings, by its index. An invalid index stands for the newest.
     Sibling(usize),
-    /// Another value. It is shown as an entry with the dot and the timestamp of the newest sibling.
+    /// Another value. It is shown as an outcome with the dot and the timestamp of the newest sibling.
     Value {
         /// The value.
         value: Box<[u8]>,
@@ -184,7 +184,8 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         match view.view(key, &siblings) {
             Shown::Sibling(index) => see(Some(siblings.get(index).copied().unwrap_or(newest))),
             Shown::Value { value, expires } => {
-                let made = EntryRef { expires, value: Some(&value), ..newest };
+                let mark = Mark { outcome: true, ..newest.mark };
+                let made = EntryRef { mark, expires, value: Some(&value), ..newest };
                 see(Some(made).filter(|made| made.is_visible((self.now)())))
             }
             Shown::Nothing => see(None),

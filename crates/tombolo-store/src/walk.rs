@@ -6,6 +6,7 @@
 
 use crate::map::{Map, Ref, UNWALKED_BITS};
 use crate::record::Record;
+use crate::visits::note_visits;
 
 /// The cursor at which a walk moves from the pages to the records.
 pub(crate) const RECORDS: u64 = 1 << 63;
@@ -53,6 +54,7 @@ pub(crate) fn scan(map: &Map<Record>, cursor: u64, mut see: impl FnMut(&Record) 
         let place = |(position, item)| (position >> UNWALKED_BITS, item);
         let mut found: Vec<(u64, Ref<'_, Record>)> = step.items.map(place).collect();
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
+        note_visits(found.len());
         let mut last = None;
         for (cursor, item) in found {
             // Do not stop between two keys with the same cursor: no cursor could resume there.

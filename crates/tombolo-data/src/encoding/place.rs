@@ -6,8 +6,14 @@
 use tombolo_core::Incarnation;
 
 /// Length of the place of a pushed element. The place of an inserted element is longer: it begins
-/// with the place of the element before it.
+/// with that of a pushed one, and has one or more levels.
 const PUSHED: usize = 24;
+
+/// Length of a level: a digit, the process that chose it, and a number that it uses only once.
+const LEVEL: usize = 24;
+
+/// Distance between the digits of elements that are inserted in a row.
+const STRIDE: u64 = 1 << 32;
 
 /// The position of an element that was pushed onto a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,23 +55,39 @@ impl Place {
         Place { anchor, writer, number: step * unique as i64 }.to_bytes()
     }
 
-    /// The name of an element that `writer` inserts directly after the element `before`. Among
-    /// insertions after the same element the newest sorts first, so `unique` must be greater than
-    /// [`Place::latest_behind`].
-    pub fn behind(before: &[u8], writer: Incarnation, unique: u64) -> Vec<u8> {
-        let mut name = before.to_vec();
-        // Inverted, so that the newest insertion sorts directly after `before`.
-        name.extend_from_slice(&(!unique).to_be_bytes());
-        name.extend_from_slice(&writer.0.to_be_bytes());
-        name
-    }
-
-    /// The number of the latest element that any process inserted directly after `before`, or 0.
-    /// `next` is the name of the element that now follows `before`.
-    pub fn latest_behind(before: &[u8], next: Option<&[u8]>) -> u64 {
-        let inserted = next.and_then(|next| next.strip_prefix(before));
-        let number = inserted.and_then(<[u8]>::first_chunk);
-        number.map_or(0, |number| !u64::from_be_bytes(*number))
+    /// The name of an element that `writer` inserts between two neighbours. `unique` is a number
+    /// that the process has not used for any list.
+    ///
+    /// The name ends at the first level that has a free digit between those of the neighbours
+    /// (Logoot: Weiss, Urso and Molli). So billions of insertions in a row need one level, and no
+    /// sequence of insertions needs more than one further level for each 32 of them.
+    pub fn between(
+        before: &[u8],
+        after: Option<&[u8]>,
+        writer: Incarnation,
+        unique: u64,
+    ) -> Vec<u8> {
+        let digit = |level: &[u8]| level.first_chunk().copied().map(u64::from_be_bytes);
+        let (pushed, levels) = before.split_at(PUSHED.min(before.len()));
+        let mut levels = levels.chunks(LEVEL);
+        let mut name = pushed.to_vec();
+        loop {
+            let level = levels.next();
+            let low = level.and_then(digit);
+            let high = after.and_then(|after| after.strip_prefix(&name[..])).and_then(digit);
+            let half = high.unwrap_or(u64::MAX).saturating_sub(low.unwrap_or(0)) / 2;
+            if half == 0 {
+                name.extend_from_slice(level.unwrap_or(&[0; LEVEL]));
+                continue;
+            }
+            let free = match (low, high) {
+                (Some(low), None) => low + half.min(STRIDE),
+                (None, Some(high)) => high - half.min(STRIDE),
+                _ => low.unwrap_or(0) + half,
+            };
+            name.extend_from_slice([free, writer.0, unique].map(u64::to_be_bytes).as_flattened());
+            return name;
+        }
     }
 
     fn to_bytes(self) -> Vec<u8> {
@@ -140,29 +162,42 @@ mod tests {
         }
     }
 
-    #[test]
-    fn inserted_elements_follow_their_neighbour() {
-        let mut list = List::default();
-        "ad".chars().for_each(|element| list.push(ME, true, element));
-        let first = list.0.keys().next().unwrap().clone();
-        list.0.insert(Place::behind(&first, ME, 50), 'c');
-        let newest = Place::behind(&first, OTHER, 60);
-        list.0.insert(newest.clone(), 'b');
-        assert_eq!(list.text(), "abcd");
-        list.0.insert(Place::behind(&newest, ME, 70), '+');
-        assert_eq!(list.text(), "ab+cd");
+    /// Inserts 2,000 elements, each at the rank that `rank` gives for the length of the list.
+    /// Returns the length of the longest name.
+    fn longest_name(rank: fn(usize) -> usize) -> usize {
+        let first = Place::pushed(None, ME, 1, true);
+        let mut names = vec![first.clone(), Place::pushed(Some(&first), ME, 2, true)];
+        for unique in 3..2_003 {
+            let at = rank(names.len());
+            let writer = if unique % 3 == 0 { ME } else { OTHER };
+            let after = names.get(at).map(Vec::as_slice);
+            names.insert(at, Place::between(&names[at - 1], after, writer, unique));
+        }
+        assert!(names.is_sorted_by(|one, other| one < other));
+        names.iter().map(Vec::len).max().unwrap()
     }
 
     #[test]
-    fn the_number_of_an_element_inserted_by_another_origin_is_found() {
-        let mut list = List::default();
-        "ad".chars().for_each(|element| list.push(ME, true, element));
-        let names: Vec<Vec<u8>> = list.0.into_keys().collect();
-        let first = &names[0][..];
-        assert_eq!(Place::latest_behind(first, None), 0);
-        assert_eq!(Place::latest_behind(first, Some(&names[1])), 0);
-        let inserted = Place::behind(first, OTHER, 60);
-        assert_eq!(Place::latest_behind(first, Some(&inserted)), 60);
-        assert_eq!(Place::latest_behind(&inserted, Some(&names[1])), 0);
+    fn insertions_keep_the_order_and_their_names_stay_short() {
+        assert_eq!(longest_name(|_| 1), PUSHED + LEVEL);
+        assert_eq!(longest_name(|len| len), PUSHED + LEVEL);
+        assert_eq!(longest_name(|len| len - 1), PUSHED + LEVEL);
+        assert_eq!(longest_name(|len| (len - 2).max(1)), PUSHED + LEVEL);
+        assert!(
+            longest_name(|len| 1 + (len * len * 7_919 + 13) % 10_007 % len) <= PUSHED + 2 * LEVEL
+        );
+        // The worst case: always between the last two insertions.
+        assert!(longest_name(|len| len / 2) <= PUSHED + LEVEL * (2 + 2_000 / 32));
+    }
+
+    #[test]
+    fn there_is_room_between_concurrent_insertions_and_before_the_lowest_digit() {
+        let first = Place::pushed(None, ME, 1, true);
+        let [one, other] = [OTHER, ME].map(|writer| Place::between(&first, None, writer, 2));
+        let middle = Place::between(&one, Some(&other), ME, 3);
+        assert!(one < middle && middle < other);
+        let lowest = [&first[..], [1, 7, 7].map(u64::to_be_bytes).as_flattened()].concat();
+        let lower = Place::between(&first, Some(&lowest), ME, 4);
+        assert!(first < lower && lower < lowest);
     }
 }

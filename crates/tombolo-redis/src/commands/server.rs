@@ -58,7 +58,7 @@ fn memory_usage(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> 
     let key = args.at(2);
     match (args.get(3), args.get(4), args.len()) {
         (None, ..) => {}
-        // SAMPLES has no effect, because everything is counted.
+        // SAMPLES has no effect, because the size of the sample is fixed.
         (Some(word), Some(count), 5) if word.eq_ignore_ascii_case(b"samples") => {
             parse_integer(count)?;
         }

@@ -8,9 +8,15 @@ use crate::protocol::parse_i64;
 /// Maximum number of members of an intset.
 pub(super) const INTSET: usize = 512;
 
+/// Maximum number of members of a set or a sorted set in a listpack.
+pub(super) const LISTPACK: usize = 128;
+
+/// Maximum number of fields of a hash in a listpack.
+const HASH_LISTPACK: usize = 512;
+
 /// Returns true if Redis would keep a hash, a set or a sorted set as a listpack.
 pub(super) fn is_listpack(members: &Members) -> bool {
-    let most = if members.of() == CollectionType::Hash { 512 } else { 128 };
+    let most = if members.of() == CollectionType::Hash { HASH_LISTPACK } else { LISTPACK };
     members.ranks() <= most && members.iter().all(|it| it.name().len().max(it.value().len()) <= 64)
 }
 

@@ -1,6 +1,7 @@
 //! The commands on a real table, without sockets.
 
 mod calls;
+mod costs;
 mod equality;
 mod keys;
 mod order;

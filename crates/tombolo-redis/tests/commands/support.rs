@@ -64,6 +64,7 @@ impl Database {
     pub fn new() -> Database {
         let declaration = Declaration::database(Consistency::Eventual);
         let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        reader.set_notes_use(true);
         let table =
             Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
         Database {

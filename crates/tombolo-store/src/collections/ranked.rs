@@ -4,6 +4,7 @@
 //! change copies only the nodes on its path that are shared. So a reader can keep a snapshot of a
 //! sequence for the cost of a pointer, while the writer continues.
 
+use crate::visits::note_visits;
 use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
@@ -178,6 +179,7 @@ impl<T: Item> Ranked<T> {
                 run = items[at..items.len().min(at + end - next)].iter();
                 next += run.len();
             }
+            note_visits(1);
             run.next()
         })
     }
@@ -193,6 +195,7 @@ impl<T: Item> Ranked<T> {
                 run = items[(at + 1).saturating_sub(end - start)..=at].iter();
                 end -= run.len();
             }
+            note_visits(1);
             run.next_back()
         })
     }

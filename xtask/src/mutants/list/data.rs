@@ -60,6 +60,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "None",
     },
     Mutant {
+        name: "data: HLEN counts fields that have expired",
+        seeds: 4000,
+        file: "members.rs",
+        right: "found.count() - found.expired(self.now)",
+        wrong: "found.count()",
+    },
+    Mutant {
+        name: "data: an insertion ignores the element that follows",
+        seeds: 4000,
+        file: "list.rs",
+        right: "Place::between(before, after, ",
+        wrong: "Place::between(before, None, ",
+    },
+    Mutant {
         name: "data: SADD skips a member that is there",
         seeds: 4000,
         file: "set.rs",

@@ -85,10 +85,12 @@ fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
 }
 
 pub(super) fn bitcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let Some(value) = at.get(args.at(1))? else {
-        reply.integer(0);
-        return Ok(());
-    };
+    reply.count(at.string(args.at(1), |text| text.map_or(Ok(0), |it| count(it.bytes(), args)))??);
+    Ok(())
+}
+
+/// Returns the answer of BITCOUNT for a string.
+fn count(value: &[u8], args: Args<'_>) -> Result<usize, Failure> {
     let within = match args.len() {
         2 => 0..value.len() * 8,
         // The optional fifth word, BYTE or BIT, gives the unit of the range.
@@ -99,8 +101,7 @@ pub(super) fn bitcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
         }
         _ => return Err(Failure::Syntax),
     };
-    reply.count(count_ones(&value, within));
-    Ok(())
+    Ok(count_ones(value, within))
 }
 
 fn count_ones(value: &[u8], within: Range<usize>) -> usize {
@@ -115,11 +116,16 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
 
 pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
-    let Some(value) = at.get(args.at(1))? else {
+    reply.integer(at.string(args.at(1), |text| match text {
+        Some(text) => find(text.bytes(), wanted, args),
         // A missing key counts as a string of zero bits.
-        reply.integer(if wanted { -1 } else { 0 });
-        return Ok(());
-    };
+        None => Ok(if wanted { -1 } else { 0 }),
+    })??);
+    Ok(())
+}
+
+/// Returns the answer of BITPOS for a string.
+fn find(value: &[u8], wanted: bool, args: Args<'_>) -> Result<i64, Failure> {
     if args.len() > 6 {
         return Err(Failure::Syntax);
     }
@@ -130,18 +136,17 @@ pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     let end_of_value = within.end;
     let skipped = if wanted { 0 } else { u8::MAX };
     let mut index = within.start;
-    while index < end_of_value && bit(&value, index) != wanted {
+    while index < end_of_value && bit(value, index) != wanted {
         // Skip whole bytes that do not contain the wanted bit.
         let is_skipped = index.is_multiple_of(8) && value[index / 8] == skipped;
         index += if is_skipped { 8 } else { 1 };
     }
-    reply.integer(match index < end_of_value {
+    Ok(match index < end_of_value {
         true => index as i64,
         // If no end is given, the string counts as padded with zeros.
         false if !wanted && end.is_none() && !is_empty => end_of_value as i64,
         false => -1,
-    });
-    Ok(())
+    })
 }
 
 pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -147,15 +147,27 @@ pub(super) fn bitfield_ro(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut 
 
 pub(super) fn bitfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let operations = parse(args)?;
-    let mut value = at.get(args.at(1))?.unwrap_or_default();
     // As in Redis, the string also grows for an operation that then fails by an overflow.
     let written = operations.iter().filter(|operation| !matches!(operation.step, Step::Get));
     let end = written.map(|it| (it.offset + it.kind.width as usize).div_ceil(8)).max();
-    check_length(end.unwrap_or(0))?;
-    value.resize(value.len().max(end.unwrap_or(0)), 0);
     reply.array(operations.len());
+    let Some(end) = end else {
+        return Ok(at.string(args.at(1), |text| {
+            let value = text.map_or(&[][..], |text| text.bytes());
+            operations.iter().for_each(|it| reply.integer(it.kind.read(value, it.offset)));
+        })?);
+    };
+    check_length(end)?;
+    Ok(at.update(args.at(1), |value| {
+        value.resize(value.len().max(end), 0);
+        apply(operations, value, reply);
+    })?)
+}
+
+/// Executes operations on a string that is long enough for them, and writes their replies.
+fn apply(operations: Vec<Operation>, value: &mut [u8], reply: &mut Reply) {
     for Operation { kind, offset, step } in operations {
-        let before = kind.read(&value, offset);
+        let before = kind.read(value, offset);
         let (after, shown) = match step {
             Step::Get => {
                 reply.integer(before);
@@ -179,13 +191,9 @@ pub(super) fn bitfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
             reply.null();
             continue;
         };
-        kind.write(&mut value, offset, after);
+        kind.write(value, offset, after);
         reply.integer(shown);
     }
-    if end.is_some() {
-        at.update(args.at(1), |old| *old = value)?;
-    }
-    Ok(())
 }
 
 /// A BITFIELD whose operations are all GET needs no write access. Each of them has three words.

@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use tombolo_data::{CollectionType, End, Transaction, Value};
+use tombolo_data::{CollectionType, End, Member, Members, Transaction, Value};
 
 use crate::{
     commands::arguments::parse_integer,
@@ -119,9 +119,23 @@ impl<'a> Request<'a> {
     fn arrange(
         &self,
         others: &mut LookUps<'_, '_>,
-        (of, mut elements): (CollectionType, Vec<Vec<u8>>),
+        members: &Members,
     ) -> Result<Vec<Vec<u8>>, Failure> {
-        if self.by.is_none_or(|pattern| pattern.contains(&b'*')) {
+        let len = members.len();
+        let (skip, count) = self.limit.unwrap_or((0, -1));
+        let start = usize::try_from(skip).unwrap_or(0).min(len);
+        let end = start + usize::try_from(count).unwrap_or(len).min(len - start);
+        let is_list = members.of() == CollectionType::List;
+        let text = |it: Member<'_>| if is_list { it.value() } else { it.name() }.to_vec();
+        let sorts = self.by.is_none_or(|pattern| pattern.contains(&b'*'));
+        if !sorts && members.of() != CollectionType::Set {
+            return Ok(match self.descending {
+                true => members.range_back(len - end..len - start).map(text).collect(),
+                false => members.range(start..end).map(text).collect(),
+            });
+        }
+        let mut elements: Vec<Vec<u8>> = members.iter().map(text).collect();
+        if sorts {
             let weighed = elements.into_iter().map(|it| Ok((self.weight(others, &it)?, it)));
             let mut weighed: Vec<(Weight, Vec<u8>)> = weighed.collect::<Result<_, Failure>>()?;
             weighed.sort_unstable_by(|(one, first), (other, second)| {
@@ -130,33 +144,19 @@ impl<'a> Request<'a> {
                 if self.descending { order.reverse() } else { order }
             });
             elements = weighed.into_iter().map(|(_, element)| element).collect();
-        } else if self.descending && of == CollectionType::SortedSet {
-            // Only sorted sets have an order of their own that can be reversed.
-            elements.reverse();
-        } else if of == CollectionType::Set {
-            // A set has no order, and the result must not depend on the node.
+        } else {
+            // Redis sorts a set in any case if a script asks, or if the result is stored.
             elements.sort_unstable();
         }
-        if let Some((skip, count)) = self.limit {
-            let skip = usize::try_from(skip).unwrap_or(0).min(elements.len());
-            elements.drain(..skip);
-            elements.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-        }
-        Ok(elements)
+        Ok(elements.drain(start..end).collect())
     }
 }
 
-/// Returns the elements of a list, set or sorted set in their own order.
-fn elements(
-    at: &mut Transaction<'_>,
-    key: &[u8],
-) -> Result<(CollectionType, Vec<Vec<u8>>), Failure> {
+/// Returns the elements of a list, set or sorted set.
+fn elements(at: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
     at.value(key, |value| match value {
-        Value::Missing => Ok((CollectionType::List, Vec::new())),
-        Value::List(all) => Ok((all.of(), all.iter().map(|it| it.value().to_vec()).collect())),
-        Value::Set(all) | Value::SortedSet(all) => {
-            Ok((all.of(), all.iter().map(|it| it.name().to_vec()).collect()))
-        }
+        Value::Missing => Ok(Members::none(CollectionType::List)),
+        Value::List(all) | Value::Set(all) | Value::SortedSet(all) => Ok(all),
         Value::String(_) | Value::Hash(_) => Err(Failure::WrongType),
     })
 }
@@ -187,7 +187,7 @@ pub(super) fn sort(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     let request = Request::parse(args)?;
     let elements = elements(at, args.at(1))?;
     let mut others = LookUps { at, size: 0 };
-    let elements = request.arrange(&mut others, elements)?;
+    let elements = request.arrange(&mut others, &elements)?;
     let mut found = Vec::new();
     for element in elements {
         for pattern in &request.get {

@@ -2,6 +2,8 @@
 //!
 //! A score interleaves the bits of latitude and longitude, 52 in all, exactly as in Redis.
 
+use std::{collections::BTreeSet, f64::consts::FRAC_PI_2};
+
 use tombolo_data::{CollectionType::SortedSet, Transaction};
 
 use crate::{
@@ -74,6 +76,37 @@ impl Position {
         let a = u * u + latitudes[0].cos() * latitudes[1].cos() * v * v;
         // Rounding can push the root above 1, for which `asin` would return NaN.
         2.0 * EARTH * a.sqrt().min(1.0).asin()
+    }
+
+    /// Returns the ranges of scores, ascending and without their ends, of at most nine squares.
+    /// These cover all positions within `across` metres east or west, and `along` north or south.
+    pub(super) fn squares_around(self, across: f64, along: f64) -> BTreeSet<(u64, u64)> {
+        const CELLS: i64 = 1 << STEPS;
+        let latitudes = (along / EARTH).to_degrees().min(180.0);
+        // A degree of longitude is shortest at the latitude that is nearest to a pole.
+        let nearest = (self.latitude.abs() + latitudes).min(MOST_LATITUDE).to_radians();
+        let sine = (across / EARTH / 2.0).min(FRAC_PI_2).sin() / nearest.cos();
+        let longitudes = 2.0 * sine.min(1.0).asin().to_degrees();
+        // One more cell on each side makes up for rounding.
+        let cells = |middle: f64, reach: f64, most: f64| {
+            let cell = |degrees: f64| ((degrees + most) / (2.0 * most) * CELLS as f64) as i64;
+            [cell(middle - reach) - 2, cell(middle + reach) + 1]
+        };
+        let [south, north] =
+            cells(self.latitude, latitudes, MOST_LATITUDE).map(|cell| cell.clamp(0, CELLS - 1));
+        let [west, east] = cells(self.longitude, longitudes, MOST_LONGITUDE);
+        let span = (north - south).max(east - west).unsigned_abs();
+        let shift = span.div_ceil(2).next_power_of_two().ilog2().min(STEPS);
+        let mut squares = BTreeSet::new();
+        for row in south >> shift..=north >> shift {
+            for column in west >> shift..=east >> shift {
+                // Longitudes continue on the other side of the date line.
+                let column = column.rem_euclid(CELLS >> shift);
+                let square = spread(row as u64) | spread(column as u64) << 1;
+                squares.insert((square << (2 * shift), (square + 1) << (2 * shift)));
+            }
+        }
+        squares
     }
 
     /// Returns the standard geohash of eleven characters.
@@ -207,5 +240,27 @@ mod tests {
         let centre = Position { longitude: 2.191, latitude: 41.433 };
         let stored = Position::of_score(place.to_score());
         assert_eq!(centre.distance(stored), 88.05060698409301);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_squares_around_a_position_cover_all_that_is_near(
+            longitude in -180.0..180.0_f64,
+            latitude in -85.0..85.0_f64,
+            east in -1.0..1.0_f64,
+            north in -1.0..1.0_f64,
+            scale in -6.0..2.5_f64,
+        ) {
+            let centre = Position { longitude, latitude };
+            let score = Position {
+                longitude: (longitude + east * 10_f64.powf(scale) + 180.0).rem_euclid(360.0) - 180.0,
+                latitude: (latitude + north * 10_f64.powf(scale)).clamp(-85.0, 85.0),
+            }
+            .to_score();
+            let distance = centre.distance(Position::of_score(score));
+            let squares = centre.squares_around(distance, distance);
+            assert!(squares.len() <= 9);
+            assert!(squares.iter().any(|(first, end)| (*first..*end).contains(&(score as u64))));
+        }
     }
 }

@@ -17,6 +17,16 @@ enum Shape {
 }
 
 impl Shape {
+    /// The members of a sorted set that may be inside, in the order of their scores.
+    fn candidates(self, centre: Position, members: &Members) -> impl Iterator<Item = Member<'_>> {
+        let squares = match self {
+            Shape::Circle { radius } => centre.squares_around(radius, radius),
+            Shape::Rectangle { width, height } => centre.squares_around(width / 2.0, height / 2.0),
+        };
+        let rank = |score: u64| members.count_before(score as f64, &[]);
+        squares.into_iter().flat_map(move |(first, end)| members.range(rank(first)..rank(end)))
+    }
+
     /// The distance to the centre, if the position is inside.
     fn distance(self, centre: Position, position: Position) -> Option<f64> {
         let distance = centre.distance(position);
@@ -148,15 +158,13 @@ impl<'a> Request<'a> {
         let shape = self.shape.ok_or_else(|| {
             Failure::other("ERR exactly one of BYRADIUS and BYBOX can be specified")
         })?;
-        let inside = members.iter().filter_map(|member| {
+        let inside = shape.candidates(centre, members).filter_map(|member| {
             let distance = shape.distance(centre, Position::of_score(member.score()))?;
             Some(Found { member, distance })
         });
         // ANY accepts arbitrary matches, so the search can stop as soon as it has enough.
-        if self.any && self.descending.is_none() {
-            return Ok(inside.take(self.count).collect());
-        }
-        let mut found: Vec<Found<'m>> = inside.collect();
+        let most = if self.any { self.count } else { usize::MAX };
+        let mut found: Vec<Found<'m>> = inside.take(most).collect();
         // If COUNT truncates the result, the nearest members must be kept, so sort by distance.
         if self.descending.is_some() || self.count < found.len() {
             found.sort_by(|one, other| one.distance.total_cmp(&other.distance));

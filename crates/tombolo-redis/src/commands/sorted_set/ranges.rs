@@ -6,7 +6,10 @@ use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction}
 
 use super::scores::{begin_pairs, reply_pair, store};
 use crate::{
-    commands::arguments::{parse_integer, ranks},
+    commands::{
+        arguments::{parse_integer, ranks},
+        small::LISTPACK,
+    },
     protocol::{Args, Failure, Reply, parse_float},
     spec::Done,
 };
@@ -77,7 +80,7 @@ impl<'a> NameEnd<'a> {
         }
     }
 
-    /// Returns the number of members before this bound. All members must have the same score.
+    /// Returns the number of members before this bound. All members should have the same score.
     fn rank(&self, members: &Members, is_lower: bool) -> usize {
         let score = members.range(0..1).next().map_or(0.0, Member::score);
         match self {
@@ -110,7 +113,8 @@ fn by_name(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, Fa
     let first = members.range(0..1).next();
     let last = members.range_back(0..members.len()).next();
     let (Some(first), Some(last)) = (first, last) else { return Ok(0..0) };
-    if first.score() == last.score() {
+    // In a large sorted set with several scores, Redis's result is arbitrary.
+    if first.score() == last.score() || members.len() > LISTPACK {
         let start = min.rank(members, true);
         return Ok(start..max.rank(members, false).max(start));
     }

@@ -1,0 +1,163 @@
+//! The work of a command does not grow with a key, unless it does in Redis. Work is counted, in
+//! allocated bytes and in visited records.
+
+#![allow(unsafe_code, reason = "an allocator counts the bytes")]
+
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    cell::Cell,
+    collections::BTreeSet,
+};
+
+use tombolo_redis::spec::Run;
+use tombolo_store::visits;
+
+use crate::support::{Database, TABLE, spec_of};
+
+/// Numbers of members of the large keys. Both are beyond the small encodings.
+const SIZES: [usize; 2] = [600, 6_000];
+
+thread_local! {
+    static ALLOCATED: Cell<usize> = const { Cell::new(0) };
+}
+
+struct Counting;
+
+// SAFETY: `System` keeps the contract, and gets all arguments unchanged.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATED.set(ALLOCATED.get() + layout.size());
+        // SAFETY: The caller keeps the contract of `GlobalAlloc`.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: The caller keeps the contract of `GlobalAlloc`.
+        unsafe { System.dealloc(pointer, layout) }
+    }
+}
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+#[derive(Clone, Copy, Debug)]
+struct Work {
+    bytes: usize,
+    visits: usize,
+}
+
+impl Work {
+    fn of(run: impl FnOnce()) -> Work {
+        let before = Work { bytes: ALLOCATED.get(), visits: visits() };
+        run();
+        Work { bytes: ALLOCATED.get() - before.bytes, visits: visits() - before.visits }
+    }
+
+    /// Allows for a higher tree, and for a part of a map that happens to grow.
+    fn is_about(self, smaller: Work) -> bool {
+        self.bytes <= 2 * smaller.bytes + 16_384 && self.visits <= 2 * smaller.visits + 64
+    }
+}
+
+fn table() -> impl Iterator<Item = &'static str> {
+    include_str!("costs.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+fn flat_lines() -> impl Iterator<Item = &'static str> {
+    table().filter(|line| !line.starts_with('~'))
+}
+
+/// Runs a piece of Lua for each `i` from 1 to `count`, in one script.
+fn repeat(database: &mut Database, count: usize, calls: &str) {
+    let script = format!("local call = redis.call for i = 1, {count} do {calls} end return 0");
+    assert_eq!(database.run(&format!("eval \"{script}\" 0")), ":0 ");
+}
+
+fn filled(size: usize) -> Database {
+    let mut database = Database::new();
+    let calls = "call('hset', 'bighash', i, i) call('sadd', 'bigset', i) \
+        call('rpush', 'biglist', i) call('zadd', 'bigsorted', i, i) \
+        call('zadd', 'bignames', 0, i) call('zincrby', 'bigboard', i, i) \
+        call('geoadd', 'bigmap', i / 100, i / 100, i) \
+        call('hsetex', 'bigexpired', 'px', 1, 'fields', 1, i, i) \
+        call('hsetex', 'bigrenewed', 'px', 1, 'fields', 1, i, i)";
+    repeat(&mut database, size, calls);
+    database.run(&format!("setrange bigstring {} x", 100 * size));
+    database.run("sadd set 100 200 300");
+    database.now = database.now.plus(1_000);
+    database.run("hset bigrenewed field value");
+    database
+}
+
+/// Checks each line of the table, as `run` executes it.
+fn is_flat(run: fn(&mut Database, &str) -> String) {
+    let mut databases = SIZES.map(filled);
+    let mut measure = |line: &str| {
+        databases.each_mut().map(|database| {
+            Work::of(|| {
+                let reply = run(database, line);
+                assert!(!reply.starts_with('-'), "{line}: {reply}");
+            })
+        })
+    };
+    let all = flat_lines().map(|line| (line, measure(line)));
+    let growing: Vec<_> = all.filter(|(_, [small, large])| !large.is_about(*small)).collect();
+    assert!(growing.is_empty(), "{growing:#?}");
+    // Both counts do notice work that grows.
+    for line in ["get bigstring", "lpos biglist nothing"] {
+        let [small, large] = measure(line);
+        assert!(!large.is_about(small) || !cfg!(debug_assertions), "{line}");
+    }
+}
+
+#[test]
+fn the_table_has_every_command_on_data() {
+    let excused = table().filter_map(|line| line.strip_prefix('~')?.split_once(": "));
+    let excused = excused.flat_map(|(_, names)| names.split(' '));
+    let listed: BTreeSet<_> = flat_lines().map(|line| spec_of(line).name).chain(excused).collect();
+    let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Pop(_)));
+    assert_eq!(listed, on_data.map(|spec| spec.name).collect());
+}
+
+#[test]
+fn the_work_of_a_command_does_not_grow_with_its_keys() {
+    is_flat(Database::run);
+}
+
+#[test]
+fn the_work_does_not_grow_after_writes_of_the_same_transaction() {
+    is_flat(|database, line| {
+        let writes = [
+            ("bighash", "hincrby bighash 1 1"),
+            ("bigrenewed", "hset bigrenewed field value"),
+            ("bigset", "sadd bigset 1"),
+            ("biglist", "lset biglist 400 v"),
+            ("bigsorted", "zadd bigsorted 400 400"),
+            ("bigboard", "zincrby bigboard 1 400"),
+        ];
+        let before = writes.iter().filter(|(key, _)| line.contains(key)).map(|(_, write)| *write);
+        database.exec(&before.chain([line]).collect::<Vec<_>>()).pop().unwrap()
+    });
+}
+
+#[test]
+fn the_work_of_a_call_does_not_grow_with_the_script_or_with_the_past() {
+    for calls in [
+        "call('set', i, i) call('dbsize')",
+        "call('set', i, i) call('scan', 0, 'count', 1)",
+        "call('rpush', 'l', i) call('lrange', 'l', -1, -1)",
+        "call('zincrby', 'z', 1, i) call('zremrangebyrank', 'z', 0, -5)",
+        "call('linsert', 'l', 'after', i - 1, i) call('lrem', 'l', 1, i - 1)",
+    ] {
+        let [small, large] = [200, 2_000].map(|count| {
+            let mut database = Database::new();
+            database.run("rpush l 0 last");
+            let Work { bytes, visits } = Work::of(|| repeat(&mut database, count, calls));
+            Work { bytes: bytes / count, visits: visits / count }
+        });
+        assert!(
+            large.bytes <= 2 * small.bytes && large.is_about(small),
+            "{calls}: {small:?} {large:?}"
+        );
+    }
+}
