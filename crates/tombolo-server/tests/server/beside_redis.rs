@@ -218,21 +218,8 @@ fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
 }
 
 /// Commands whose replies Redis gives in an order of its own.
-const UNORDERED: &[&str] = &[
-    "keys",
-    "smembers",
-    "sunion",
-    "sinter",
-    "sdiff",
-    "spop",
-    "srandmember",
-    "sscan",
-    "hgetall",
-    "hkeys",
-    "hvals",
-    "hscan",
-    "zscan",
-];
+const UNORDERED: &[&str] =
+    &["keys", "smembers", "sunion", "sinter", "sdiff", "spop", "srandmember", "sscan"];
 
 fn send(client: &mut Client, step: &Step) {
     let words: Vec<&[u8]> = step.words.iter().map(|word| word.as_bytes()).collect();

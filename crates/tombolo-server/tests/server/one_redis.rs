@@ -189,6 +189,21 @@ fn a_connection_reads_its_own_writes_without_acknowledgements() {
 }
 
 #[test]
+fn commands_on_two_databases_see_writes_that_have_not_arrived_yet() {
+    let servers = trio_with(&Settings { ack: tombolo::Ack::Local, ..Settings::default() });
+    let [mut writer, _, mut client] = servers.each_ref().map(Server::connect);
+    for length in (500_000..).take(ROUNDS) {
+        // The writer's reply does not wait for the large value to reach the other node.
+        let mut write = |key: &str| writer.call(&format!("setrange {key} {} x", length - 1));
+        write("k");
+        client.ask("copy k k db 1 replace\r\nselect 1\r\nstrlen k", &format!(":1|+OK|:{length}|"));
+        client.ask("select 0\r\nwatch w\r\nselect 1\r\nmulti\r\ndel k", "+OK|+OK|+OK|+OK|+QUEUED|");
+        write("w");
+        client.ask("exec\r\nselect 0", "*-1|+OK|");
+    }
+}
+
+#[test]
 fn waiting_clients_of_a_follower_get_each_element_in_their_order() {
     let servers = pair();
     let [mut producer, mut observer] = servers.each_ref().map(Server::connect);

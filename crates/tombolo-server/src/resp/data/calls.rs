@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use tombolo::raw::{KeyWatch, RawTable};
-use tombolo::{AtomicError, raw};
+use tombolo::{AtomicError, Refused, raw};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::Spec;
 use tombolo_redis::{Answer, Call, Ended, Header, PROCEDURE, serve as serve_call};
 
+use crate::resp::failure::has_done_nothing;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
 use crate::resp::sources::Stored;
@@ -118,6 +119,23 @@ pub(crate) fn pass_on(session: &Session, spec: &Spec, replied: &[u8], reply: &mu
         session.meter.failed(statistics, Some(spec), String::from_utf8_lossy(error).trim_end());
     }
     reply.raw(replied);
+}
+
+/// Waits until this node has all writes that the leader of `table` has made, and lets that leader
+/// check watched keys. Returns false if one has changed. Costs a round trip.
+pub(crate) async fn catch_up(
+    session: &mut Session,
+    table: &RawTable,
+    unless_changed: &[&KeyWatch],
+) -> Result<bool, Failure> {
+    let nothing = Call::new(&Header::default());
+    match ask_leader(session, table, &nothing, false, unless_changed).await {
+        Ok(_) => Ok(true),
+        Err(AtomicError::Refused(Refused::Changed)) => Ok(false),
+        Err(error) if has_done_nothing(&error) => Err(session.shared.failure_of(error)),
+        // The usual texts would say that the client's command was executed, or may have been.
+        Err(_) => Err(Failure::other("TRYAGAIN the cluster has not answered; nothing was done")),
+    }
 }
 
 /// Lets the leader of any table execute one command, which may take long.

@@ -16,7 +16,7 @@ mod pop;
 mod transfer;
 
 pub(super) use calls::{
-    ask_leader, header, pass_on, read_answer, read_here, script_header, write_to,
+    ask_leader, catch_up, header, pass_on, read_answer, read_here, script_header, write_to,
 };
 pub(super) use here::execute_here;
 pub(super) use long::execute_long;

@@ -11,7 +11,7 @@ use tombolo_redis::dump_of;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Done, Route, Transfer};
 
-use super::calls::write_to;
+use super::calls::{catch_up, write_to};
 use crate::databases::has_keys;
 use crate::resp::failure;
 use crate::resp::session::Session;
@@ -76,6 +76,7 @@ async fn attempt(
     transfer: &Transfer,
 ) -> Result<Option<bool>, Failure> {
     let here = session.table.clone();
+    catch_up(session, &here, &[]).await?;
     let original = here.watch_keys([from]);
     let Some(value) = Dump::read(&here, from).await? else { return Ok(Some(false)) };
     let expires = value.expires.to_string();

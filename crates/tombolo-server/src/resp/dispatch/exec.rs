@@ -14,7 +14,9 @@ use super::checks::check;
 use super::ending::replace_if_failed;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
-use crate::resp::data::{ask_leader, execute_here, pass_on, read_answer, read_here, script_header};
+use crate::resp::data::{
+    ask_leader, catch_up, execute_here, pass_on, read_answer, read_here, script_header,
+};
 use crate::resp::session::Session;
 use crate::resp::session::queue::Queue;
 use crate::resp::session::watches::Watches;
@@ -81,11 +83,16 @@ async fn call(
         // Checked after the reads, so that these have seen the watched keys as they were.
         return Ok(Some(answer).filter(|_| !watches.have_changed()));
     }
-    // The leader checks the keys of its table once more. Those of other tables only this node can.
     if watches.have_changed() {
         return Ok(None);
     }
     let table = session.table.clone();
+    // The leader of each table checks its keys once more, that of the transaction's table last.
+    for other in watches.tables().filter(|other| other.name() != table.name()) {
+        if !catch_up(session, other, &watches.of(other)).await? {
+            return Ok(None);
+        }
+    }
     match ask_leader(session, &table, &call, long, &watches.of(&table)).await {
         Ok(answer) => Ok(Some(answer)),
         Err(AtomicError::Refused(Refused::Changed)) => Ok(None),

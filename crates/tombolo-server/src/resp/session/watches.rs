@@ -66,6 +66,11 @@ impl Watches {
         self.tables.iter().any(has_changed)
     }
 
+    /// The tables that have watched keys.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &RawTable> {
+        self.tables.iter().map(|known| &known.table)
+    }
+
     /// The watches in one table, which its leader can check.
     pub(crate) fn of(&self, table: &RawTable) -> Vec<&KeyWatch> {
         let here = self.tables.iter().filter(|known| known.table.name() == table.name());
