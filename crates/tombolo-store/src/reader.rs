@@ -327,8 +327,8 @@ impl Reader {
         self.records.map.position(key) >> UNWALKED_BITS
     }
 
-    /// A visible key, selected by `dice`. For a random key, pass a random number. Members of small
-    /// collections are chosen only if there is no other key.
+    /// A visible key, selected by `dice`. For a random key, pass a random number. Members of
+    /// collections are hardly ever chosen if there is another key.
     pub fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
         let look = self.records.lens.look(|| now);
         let pick = |record: &Record| {
@@ -339,6 +339,7 @@ impl Reader {
             look.show_page(page, |key, _| found = Some(key.into()));
             found
         };
+        let dice = dice % MEMBERS;
         // Apply the view only to the selected record, and move on to the next if the view hides it.
         let found = self.records.map.any(dice, |record| look.sees_any(record), pick);
         found.or_else(|| self.records.pages.any(dice, |_| true, in_page))

@@ -1,7 +1,6 @@
 //! The store as the rules of the data types read it.
 
 use crate::collections::Collection;
-use crate::map::MEMBERS;
 use crate::reader::Reader;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
@@ -65,7 +64,7 @@ impl data::Records for Reader {
         if rank >= self.strings() {
             return Some(self.collections().any(dice)?.key().into());
         }
-        Some(Subject::of(&self.any_key(dice % MEMBERS, now)?).key.into())
+        Some(Subject::of(&self.any_key(dice, now)?).key.into())
     }
 
     fn keys(&self) -> usize {

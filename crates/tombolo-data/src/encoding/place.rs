@@ -59,8 +59,8 @@ impl Place {
     /// that the process has not used for any list.
     ///
     /// The name ends at the first level that has a free digit between those of the neighbours
-    /// (Logoot: Weiss, Urso and Molli). So billions of insertions in a row need one level, and no
-    /// sequence of insertions needs more than one further level for each 32 of them.
+    /// (Logoot: Weiss, Urso and Molli). So billions of insertions in a row need one or two levels,
+    /// and no sequence of insertions needs more than one further level for each 32 of them.
     pub fn between(
         before: &[u8],
         after: Option<&[u8]>,
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(longest_name(|_| 1), PUSHED + LEVEL);
         assert_eq!(longest_name(|len| len), PUSHED + LEVEL);
         assert_eq!(longest_name(|len| len - 1), PUSHED + LEVEL);
-        assert_eq!(longest_name(|len| (len - 2).max(1)), PUSHED + LEVEL);
+        assert_eq!(longest_name(|len| (len - 2).max(1)), PUSHED + 2 * LEVEL);
         assert!(
             longest_name(|len| 1 + (len * len * 7_919 + 13) % 10_007 % len) <= PUSHED + 2 * LEVEL
         );

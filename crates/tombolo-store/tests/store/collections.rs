@@ -26,7 +26,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
         let mut names = BTreeSet::new();
         for number in 0..MANY {
             let name = format!("{number:03}").into_bytes();
-            writer.put(&field(b"key", &name), &name);
+            writer.put(&field(b"key", &name), &CollectionType::Hash.stored(1, &name));
             names.insert(name);
             let found = reader.collections().get(b"key", || NOW).expect("it has members");
             assert_eq!(found.count(), names.len());
@@ -157,10 +157,11 @@ fn members_change_together_with_the_other_keys_of_a_batch() {
     let (mut writer, reader) = Writer::open(Order::Hashed);
     let mut write = |round: u64| {
         let value = round.to_be_bytes();
+        let stored = CollectionType::Hash.stored(1, &value);
         writer.store.begin();
-        writer.put(&field(b"one", b"a"), &value);
+        writer.put(&field(b"one", b"a"), &stored);
         writer.put(b"string", &value);
-        writer.put(&field(b"other", b"a"), &value);
+        writer.put(&field(b"other", b"a"), &stored);
         writer.store.commit();
     };
     write(0);
