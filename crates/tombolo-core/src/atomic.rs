@@ -36,22 +36,6 @@ pub struct Asking {
     pub timeout: u32,
     /// As [`Request::after`].
     pub after: u64,
-    /// True if the operation runs code that could end its leader, such as a script. No other leader
-    /// executes it after one has left it unanswered.
-    pub may_kill: bool,
-}
-
-/// The terms on which a leader takes a request that another leader has left unanswered. A leader
-/// that remembers the request answers it from memory in any case.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Handover {
-    /// No other leader can have executed the request.
-    None,
-    /// This earlier leader has ended. The request is executed if no other member could have its
-    /// write, and is uncertain otherwise.
-    Repeat(Incarnation),
-    /// The request is not executed, and is uncertain.
-    Recall,
 }
 
 /// A request to the leader of a table.
@@ -64,8 +48,9 @@ pub struct Request {
     /// Number of the attempt. A reply that nothing was done counts only for the latest attempt,
     /// because an earlier attempt may still be in flight.
     pub attempt: u32,
-    /// The terms for a request that an earlier leader may have executed.
-    pub handover: Handover,
+    /// True if another leader may have executed the request. It is then answered from memory, or
+    /// as uncertain, and never executed.
+    pub is_recall: bool,
     /// Sequence number of the asker's own last write, which the leader must have first.
     pub after: u64,
     /// The work to do, as `tombolo-data` encodes it.

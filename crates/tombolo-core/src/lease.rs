@@ -1,6 +1,6 @@
 //! The right of this node to execute atomic operations on a table (rule 12).
 
-use crate::atomic::{Handover, Reply, Request};
+use crate::atomic::{Reply, Request};
 use crate::clock::Dot;
 use crate::content::Content;
 use crate::executed::Execution;
@@ -15,8 +15,6 @@ use alloc::vec::Vec;
 pub struct Duty {
     /// True if this node leads its island and holds the leases, so that it executes requests.
     pub serves: bool,
-    /// The members that may be running, and whose writes the leader may lack.
-    pub absent: Vec<Incarnation>,
     /// The place of this node on the way of the leader's ops; `None` unless another node leads.
     pub relay: Option<Relay>,
 }
@@ -51,43 +49,31 @@ pub enum Served {
     Stale,
 }
 
-impl Duty {
-    /// Returns true if no other leader's execution of a request can turn up later.
-    fn may_execute(&self, handover: Handover) -> bool {
-        match handover {
-            Handover::None => true,
-            Handover::Repeat(ended) => self.absent.iter().all(|member| *member == ended),
-            Handover::Recall => false,
-        }
+/// Returns the result of a request that was executed before, or must not be executed. `None` if
+/// the request is to be executed now.
+pub(crate) fn early_result<S: Store>(
+    request: &Request,
+    content: &Content<S>,
+    peers: &Peers,
+) -> Option<Served> {
+    let id = request.id;
+    let asker = id.origin;
+    let executed = content.executed();
+    // Tables with `owner_down=hide` accept no write for a superseded process.
+    if id.number < executed.floor(asker) || content.replica().refuses_owner(asker) {
+        return Some(Served::Stale);
     }
-
-    /// Returns the result of a request that was executed before, or must not be executed. `None` if
-    /// the request is to be executed now.
-    pub(crate) fn early_result<S: Store>(
-        &self,
-        request: &Request,
-        content: &Content<S>,
-        peers: &Peers,
-    ) -> Option<Served> {
-        let id = request.id;
-        let asker = id.origin;
-        let executed = content.executed();
-        // Tables with `owner_down=hide` accept no write for a superseded process.
-        if id.number < executed.floor(asker) || content.replica().refuses_owner(asker) {
-            return Some(Served::Stale);
-        }
-        if let Some(Execution { dot, told, lost, .. }) = executed.find(id) {
-            // The syncs for the leases brought every event of this island. A missing write is on
-            // another island, or lost.
-            if !peers.has_taken_in(*dot, content.replica()) {
-                return Some(Served::Reply(Reply::Uncertain));
-            }
-            return Some(Served::Done { dot: *dot, told: told.clone(), lost: *lost });
-        }
-        if !self.may_execute(request.handover) {
+    if let Some(Execution { dot, told, lost, .. }) = executed.find(id) {
+        // The syncs for the leases brought every event of this island. A missing write is on
+        // another island, or lost.
+        if !peers.has_taken_in(*dot, content.replica()) {
             return Some(Served::Reply(Reply::Uncertain));
         }
-        let lacks_earlier = content.replica().origins().seen(asker) < request.after;
-        lacks_earlier.then_some(Served::Reply(Reply::Again))
+        return Some(Served::Done { dot: *dot, told: told.clone(), lost: *lost });
     }
+    if request.is_recall {
+        return Some(Served::Reply(Reply::Uncertain));
+    }
+    let lacks_earlier = content.replica().origins().seen(asker) < request.after;
+    lacks_earlier.then_some(Served::Reply(Reply::Again))
 }

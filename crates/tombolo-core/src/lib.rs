@@ -70,7 +70,7 @@ pub use node::{
 };
 
 pub use atomic::{
-    Asking, Done, Handover, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
+    Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
 pub use progress::Progress;
 pub use replica::Written;

@@ -416,7 +416,6 @@ impl Members {
         let mut succeeded = false;
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
             known.linked = false;
-            known.closed = closed;
             known.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
             if !known.heard && !known.member.left {
                 known.become_state(MemberState::Down, now);
@@ -491,20 +490,13 @@ impl Members {
         changed
     }
 
-    /// Returns true if a process is known to have ended: it said goodbye, is superseded, or its
+    /// Returns true if a process seems to have ended: it said goodbye, is superseded, or its
     /// port refuses connections and no live member is linked with it.
     pub fn has_ended(&self, process: Incarnation) -> bool {
         self.find(process).is_none_or(|known| {
             let refused = known.evidence == Evidence::Refused;
             known.member.left || refused && !self.reached().contains(&process)
         })
-    }
-
-    /// Returns true if a process has ended, and no cut can explain the signs of that. A firewall
-    /// may refuse connections, but the link that it cuts falls silent first.
-    pub(crate) fn has_stopped(&self, process: Incarnation) -> bool {
-        let was_heard = self.find(process).is_none_or(|known| known.closed || known.member.left);
-        was_heard && self.has_ended(process)
     }
 
     /// The processes that this node reaches by links, directly or through others.

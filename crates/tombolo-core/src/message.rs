@@ -3,9 +3,9 @@
 //! A link between two nodes has two lanes, each of them first-in first-out, with no order between
 //! the lanes. The *data* lane carries [`Message::Dropped`], [`Message::Declare`],
 //! [`Message::Join`], [`Message::Attach`], ops, [`Message::Ack`], [`Message::Sync`],
-//! [`Message::Apart`] and [`Message::Atomic`]; the *control* lane carries what must not wait behind
-//! them: [`Message::Members`], [`Message::Report`], [`Message::AskClock`], [`Message::Clock`] and
-//! [`Message::Swim`].
+//! [`Message::Apart`], [`Message::Atomic`] and [`Message::Released`]; the *control* lane carries
+//! what must not wait behind them: [`Message::Members`], [`Message::Report`],
+//! [`Message::AskClock`], [`Message::Clock`] and [`Message::Swim`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
 //! after the writes that its asker made before, and a reply after the op; everything else overtakes
@@ -130,6 +130,9 @@ pub enum Message {
     /// The sender's progress in joining its cluster (rule 1). Sent on a new link after all tables
     /// are declared, and at every change.
     Join(JoinState),
+    /// The answer to a goodbye: the sender's requests do not depend on the receiver any more
+    /// (rule 12).
+    Released,
     /// The members that the sender knows (rule 1).
     Members(Vec<Member>),
     /// A request for the receiver's wall clock time.

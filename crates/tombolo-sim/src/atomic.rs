@@ -67,9 +67,7 @@ impl World {
         }
         let now = self.steady();
         let after = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
-        let may_kill = call.is_long;
-        let asking =
-            Asking { call: call.encode(), copies: None, timeout: u32::MAX, after, may_kill };
+        let asking = Asking { call: call.encode(), copies: None, timeout: u32::MAX, after };
         let (id, effects) = self.procs[process].node.request(now, table, asking);
         self.sight(Sight::Request);
         let mut asked = RequestState {
@@ -111,10 +109,7 @@ impl World {
     /// Records and checks that the writes `dots` have executed a request.
     pub(crate) fn note_executed(&mut self, process: usize, id: RequestId, dots: &[Dot]) {
         let table = self.requests[&id].table;
-        if let Err(violation) = self
-            .check_served(process, table, id, dots[0])
-            .and_then(|()| self.check_once_anywhere(process, id))
-        {
+        if let Err(violation) = self.check_served(process, table, id, dots[0]) {
             self.found.get_or_insert(violation);
         }
         let asked = self.requests.get_mut(&id).expect("a client has asked");
@@ -208,8 +203,8 @@ impl World {
         self.sight(Sight::Answered);
     }
 
-    /// Checks rule 12: a request is executed at most once in an island, and of two inserts of the
-    /// same new key the second sees the first.
+    /// Checks rule 12: a request is executed at most once, on whatever island. Of two inserts of the
+    /// same new key in one island, the second sees the first.
     ///
     /// An island is recognised by its links: if the leader is linked in both directions with every
     /// running process, the leader must know every write that any of them has.
@@ -235,12 +230,9 @@ impl World {
         }
         let has = |at: usize, dot: Dot| self.procs[at].has(table, dot);
         let slots = || vec![self.procs[process].slot];
-        for (dot, _) in &asked.carried {
-            let elsewhere = whole && self.alive().into_iter().any(|other| has(other, *dot));
-            if has(process, *dot) || elsewhere {
-                let text = format!("{id:?} was done by {dot:?} and is done again by {by:?}");
-                return Err(Violation { invariant, slots: slots(), text });
-            }
+        if let Some((dot, _)) = asked.carried.first() {
+            let text = format!("{id:?} was done by {dot:?} and is done again by {by:?}");
+            return Err(Violation { invariant, slots: slots(), text });
         }
         let Some(AtomicOp { key, expect: Expect::Absent, .. }) = &asked.operation else {
             return Ok(());

@@ -84,10 +84,15 @@ impl World {
         }
     }
 
-    /// Ends a process after its goodbye.
-    pub fn leave(&mut self, process: usize) {
+    /// Has a process announce that it leaves.
+    pub(crate) fn say_goodbye(&mut self, process: usize) {
         let effects = self.procs[process].node.leave();
         self.carry_out(process, effects);
+    }
+
+    /// Ends a process after its goodbye, as if its wait for the peers had run out.
+    pub fn leave(&mut self, process: usize) {
+        self.say_goodbye(process);
         for peer in self.network.peers(process) {
             // The goodbye and all earlier frames are still delivered.
             self.network.close(process, peer, false);

@@ -13,6 +13,8 @@ listed! {
     Cut,
     /// The network from one node to another was cut. The other direction works.
     OneWayCut,
+    /// A firewall cut two nodes apart with resets, so that each seems to the other to have ended.
+    Reject,
     /// A cut was repaired.
     Heal,
     /// One end of a link found the link broken while the other end still used it.

@@ -3,7 +3,7 @@
 
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{Consistency, Reply, RequestId, TableId};
+use tombolo_core::{Consistency, Reply, TableId};
 
 /// Number of rounds, each of ten milliseconds, in which connected nodes must find their leader.
 const ROUNDS: usize = 100;
@@ -81,26 +81,6 @@ impl World {
         let text = format!("{dot:?} is reported, and has not arrived");
         let slots = vec![self.procs[process].slot];
         Err(Violation { invariant: "a client reads its own writes", slots, text })
-    }
-
-    /// Checks that no running member has an earlier execution of a request that `process` executes,
-    /// on whatever island. Both would count after the heal.
-    pub(crate) fn check_once_anywhere(&self, process: usize, id: RequestId) -> Checked {
-        let asked = &self.requests[&id];
-        let members = self.procs[process].node.members();
-        for other in self.alive().into_iter().map(|other| &self.procs[other]) {
-            // A firewall can make a member seem to have ended.
-            let is_missed = !members.has_ended(other.incarnation);
-            let held = asked.carried.iter().find(|(dot, _)| other.has(asked.table, *dot));
-            if let Some((dot, _)) = held.filter(|_| is_missed)
-                && !other.dropped.contains(&asked.table)
-            {
-                let text = format!("{id:?} is done again, and n{} has {dot:?}", other.slot);
-                let slots = vec![self.procs[process].slot, other.slot];
-                return Err(Violation { invariant: "no island repeats a request", slots, text });
-            }
-        }
-        Ok(())
     }
 
     /// Checks that the latest request of a process is answered as done, or else as uncertain if

@@ -45,6 +45,7 @@ impl World {
                 self.tell_taken(dialer, taken);
                 Met::Process
             }
+            None if cut && self.network.rejects.contains(&(mine, slot)) => Met::Closed,
             // Some firewalls refuse blocked connections, as if nothing listened at the port.
             None if cut && self.config.flapping > 0 && self.rng.chance(10) => Met::Closed,
             None if cut || slot >= self.config.nodes => Met::Silence,
@@ -158,7 +159,10 @@ impl World {
         }
         let cut = self.is_cut(slots[0], slots[1]);
         // Without a network cut, this end notices that the peer has closed the connection.
-        let closed = !cut && self.network.up(peer, process).is_none();
+        let closed = match cut {
+            true => self.network.rejects.contains(&(slots[0], slots[1])),
+            false => self.network.up(peer, process).is_none(),
+        };
         self.note_fill_cut(process, peer);
         // Frames that this end has sent may or may not have left its machine.
         let lose = self.rng.chance(50);
@@ -213,7 +217,15 @@ impl World {
     /// Cuts the network between two nodes. Their links stay open but stall.
     pub fn cut(&mut self, a: usize, b: usize) {
         self.network.cut.extend([(a, b), (b, a)]);
+        self.network.rejects.retain(|pair| ![(a, b), (b, a)].contains(pair));
         self.fault(Fault::Cut, &[a, b]);
+    }
+
+    /// Cuts the network between two nodes with a firewall that resets their connections.
+    pub fn reject(&mut self, a: usize, b: usize) {
+        self.network.cut.extend([(a, b), (b, a)]);
+        self.network.rejects.extend([(a, b), (b, a)]);
+        self.fault(Fault::Reject, &[a, b]);
     }
 
     /// Cuts the network from one node to another.

@@ -109,8 +109,9 @@ impl World {
     /// Cuts a process off from all others, and lets both sides notice at once. So each side soon
     /// has a leader, which single cuts seldom bring about.
     pub(crate) fn isolate(&mut self, process: usize) {
+        let cut = if self.rng.chance(50) { World::reject } else { World::cut };
         for peer in self.network.peers(process) {
-            self.cut(self.procs[process].slot, self.procs[peer].slot);
+            cut(self, self.procs[process].slot, self.procs[peer].slot);
             for (end, other) in [(process, peer), (peer, process)] {
                 self.drop_link(end, other);
                 let id = self.procs[other].id.clone();

@@ -101,6 +101,8 @@ pub struct Network {
     links: BTreeMap<(usize, usize), Link>,
     /// The directed pairs of nodes (from, to) between which the network is cut.
     pub cut: BTreeSet<(usize, usize)>,
+    /// The pairs of nodes whose latest cut answers with resets. Other cuts are silent.
+    pub rejects: BTreeSet<(usize, usize)>,
     generations: u64,
     orders: u64,
 }

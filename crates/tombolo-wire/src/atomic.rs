@@ -9,8 +9,7 @@ use crate::route::{read_following, read_path, write_following, write_path};
 use crate::write;
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, Done, Handover, Incarnation, Refused, Remembered, Reply, Request, RequestId,
-    RequestRef,
+    AtomicMessage, Done, Incarnation, Refused, Remembered, Reply, Request, RequestId, RequestRef,
 };
 
 // Tags of the atomic messages.
@@ -21,11 +20,6 @@ const ECHO: u8 = 4;
 const RELAYED: u8 = 5;
 const REQUEST: u8 = 6;
 const REPLY: u8 = 7;
-
-// Tags of a request's handover.
-const FIRST_LEADER: u8 = 0;
-const REPEAT: u8 = 1;
-const RECALL: u8 = 2;
 
 // Tags of the replies.
 const DONE: u8 = 1;
@@ -126,14 +120,7 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
     write_id(out, request.id);
     write::varint(out, request.floor);
     write::varint(out, request.attempt.into());
-    match request.handover {
-        Handover::None => out.push(FIRST_LEADER),
-        Handover::Repeat(ended) => {
-            out.push(REPEAT);
-            write::u64(out, ended.0);
-        }
-        Handover::Recall => out.push(RECALL),
-    }
+    write::flag(out, request.is_recall);
     write::varint(out, request.after);
     write::bytes(out, &request.call);
     write_option(out, request.copies, write::u32);
@@ -144,17 +131,12 @@ fn read_request(reader: &mut Reader<'_>) -> Read<Request> {
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
     let attempt = reader.narrow("attempt")?;
-    let handover = match reader.u8("handover")? {
-        FIRST_LEADER => Handover::None,
-        REPEAT => Handover::Repeat(Incarnation(reader.u64("earlier leader")?)),
-        RECALL => Handover::Recall,
-        other => return Err(reader.unknown("handover", other)),
-    };
+    let is_recall = reader.flag("recall")?;
     let after = reader.varint("after")?;
     let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
     let patience = reader.u32("patience")?;
-    Ok(Request { id, floor, attempt, handover, after, call, copies, patience })
+    Ok(Request { id, floor, attempt, is_recall, after, call, copies, patience })
 }
 
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {

@@ -37,6 +37,7 @@ const CLOCK: u8 = 18;
 const JOIN: u8 = 19;
 const DROPPED: u8 = 22;
 const BUSY: u8 = 23;
+const RELEASED: u8 = 25;
 
 const JOIN_STATES: Tags<JoinState> =
     &[(0, JoinState::Searching), (1, JoinState::Joining), (2, JoinState::Joined)];
@@ -184,6 +185,7 @@ fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
             LEAST_DROPPED,
             read_dropped,
         )?),
+        RELEASED => Message::Released,
         MEMBERS => Message::Members(read_members(reader.rename("members"))?),
         ASK_CLOCK => Message::AskClock { asked: Millis(reader.rename("ask clock").u64("asked")?) },
         CLOCK => Message::Clock {
@@ -238,6 +240,7 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_atomic(out, body);
         }),
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
+        Message::Released => framed(out, RELEASED, |_| {}),
         Message::Members(members) => framed(out, MEMBERS, |out| write_members(out, members)),
         Message::AskClock { asked } => framed(out, ASK_CLOCK, |out| write::u64(out, asked.0)),
         Message::Clock { asked, wall } => framed(out, CLOCK, |out| {

@@ -22,8 +22,6 @@ pub struct Known {
     pub linked: bool,
     /// The latest evidence about the member's process since the link was lost.
     pub evidence: Evidence,
-    /// True if the process itself closed its last link to this node.
-    pub(super) closed: bool,
     /// True while the membership protocol reports the member as alive.
     pub(super) heard: bool,
     /// Reports that are deferred while the member is linked: its goodbye, or newer processes of its
@@ -36,16 +34,7 @@ impl Known {
         let state = if member.left { MemberState::Left } else { state };
         let evidence = Evidence::None;
         let hearsay = BTreeMap::new();
-        Known {
-            member,
-            state,
-            since: now,
-            linked: false,
-            evidence,
-            closed: false,
-            heard: false,
-            hearsay,
-        }
+        Known { member, state, since: now, linked: false, evidence, heard: false, hearsay }
     }
 
     pub(super) fn become_state(&mut self, state: MemberState, now: Millis) {

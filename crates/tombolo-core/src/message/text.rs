@@ -18,6 +18,7 @@ impl Message {
             | Message::Atomic { table, .. } => Some(*table),
             Message::Dropped(_)
             | Message::Join(_)
+            | Message::Released
             | Message::Members(_)
             | Message::AskClock { .. }
             | Message::Clock { .. }
@@ -53,6 +54,7 @@ impl fmt::Display for Message {
                     members.iter().map(|member| alloc::format!("{}", member.id)).collect();
                 write!(f, "members: {}", names.join(", "))
             }
+            Message::Released => f.write_str("my requests do not need you any more"),
             Message::AskClock { .. } => f.write_str("which time does your wall clock show?"),
             Message::Clock { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),
             Message::Swim(packet) => write!(f, "membership protocol, {} bytes", packet.len()),

@@ -53,8 +53,8 @@ impl<T: Tables> Witness for Facts<'_, T> {
         self.host.with(self.table, |table| table.seen_of(dot.origin) >= dot.seq)
     }
 
-    fn has_stopped(&self, process: Incarnation) -> bool {
-        self.members.has_stopped(process)
+    fn has_ended(&self, process: Incarnation) -> bool {
+        self.members.has_ended(process)
     }
 }
 
@@ -185,6 +185,14 @@ impl Leaders {
         };
         for table in concerned.iter().copied() {
             self.of(table).drive(cx, now, standing, &replication[table].peers().collect());
+        }
+    }
+
+    /// Tells each peer that has said goodbye when no request depends on the peer any more.
+    pub(super) fn release(&self, cx: &mut Context<impl Tables>) {
+        let is_free = |peer| !self.tables.values().any(|led| led.requests.needs(peer));
+        for peer in cx.links.take_leaving(is_free) {
+            cx.effects.send(peer, Message::Released);
         }
     }
 
@@ -364,12 +372,6 @@ impl Led {
             let heard = || cx.catalog.with(self.table, |table| table.asking(peer));
             doubted.contains(&peer) && heard().is_some_and(|heard| now.since(heard) >= STUCK)
         });
-        let is_absent = |member: &Incarnation| {
-            let is_here = leadership.holds_lease(*member) && leadership.is_ready(*member);
-            leadership.serves() && !is_here && !cx.members.has_ended(*member)
-        };
-        let others = cx.members.others().map(|known| known.member.id.incarnation());
-        let absent = others.filter(is_absent).collect();
         let route = leadership.following().route.as_ref();
         let relay = route.and_then(|route| {
             let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer));
@@ -379,7 +381,7 @@ impl Led {
                 children: children.collect(),
             })
         });
-        let duty = Duty { serves: leadership.serves(), absent, relay };
+        let duty = Duty { serves: leadership.serves(), relay };
         // The table may be busy, so it is locked only for a change.
         if self.duty != duty {
             self.duty.clone_from(&duty);

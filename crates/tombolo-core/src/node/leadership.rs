@@ -194,7 +194,7 @@ impl Leadership {
     }
 
     /// Returns true if this node holds the lease of `peer`, and has synced with the peer since.
-    pub(super) fn holds_lease(&self, peer: Incarnation) -> bool {
+    fn holds_lease(&self, peer: Incarnation) -> bool {
         self.lease_sync(peer) == Some(LeaseSync::Done)
     }
 

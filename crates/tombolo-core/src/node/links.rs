@@ -4,6 +4,7 @@ use crate::id::{Incarnation, NodeId};
 use crate::message::JoinState;
 use crate::time::Millis;
 use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
 /// A link that is up.
 #[derive(Debug)]
@@ -12,6 +13,10 @@ pub(super) struct Link {
     pub(super) since: Millis,
     /// The peer's progress in joining a cluster. It reports this after its declarations.
     pub(super) join: Option<JoinState>,
+    /// True from the peer's goodbye until this node has released the peer.
+    is_leaving: bool,
+    /// True once the peer has released this node, which is leaving.
+    has_released: bool,
 }
 
 impl Link {
@@ -30,7 +35,8 @@ pub(super) struct Links {
 
 impl Links {
     pub(super) fn add(&mut self, now: Millis, peer: NodeId) {
-        self.up.insert(peer.incarnation(), Link { peer, since: now, join: None });
+        let link = Link { peer, since: now, join: None, is_leaving: false, has_released: false };
+        self.up.insert(link.peer.incarnation(), link);
     }
 
     /// Removes a link. Returns false if there was none.
@@ -44,6 +50,35 @@ impl Links {
 
     pub(super) fn set_join(&mut self, peer: Incarnation, state: JoinState) {
         self.up.entry(peer).and_modify(|link| link.join = Some(state));
+    }
+
+    /// Notes that `peer` has said goodbye, and waits to be released.
+    pub(super) fn on_goodbye(&mut self, peer: Incarnation) {
+        self.up.entry(peer).and_modify(|link| link.is_leaving = true);
+    }
+
+    /// Returns the peers that wait to be released and for which `is_free` holds, each once.
+    pub(super) fn take_leaving(
+        &mut self,
+        is_free: impl Fn(Incarnation) -> bool,
+    ) -> Vec<Incarnation> {
+        let mut free = Vec::new();
+        for (peer, link) in &mut self.up {
+            if link.is_leaving && is_free(*peer) {
+                link.is_leaving = false;
+                free.push(*peer);
+            }
+        }
+        free
+    }
+
+    pub(super) fn on_released(&mut self, peer: Incarnation) {
+        self.up.entry(peer).and_modify(|link| link.has_released = true);
+    }
+
+    /// Returns true if every peer has released this node.
+    pub(super) fn have_released(&self) -> bool {
+        self.up.values().all(|link| link.has_released)
     }
 
     pub(super) fn get(&self, peer: Incarnation) -> Option<&Link> {

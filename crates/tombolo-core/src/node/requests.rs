@@ -5,7 +5,7 @@
 //! their way when a leader is lost.
 
 use super::event::{Effect, Effects};
-use crate::atomic::{Asking, Handover, Reply, Request, RequestId};
+use crate::atomic::{Asking, Reply, Request, RequestId};
 use crate::clock::Dot;
 use crate::id::{Incarnation, TableId};
 use crate::message::{AtomicMessage, Message};
@@ -21,8 +21,7 @@ const LATE: u64 = 200;
 /// Milliseconds between two probes of a leader that does not execute requests yet.
 const AGAIN: u64 = 20;
 
-/// Milliseconds for which a request waits for a leader that was lost, which may come back or turn
-/// out to have ended.
+/// Milliseconds for which a request waits for a leader that was lost, and may come back.
 const IN_DOUBT: u64 = 1_000;
 
 /// Milliseconds after which a relayed request is repeated, because a relay may have dropped its
@@ -78,7 +77,6 @@ enum Contact {
 struct Pending {
     request: Request,
     timeout: u64,
-    may_kill: bool,
     created: Millis,
     /// Position among the admitted requests.
     place: u64,
@@ -118,8 +116,8 @@ pub(super) trait Witness {
     /// Returns true if this node has the write `dot`, and all earlier writes of its origin.
     fn has(&self, dot: Dot) -> bool;
 
-    /// Returns true if the process is known to have ended, and was not merely cut off.
-    fn has_stopped(&self, process: Incarnation) -> bool;
+    /// Returns true if the process seems to have ended, so that no answer is expected from it.
+    fn has_ended(&self, process: Incarnation) -> bool;
 }
 
 impl Way {
@@ -152,7 +150,7 @@ impl Pending {
         let Stage::Sent { leader, .. } = self.stage else { return };
         self.stage = Stage::Unsent;
         self.leaderless = None;
-        if self.request.handover == Handover::Recall {
+        if self.request.is_recall {
             return;
         }
         match self.doubts.iter_mut().find(|doubt| doubt.leader == leader) {
@@ -161,16 +159,14 @@ impl Pending {
         }
     }
 
-    /// The terms on which `leader` may be asked; `None` while it is better to wait.
-    fn handover(&self, now: Millis, leader: Incarnation, seen: &impl Witness) -> Option<Handover> {
+    /// Returns true if `leader` may answer only from its memory; `None` while it is better to wait.
+    ///
+    /// Nothing proves that the write of another leader is gone. A firewall can make a process seem
+    /// to have ended, and the write of one that has ended may return with its snapshot.
+    fn is_recall(&self, now: Millis, leader: Incarnation, seen: &impl Witness) -> Option<bool> {
         let others = || self.doubts.iter().filter(|doubt| doubt.leader != leader);
-        let Some(first) = others().next() else { return Some(Handover::None) };
-        // A request that has seen two leaders end is likely to end the third.
-        if !self.may_kill && others().count() == 1 && seen.has_stopped(first.leader) {
-            return Some(Handover::Repeat(first.leader));
-        }
-        let is_over = |it: &Doubt| now.since(it.since) >= IN_DOUBT || seen.has_stopped(it.leader);
-        others().all(is_over).then_some(Handover::Recall)
+        let is_over = |it: &Doubt| now.since(it.since) >= IN_DOUBT || seen.has_ended(it.leader);
+        others().all(is_over).then(|| others().next().is_some())
     }
 
     fn send(&mut self, now: Millis, table: TableId, way: &Way, floor: u64) -> Effect {
@@ -227,19 +223,25 @@ impl Requests {
         self.queue.is_empty() && self.open.is_empty()
     }
 
+    /// Returns true if requests are sent to `peer`, or wait for its answer.
+    pub(super) fn needs(&self, peer: Incarnation) -> bool {
+        let is_with_peer = |it: &Pending| matches!(it.stage, Stage::Sent { by, .. } if by == peer);
+        self.way.as_ref().is_some_and(|way| way.first_hop() == peer)
+            || self.open.values().any(is_with_peer)
+    }
+
     /// Adds a request, and sends it if the leader takes requests.
     pub(super) fn add(&mut self, now: Millis, id: RequestId, asking: Asking, out: &mut Effects) {
         let is_newest = |last: &Pending| last.request.id.number < id.number;
         assert!(self.queue.back().is_none_or(is_newest), "the floor relies on growing numbers");
-        let Asking { call, copies, timeout, after, may_kill } = asking;
+        let Asking { call, copies, timeout, after } = asking;
         // A fifth of the time is left for the reply to come back.
         let patience = timeout - timeout / 5;
-        let handover = Handover::None;
-        let request = Request { id, floor: 0, attempt: 0, handover, after, call, copies, patience };
+        let request =
+            Request { id, floor: 0, attempt: 0, is_recall: false, after, call, copies, patience };
         self.queue.push_back(Pending {
             request,
             timeout: timeout.into(),
-            may_kill,
             created: now,
             place: 0,
             stage: Stage::Unsent,
@@ -390,9 +392,9 @@ impl Requests {
                 pending.interrupt(now);
             }
             if matches!(pending.stage, Stage::Unsent)
-                && let Some(handover) = pending.handover(now, way.leader(), seen)
+                && let Some(is_recall) = pending.is_recall(now, way.leader(), seen)
             {
-                pending.request.handover = handover;
+                pending.request.is_recall = is_recall;
                 out.push(pending.send(now, self.table, way, floor));
             }
         }

@@ -4,7 +4,7 @@ use super::Table;
 use crate::atomic::{Reply, Request};
 use crate::clock::Dot;
 use crate::id::Incarnation;
-use crate::lease::{Duty, Served};
+use crate::lease::{self, Duty, Served};
 use crate::store::Store;
 use alloc::sync::Arc;
 
@@ -34,7 +34,7 @@ impl<S: Store> Table<S> {
         if !self.leads() {
             return Some(Served::Reply(Reply::Again));
         }
-        self.duty.early_result(request, &self.content, &self.peers)
+        lease::early_result(request, &self.content, &self.peers)
     }
 
     /// Remembers that the batch which begins with the write `first` has executed `request`, with

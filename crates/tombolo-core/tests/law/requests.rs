@@ -6,7 +6,7 @@ use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Op, Replica};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    Aim, Change, Duty, Handover, Incarnation, Millis, OpRef, Request, RequestId, RequestRef, Served,
+    Aim, Change, Duty, Incarnation, Millis, OpRef, Request, RequestId, RequestRef, Served,
 };
 
 const NOW: Millis = Millis(1_000);
@@ -22,7 +22,7 @@ fn request(asker: Incarnation) -> Request {
         id,
         floor: 0,
         attempt: 1,
-        handover: Handover::None,
+        is_recall: false,
         after: 0,
         call: b"".as_slice().into(),
         copies: None,

@@ -3,9 +3,9 @@
 use crate::memory::{Memory, NOW, me, peer};
 use crate::peers::{begun, declaration, links, receives, session, tick, told};
 use tombolo_core::{
-    Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, Handover,
-    JoinState, Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route,
-    Standing, SyncBody, TableId, Tables,
+    Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, JoinState,
+    Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route, Standing, SyncBody,
+    TableId, Tables,
 };
 
 fn named(name: &str) -> NodeId {
@@ -61,9 +61,9 @@ fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec
     probe.map_or(effects, |echo| receives(node, leader, atomic(echo)))
 }
 
-fn asks(node: &mut Node<Memory>, may_kill: bool) -> Vec<Effect> {
+fn asks(node: &mut Node<Memory>) -> Vec<Effect> {
     let call = b"call"[..].into();
-    let asking = Asking { call, copies: None, timeout: 5_000, after: 0, may_kill };
+    let asking = Asking { call, copies: None, timeout: 5_000, after: 0 };
     node.request(NOW, table(), asking).1
 }
 
@@ -83,60 +83,46 @@ fn answer(effects: Vec<Effect>) -> Option<Reply> {
 }
 
 /// A node whose request is at `leader`.
-fn waiting_for(leader: &NodeId, may_kill: bool) -> (Node<Memory>, Request) {
+fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
     let mut node = begun();
     links_leader(&mut node, leader);
-    let effects = asks(&mut node, may_kill);
+    let effects = asks(&mut node);
     let request = asked(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
-    assert_eq!(request.handover, Handover::None);
+    assert!(!request.is_recall);
     (node, request)
 }
 
-/// The link to `peer` ends, and its port refuses connections.
-fn refuses(node: &mut Node<Memory>, peer: &NodeId, closed: bool) {
-    node.handle(NOW, Event::Unlinked { peer: peer.clone(), closed });
-    node.handle(NOW, Event::Dialled { address: format!("{}:1", peer.name), met: Met::Closed });
+/// Links `leader`. Returns true if it is asked at once for what it remembers, and `None` if it is
+/// not asked.
+fn recalls(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
+    asked(links_leader(node, leader), leader).map(|request| request.is_recall)
 }
 
-/// Links `leader`, and returns the terms on which it is asked at once.
-fn handed_to(node: &mut Node<Memory>, leader: &NodeId) -> Option<Handover> {
-    asked(links_leader(node, leader), leader).map(|request| request.handover)
-}
-
+/// A firewall may close the link to a leader that runs, and refuse connections to it.
 #[test]
-fn a_request_outlives_one_leader_at_most() {
-    let [first, second, third] = ["a", "b", "c"].map(named);
-    let (mut node, _) = waiting_for(&first, false);
-    refuses(&mut node, &first, true);
-    assert_eq!(handed_to(&mut node, &second), Some(Handover::Repeat(first.incarnation())));
-    refuses(&mut node, &second, true);
-    assert_eq!(handed_to(&mut node, &third), Some(Handover::Recall));
-}
-
-#[test]
-fn a_request_that_may_have_killed_its_leader_is_not_executed_by_the_next() {
+fn a_request_whose_leader_seems_to_have_ended_is_recalled_at_once() {
     let [first, second] = ["a", "b"].map(named);
-    let (mut node, _) = waiting_for(&first, true);
-    refuses(&mut node, &first, true);
-    assert_eq!(handed_to(&mut node, &second), Some(Handover::Recall));
+    let (mut node, _) = waiting_for(&first);
+    node.handle(NOW, Event::Unlinked { peer: first, closed: true });
+    node.handle(NOW, Event::Dialled { address: "a:1".into(), met: Met::Closed });
+    assert_eq!(recalls(&mut node, &second), Some(true));
 }
 
-/// A firewall may refuse connections to a leader that runs.
 #[test]
-fn a_request_whose_leader_fell_silent_is_not_executed_by_the_next() {
+fn a_request_whose_leader_fell_silent_is_recalled_after_a_wait() {
     let [first, second] = ["a", "b"].map(named);
-    let (mut node, _) = waiting_for(&first, false);
-    refuses(&mut node, &first, false);
-    assert_eq!(handed_to(&mut node, &second), None, "the leader may come back");
+    let (mut node, _) = waiting_for(&first);
+    node.handle(NOW, Event::Unlinked { peer: first, closed: false });
+    assert_eq!(recalls(&mut node, &second), None, "the leader may come back");
     let effects = tick(&mut node, NOW.0 + 1_000);
-    assert_eq!(asked(effects, &second).map(|it| it.handover), Some(Handover::Recall));
+    assert_eq!(asked(effects, &second).map(|it| it.is_recall), Some(true));
 }
 
 /// The earlier attempt did nothing, and the last one may still be executed.
 #[test]
 fn a_late_answer_to_an_earlier_attempt_does_not_end_a_request() {
     let leader = named("a");
-    let (mut node, first) = waiting_for(&leader, false);
+    let (mut node, first) = waiting_for(&leader);
     node.handle(NOW, Event::Unlinked { peer: leader.clone(), closed: false });
     let last = asked(links_leader(&mut node, &leader), &leader).unwrap();
     let mut is_answered_by = |attempt| {
@@ -151,9 +137,9 @@ fn a_late_answer_to_an_earlier_attempt_does_not_end_a_request() {
 #[test]
 fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_answers() {
     let leader = named("a");
-    let (mut node, _) = waiting_for(&leader, false);
+    let (mut node, _) = waiting_for(&leader);
     let probe = tick(&mut node, NOW.0 + 1_000);
-    assert_eq!(asked(asks(&mut node, false), &leader), None);
+    assert_eq!(asked(asks(&mut node), &leader), None);
     assert_eq!(answer(tick(&mut node, NOW.0 + 60_000)), None);
     assert!(asked(echoes(&mut node, &leader, probe), &leader).is_some());
     assert_eq!(answer(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
@@ -163,7 +149,7 @@ fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_answers(
 fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
     let mut node = begun();
     links(&mut node, &peer());
-    asks(&mut node, false);
+    asks(&mut node);
     assert_eq!(answer(tick(&mut node, NOW.0 + 4_999)), None);
     assert_eq!(answer(tick(&mut node, NOW.0 + 5_000)), Some(Reply::Again));
 }
@@ -171,7 +157,7 @@ fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
 #[test]
 fn a_reply_waits_for_the_write_that_it_names() {
     let leader = named("a");
-    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader, false);
+    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
     let dot = Some(Dot { origin: leader.incarnation(), seq: 1 });
     let reply = Reply::Done(Done { dot, ..Done::default() });
     let message = atomic(AtomicMessage::Reply { id, attempt, reply: reply.clone() });
@@ -187,8 +173,8 @@ fn a_reply_waits_for_the_write_that_it_names() {
 #[test]
 fn thousands_of_requests_wait_behind_a_window() {
     let leader = named("a");
-    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader, false);
-    let sent = (0..5_000).filter_map(|_| asked(asks(&mut node, false), &leader)).count();
+    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
+    let sent = (0..5_000).filter_map(|_| asked(asks(&mut node), &leader)).count();
     assert_eq!(sent, 1_023);
     let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::default()) };
     let next = asked(receives(&mut node, &leader, atomic(reply)), &leader).unwrap();
@@ -245,7 +231,7 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
 /// The later attempt may have told the asker that nothing was done.
 #[test]
 fn a_relayed_request_is_dropped_once_its_asker_has_a_newer_route() {
-    let (_, request) = waiting_for(&named("a"), false);
+    let (_, request) = waiting_for(&named("a"));
     let mut node = begun();
     links(&mut node, &peer());
     let mut is_served = |serial| {
@@ -290,6 +276,6 @@ fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
     receives(&mut node, &peer(), atomic(AtomicMessage::Ready));
     receives(&mut node, &peer(), follows(&[&leader, &peer()], true));
     let way = [&me(), &peer(), &leader].map(NodeId::incarnation);
-    let sent = bodies(asks(&mut node, false), &peer());
+    let sent = bodies(asks(&mut node), &peer());
     assert!(matches!(&sent[..], [AtomicMessage::Relayed { path, .. }] if *path == way), "{sent:?}");
 }

@@ -10,6 +10,7 @@
 //! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
 //! | `crash N`, `restart N` | ends a process; starts a new one with the same node name |
+//! | `goodbye N`, `released N` | N says goodbye, and runs on; tests that no peer needs N |
 //! | `twin N` | starts a new process with the same node name while the old one runs |
 //! | `alter N TEXT` | alters the table through N |
 //! | `drop N`, `create N` | drops the table through N; creates it again through N |
@@ -23,6 +24,7 @@
 //! | `unlink A B` | closes a link, first at the end of A, then at that of B |
 //! | `half A B` | closes a link at the end of A only |
 //! | `cut A B`, `cut-way A B`, `heal A B` | cuts the network, or one direction of it; repairs it |
+//! | `reject A B` | cuts the network with a firewall that resets connections |
 //! | `hold A B LANE MS` | blocks a lane (`messages`, `ops`, `control`) for some milliseconds |
 //! | `overflow A B` | drops the ops that A has queued for B, and queues no more |
 //! | `clock N MS` | sets the clock of N ahead, by no more than clocks may differ |
@@ -126,6 +128,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             }
         }
         "cut" => world.cut(number(1), number(2)),
+        "reject" => world.reject(number(1), number(2)),
         "cut-way" => world.cut_one_way(number(1), number(2)),
         "heal" => world.heal(number(1), number(2)),
         "clock" => world.clocks[number(1)].offset = words[2].parse().expect("a number"),
@@ -172,6 +175,11 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
     let peer = || running(world, second.expect("a second node"));
     match words[0] {
         "crash" => world.crash(process),
+        "goodbye" => world.say_goodbye(process),
+        "released" => {
+            let is_released = world.procs[process].node.is_released();
+            return require(world, process, is_released, || "a peer needs it".to_string());
+        }
         "alter" | "drop" | "approve" | "choose" | "forget" => {
             return operate(world, process, words);
         }

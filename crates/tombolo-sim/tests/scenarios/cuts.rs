@@ -145,14 +145,56 @@ fn a_request_is_not_repeated_while_an_absent_member_may_have_its_write() {
     scenario(4, &format!("{ORDERED}{script}"));
 }
 
+/// To the others, the leader has closed its links and its port refuses connections.
 #[test]
-fn a_request_whose_leader_ends_is_executed_by_the_next() {
+fn a_request_to_a_leader_behind_a_firewall_that_resets_is_not_executed_by_the_next() {
     let script = "claim 2 warm 1
         rest
         claim 2 a 1
-        crash 0
+        deliver 2 0 ops 1
+        reject 0 1
+        reject 0 2
         wait 300
-        done 2
-        expect 1 a 1";
+        uncertain 2
+        expect 1 a -
+        whole
+        siblings 1 a 1";
+    scenario(3, &format!("{ORDERED}{script}"));
+}
+
+#[test]
+fn only_a_request_that_was_sent_and_whose_write_nobody_has_is_uncertain() {
+    let script = "claim 1 warm 1
+        claim 2 warm 1
+        rest
+        claim 1 a 1
+        deliver 1 0 ops 1
+        deliver 0 2 ops 1
+        claim 2 b 1
+        crash 0
+        wait 5
+        claim 3 c 1
+        wait 300
+        done 1
+        uncertain 2
+        done 3";
+    scenario(4, &format!("{ORDERED}{script}"));
+}
+
+#[test]
+fn a_leader_that_says_goodbye_is_released_when_it_has_answered() {
+    let script = "claim 2 warm 1
+        rest
+        hold 2 0 ops 200
+        claim 2 a 1
+        goodbye 0
+        wait 100
+        leads 1
+        fails released 0
+        wait 200
+        released 0
+        crash 0
+        wait 100
+        done 2";
     scenario(3, &format!("{ORDERED}{script}"));
 }

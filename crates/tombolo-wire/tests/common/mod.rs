@@ -7,8 +7,8 @@ use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Declaration,
-    Done, Dot, DotSet, Dropped, Entry, Epochs, Evict, Following, Handover, Incarnation, JoinState,
-    Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
+    Done, Dot, DotSet, Dropped, Entry, Epochs, Evict, Following, Incarnation, JoinState, Kind,
+    LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
     OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
     Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
 };
@@ -63,17 +63,12 @@ fn remembered() -> impl Strategy<Value = Remembered> {
 
 fn request() -> impl Strategy<Value = Request> {
     let rest = (option::of(any::<u32>()), any::<u32>(), any::<u32>());
-    let handover = prop_oneof![
-        Just(Handover::None),
-        any::<u64>().prop_map(|ended| Handover::Repeat(Incarnation(ended))),
-        Just(Handover::Recall),
-    ];
-    (request_id(), number(), handover, number(), bytes(), rest).prop_map(
-        |(id, floor, handover, after, call, (copies, patience, attempt))| Request {
+    (request_id(), number(), any::<bool>(), number(), bytes(), rest).prop_map(
+        |(id, floor, is_recall, after, call, (copies, patience, attempt))| Request {
             id,
             floor,
             attempt,
-            handover,
+            is_recall,
             after,
             call: call.into(),
             copies,

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
     Ask, AtomicMessage, Begin, Chunk, ChunkKey, Declaration, Done, Dot, DotSet, Dropped, Entry,
-    EntryRef, Epochs, Evict, Following, Handover, Incarnation, JoinState, Kind, LiveSet, Mark,
-    Member, Merge, Message, Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose,
-    Remembered, Reply, Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody,
-    TableId, VersionVector, Versioned,
+    EntryRef, Epochs, Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member, Merge,
+    Message, Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply,
+    Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
+    Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
@@ -244,6 +244,7 @@ fn dropped() {
 fn join() {
     check(Message::Join(JoinState::Joining), "02000000 13 01");
     check(Message::Join(JoinState::Joined), "02000000 13 02");
+    check(Message::Released, "01000000 19");
 }
 
 #[test]
@@ -497,7 +498,7 @@ fn atomic_request_and_reply() {
         id,
         floor: 3,
         attempt: 2,
-        handover: Handover::Recall,
+        is_recall: true,
         after: 7,
         call: b"argument".as_slice().into(),
         copies: Some(2),
@@ -505,7 +506,7 @@ fn atomic_request_and_reply() {
     };
     check(
         serial(AtomicMessage::Request(request)),
-        "29000000 0d a100000000000000 06 5200000000000000 04 03 02 02 07 08 617267756d656e74 \
+        "29000000 0d a100000000000000 06 5200000000000000 04 03 02 01 07 08 617267756d656e74 \
          01 02000000 05000000",
     );
     let done = Done {

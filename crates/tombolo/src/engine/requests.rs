@@ -30,13 +30,11 @@ impl Engine {
     /// known.
     ///
     /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Again`], and the
-    /// wait for acknowledgements. It does not limit the leader's work. For `may_kill`, see
-    /// [`Asking::may_kill`].
+    /// wait for acknowledgements. It does not limit the leader's work.
     pub(crate) async fn request(
         self: &Arc<Self>,
         table: &SharedTable,
         call: Arc<[u8]>,
-        may_kill: bool,
         ack: Ack,
         timeout: Duration,
     ) -> (Reply, Option<String>) {
@@ -47,7 +45,7 @@ impl Engine {
             Ack::Count(count) => Some(u32::try_from(count).unwrap_or(u32::MAX)),
         };
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let asking = Asking { call, copies, timeout, after: table.written(), may_kill };
+        let asking = Asking { call, copies, timeout, after: table.written() };
         let (id, answer, crowd) = {
             let mut node = self.node.lock();
             let (id, effects) = node.request(steady(), table.id, asking);

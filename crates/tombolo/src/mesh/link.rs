@@ -230,6 +230,7 @@ impl Link {
             Message::Declare { .. }
             | Message::Dropped(_)
             | Message::Join(_)
+            | Message::Released
             | Message::Attach { .. }
             | Message::Ack { .. }
             | Message::Apart { .. }

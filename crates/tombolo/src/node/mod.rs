@@ -33,7 +33,7 @@ use tombolo_data::Transaction;
 /// Time that a leaving node spends at most on handing over writes that no other node has.
 const HAND_OVER: Duration = Duration::from_secs(15);
 
-/// Time that a leaving node waits at most for all peers to receive its writes.
+/// Time that a leaving node waits at most for all peers to receive its writes, and to release it.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// A member of a cluster, running in this process.
@@ -366,11 +366,12 @@ impl Node {
     }
 
     /// Leaves the cluster. Waits until the peers have this node's writes, and says goodbye, so that
-    /// they do not count it as down. Then stops the node, and writes a last snapshot of each table
-    /// if snapshots are enabled. Another call does nothing.
+    /// they do not count it as down. Answers the requests that are on their way to it. Then stops
+    /// the node, and writes a last snapshot of each table if snapshots are enabled. Another call
+    /// does nothing.
     ///
-    /// Leaving takes a second at most, or 15 s if the node has writes that no other node has. That
-    /// can happen right after a split.
+    /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
+    /// That can happen right after a split.
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
@@ -381,8 +382,8 @@ impl Node {
         self.hand_over().await;
         engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();
-        // Allow time to send the goodbye. A peer whose socket buffer is full only sees the close.
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        // A request that this node took along would be uncertain.
+        self.flush_while(CATCH_UP, || !engine.node.lock().is_released()).await;
         engine.stop(StopReason::Left);
         if let Some(snapshots) = &self.snapshots {
             snapshots.finish(engine).await;

@@ -24,9 +24,8 @@ impl RawTable {
         if call.argument.len() > part.memory.room() {
             return Err(WriteError::MemoryFull.into());
         }
-        let may_kill = call.is_long;
         let call = Call { pressure: part.pressure(), ..call }.encode();
-        let (reply, asked) = self.engine().request(part, call, may_kill, ack, timeout).await;
+        let (reply, asked) = self.engine().request(part, call, ack, timeout).await;
         // A dropped table has no leader, and asking again would not help.
         if part.is_withdrawn() {
             return Err(WriteError::Withdrawn.into());

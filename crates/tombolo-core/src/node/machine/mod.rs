@@ -67,6 +67,7 @@ impl<T: Tables> Node<T> {
         self.fill_tables(now, &concerned);
         self.open_tables(now, &concerned);
         self.leaders.drive(&mut self.cx, &self.replication, now, &concerned);
+        self.leaders.release(&mut self.cx);
         self.cx.effects.take()
     }
 
@@ -185,7 +186,11 @@ impl<T: Tables> Node<T> {
                 // From now on tables may be filled from the peer, or need not wait for it.
                 cx.wake_all();
             }
+            Message::Released => cx.links.on_released(from),
             Message::Members(members) => {
+                if members.iter().any(|member| member.left && member.id.incarnation() == from) {
+                    cx.links.on_goodbye(from);
+                }
                 self.membership.learn(cx, &mut self.replication, now, from, &members);
             }
             Message::AskClock { asked } => cx.clocks.on_ask(now, from, asked, &mut cx.effects),

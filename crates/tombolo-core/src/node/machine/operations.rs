@@ -108,6 +108,11 @@ impl<T: Tables> Node<T> {
         self.cx.effects.take()
     }
 
+    /// Returns true if this node has said goodbye, and no request of a peer depends on it any more.
+    pub fn is_released(&self) -> bool {
+        self.cx.links.have_released()
+    }
+
     /// Wakes all tables. Returns those that were at rest. The simulator checks that a tick then
     /// finds nothing to do for them.
     pub fn wake_resting(&mut self) -> Vec<TableId> {

@@ -161,6 +161,7 @@ impl Names {
                 format!("members: {}", list(members.iter().map(|member| self.member(member))))
             }
             Message::Dropped(_)
+            | Message::Released
             | Message::AskClock { .. }
             | Message::Clock { .. }
             | Message::Swim(_) => {

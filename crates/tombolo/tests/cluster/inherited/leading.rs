@@ -116,7 +116,7 @@ async fn an_insert_waits_for_a_leader_that_stands_still_and_is_made_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_insert_that_was_under_way_when_the_leader_died_is_made_by_the_next() {
+async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
     let (mut nodes, mut ages, freezer) = with_leader().await;
     assert!(ages[2].insert_new("bob", &1).await.unwrap(), "the leader works");
     let frozen = freezer.freeze().await;
@@ -126,7 +126,9 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_made_by_the_next()
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop((nodes.remove(0), ages.remove(0)));
     frozen.crash();
-    assert!(writer.await.unwrap().unwrap(), "the next leader has made it");
+    let error = writer.await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("n1 was asked and has not answered"), "{error}");
+    assert!(ages[1].insert_new("alice", &32).await.unwrap(), "the next leader has not made it");
     assert!(ages.iter().all(|ages| of_alice(ages) == Some(32)));
     assert!(!ages[0].insert_new("alice", &33).await.unwrap());
     assert_eq!(nodes[1].leader(), "n2");
