@@ -120,7 +120,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns the number of records that were written.
-    pub(crate) fn written(&self) -> usize {
+    pub fn written(&self) -> usize {
         self.writes.as_ref().map_or(0, |writes| writes.iter().len())
     }
 

@@ -188,11 +188,13 @@ impl<'e> Executor<'e> {
         let time_limit = self.header.time_limit;
         // A script can catch the errors of its commands, but not this one.
         let mut elsewhere = None;
+        let mut progress = lua::Progress::new(transaction.written());
         let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
             let done = match ask {
                 Ask::Permission => self.tell_permission(args, reply),
                 Ask::Run => self.run_for_script(transaction, args, only_reads, reply),
             };
+            progress.note(args.from(1).next().unwrap_or_default(), transaction.written());
             let Err(failure) = done else { return Ok(()) };
             let text = failure.to_string();
             if matches!(failure, Failure::Elsewhere(_)) {

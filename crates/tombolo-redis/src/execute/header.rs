@@ -22,7 +22,7 @@ pub struct Header<'a> {
     pub shown: usize,
     /// Maximum size of a reply in bytes, unless it is a single value.
     pub max_reply: usize,
-    /// Time limit of one script. Without one, no clock is read.
+    /// Processor time of a script that works on few keys. Without a limit, no clock is read.
     pub time_limit: Option<Duration>,
     /// True if the commands are those of an EXEC, and false for a pipeline.
     pub is_exec: bool,

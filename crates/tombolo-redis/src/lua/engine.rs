@@ -6,7 +6,7 @@ use std::{
     cell::{Cell, RefCell},
     hash::{BuildHasher, RandomState},
     rc::Rc,
-    time::Instant,
+    time::Duration,
 };
 
 use mlua::{
@@ -24,7 +24,7 @@ use crate::protocol::{
     Args, Command, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, precise,
 };
 
-/// Limit of the memory of one run, in bytes.
+/// Limit of the memory of one run in bytes, beside the room for its largest input.
 const MEMORY: usize = 256 << 20;
 /// A Lua state is reused for the next script only if it uses less memory than this.
 const KEPT_MEMORY: usize = 4 << 20;
@@ -68,15 +68,15 @@ pub fn sha1_of(source: &[u8]) -> String {
     Sha1::digest(source).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Calls `use_it` with this thread's Lua engine. Any script that it runs must end before `until`.
+/// Calls `use_it` with this thread's Lua engine. Any script that it runs has this `time_limit`.
 pub(super) fn with_engine<R>(
-    until: Option<Instant>,
+    time_limit: Option<Duration>,
     use_it: impl FnOnce(&Engine) -> mlua::Result<R>,
 ) -> Result<R, String> {
     let broken = |error: Error| format!("ERR {}", text_of(&error));
     let ready = READY.take();
     let engine = ready.map_or_else(Engine::new, Ok).map_err(broken)?;
-    let _running = limit::Running::until(until);
+    let _running = limit::Running::within(time_limit);
     let result = use_it(&engine);
     // Discard the engine after an aborted script, which may have left it in any state.
     if engine.lua.used_memory() < KEPT_MEMORY && limit::check().is_ok() {
@@ -158,12 +158,21 @@ impl Engine {
             Ok(body) => body,
             Err(text) => return Ok(Ended::Invalid(text)),
         };
+        let largest_input = Cell::new(0);
+        let make_room = |input: usize| {
+            largest_input.set(input.max(largest_input.get()));
+            // Lua collects garbage only when its memory has doubled.
+            lua.set_memory_limit(MEMORY + 2 * largest_input.get()).map(drop)
+        };
+        make_room(script.keys.iter().chain(&script.arguments).map(|word| word.len()).sum())?;
         let keys = strings(lua, &script.keys)?;
         let arguments = strings(lua, &script.arguments)?;
         // `call` and `pcall` share `execute` through a `RefCell`. Only one of them runs at a time.
         let execute = RefCell::new(execute);
         let ask = |ask, lua: &Lua, words: MultiValue| {
-            call(lua, protocol.get(), ask, &words, &mut **execute.borrow_mut())
+            let reply = call(protocol.get(), ask, &words, &mut **execute.borrow_mut())?;
+            make_room(reply.len())?;
+            value::from_reply(lua, &mut reply.bytes())
         };
         let run = |lua: &Lua, words| ask(Ask::Run, lua, words);
         let permits = |lua: &Lua, words| {
@@ -238,17 +247,16 @@ fn strings(lua: &Lua, words: &[&[u8]]) -> mlua::Result<Table> {
 
 /// Executes a command for a script, and returns its reply.
 fn call(
-    lua: &Lua,
     protocol: Protocol,
     ask: Ask,
     words: &MultiValue,
     execute: &mut Execute<'_>,
-) -> mlua::Result<Value> {
+) -> mlua::Result<Reply> {
     let mut reply = Reply::new(protocol);
     if words.is_empty() {
         // Return an error reply instead of raising a Lua error, because `pcall` must return it.
         reply.error("ERR Please specify at least one argument for this redis lib call");
-        return value::from_reply(lua, &mut reply.bytes());
+        return Ok(reply);
     }
     let mut command = Command::default();
     for word in words {
@@ -259,12 +267,12 @@ fn call(
             Value::Number(number) => command.push(precise(*number).as_bytes()),
             _ => {
                 reply.error("ERR Lua redis lib command arguments must be strings or integers");
-                return value::from_reply(lua, &mut reply.bytes());
+                return Ok(reply);
             }
         }
     }
     execute(ask, command.args(), &mut reply).map_err(Error::runtime)?;
-    value::from_reply(lua, &mut reply.bytes())
+    Ok(reply)
 }
 
 fn sha1hex(lua: &Lua, text: Value) -> mlua::Result<String> {

@@ -1,6 +1,6 @@
 //! Libraries of functions, as FUNCTION LOAD takes them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mlua::{LuaString, Table, Value};
 
@@ -42,8 +42,8 @@ impl Library {
     /// The text of the error reply, if the library is not valid.
     pub fn load(source: &[u8]) -> Result<Library, String> {
         let header = Header::parse(source)?;
-        let until = Some(Instant::now() + LONGEST_LOAD);
-        let functions = with_engine(until, |engine| functions_of(engine, header.body))??;
+        let functions =
+            with_engine(Some(LONGEST_LOAD), |engine| functions_of(engine, header.body))??;
         if functions.is_empty() {
             return Err("ERR No functions registered".to_owned());
         }

@@ -21,6 +21,7 @@ pub use engine::sha1_of;
 pub(crate) use engine::{Ask, Script};
 pub use header::only_reads;
 pub use library::{Function as LibraryFunction, Library};
+pub(crate) use limit::Progress;
 pub use limit::kill;
 pub use script::check;
 pub(crate) use script::run;

@@ -1,6 +1,6 @@
 //! Compiling and running a script.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mlua::{Lua, LuaOptions, StdLib};
 
@@ -23,7 +23,8 @@ pub fn check(source: &[u8]) -> Result<(), String> {
     compile(&lua, header.body, SCRIPT).map(drop)
 }
 
-/// Runs a script for at most `time_limit`, and writes its reply.
+/// Runs a script, and writes its reply. `time_limit` is processor time, and grows with the script's
+/// [`Progress`](super::Progress).
 ///
 /// # Errors
 ///
@@ -38,8 +39,7 @@ pub(crate) fn run(
         None => Header::parse(script.source)?.body,
         Some(_) => library::Header::parse(script.source)?.body,
     };
-    let until = time_limit.map(|limit| Instant::now() + limit);
-    match with_engine(until, |engine| engine.run(script, body, execute, reply))? {
+    match with_engine(time_limit, |engine| engine.run(script, body, execute, reply))? {
         Ended::Replied => Ok(()),
         Ended::Invalid(text) => Err(text),
         Ended::Failed(text, line) => {

@@ -75,6 +75,25 @@ fn a_script_is_ended_by_its_limits() {
 }
 
 #[test]
+fn a_script_gains_time_for_new_keys_and_records_only() {
+    let mut database = Database::new();
+    let header = Header { time_limit: Some(Duration::from_millis(100)), ..Header::default() };
+    let mut run = |script: &str| database.execute(&header, &eval(script));
+    assert_eq!(run("for i = 1, 100000 do redis.call('exists', i) end return 1"), ":1 ");
+    assert_eq!(run("for i = 1, 100000 do redis.call('sadd', 's', i) end return 1"), ":1 ");
+    assert!(run("while true do redis.call('incr', 'n') end").contains("took too long"));
+}
+
+#[test]
+fn a_script_has_memory_for_a_large_reply() {
+    let mut database = Database::new();
+    database.run(&eval("for i = 1, 150 do redis.call('set', i, ('x'):rep(1e6) .. i) end"));
+    let copy = "local keys = redis.call('keys', '*') local all = redis.call('mget', unpack(keys)) \
+                for i = 1, 150 do all[150 + i] = all[i] .. 'y' end return #all";
+    assert_eq!(database.run(&eval(copy)), ":300 ");
+}
+
+#[test]
 fn unpack_has_the_limit_that_it_has_in_redis() {
     let mut database = Database::new();
     let push = "local t = {} for i = 1, 7999 do t[i] = 1 end \

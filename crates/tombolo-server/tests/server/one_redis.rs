@@ -1,6 +1,7 @@
 //! While the cluster is whole, a numbered database behaves as one Redis, whichever nodes are asked.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde_json::{Value, json};
 use tombolo::Consistency;
@@ -286,4 +287,31 @@ fn an_operator_writes_and_resolves_through_a_follower() {
     let resolution = json!({ "table": "default", "key": "k", "value": "theirs" });
     assert_eq!(through("conflicts/resolve", resolution), 200);
     leader.ask("get k", "$6|theirs|");
+}
+
+#[test]
+fn a_long_script_is_not_starved_by_writers_of_its_key() {
+    let script = "local due = redis.call('zrangebyscore', 'jobs', 0, 5000) \
+                  for _, job in ipairs(due) do redis.call('zincrby', 'jobs', 1, job) end \
+                  for _ = 1, 1e6 do end return #due";
+    for consistency in [Consistency::Ordered, Consistency::Eventual] {
+        let servers = trio_with(&Settings { consistency, ..Settings::default() });
+        let mut client = servers[2].connect();
+        client.call(r#"eval "for i = 1, 500 do redis.call('zadd', 'jobs', 0, i) end" 0"#);
+        let is_over = &AtomicBool::new(false);
+        let replies = std::thread::scope(|scope| {
+            for (node, mut producer) in servers.iter().map(Server::connect).enumerate() {
+                scope.spawn(move || {
+                    for job in (0..).take_while(|_| !is_over.load(Relaxed)) {
+                        producer.ask(&format!("zadd jobs 1e9 {node}-{job}"), ":1|");
+                    }
+                });
+            }
+            let replies = [(); 5].map(|()| client.call(&format!(r#"eval "{script}" 0"#)));
+            is_over.store(true, Relaxed);
+            replies
+        });
+        assert_eq!(replies, [500; 5], "{consistency:?}");
+        assert_eq!(client.call("zcount jobs 5 5"), 500, "each script has run once");
+    }
 }

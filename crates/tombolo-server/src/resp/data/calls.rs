@@ -36,7 +36,7 @@ pub(crate) fn script_header<'a>(
     Header {
         rights,
         shown: session.shared.monitors.shown_of_script(),
-        // The rest of the time is for the way to the leader, and for the acknowledgements.
+        // An endless script holds up other writers for less time than a silent peer does.
         time_limit: Some(session.shared.settings.ack_timeout.mul_f64(0.8)),
         sources: stored.iter().map(Stored::source).collect(),
         ..header(session, protocol)
