@@ -24,6 +24,8 @@ pub(super) fn from_reply(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
         (b'*', Some(count)) => {
             let items = lua.create_table_with_capacity(count, 0)?;
             for place in 1..=count {
+                // Strings that were made to collide take quadratic time.
+                super::limit::check()?;
                 items.raw_set(place, from_reply(lua, rest)?)?;
             }
             Ok(Value::Table(items))

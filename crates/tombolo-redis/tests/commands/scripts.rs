@@ -77,11 +77,20 @@ fn a_script_is_ended_by_its_limits() {
 #[test]
 fn a_script_gains_time_for_new_keys_and_records_only() {
     let mut database = Database::new();
-    let header = Header { time_limit: Some(Duration::from_millis(100)), ..Header::default() };
+    let header = Header { time_limit: Some(Duration::from_millis(50)), ..Header::default() };
     let mut run = |script: &str| database.execute(&header, &eval(script));
-    assert_eq!(run("for i = 1, 100000 do redis.call('exists', i) end return 1"), ":1 ");
-    assert_eq!(run("for i = 1, 100000 do redis.call('sadd', 's', i) end return 1"), ":1 ");
+    assert_eq!(run("for i = 1, 30000 do redis.call('exists', i) end return 1"), ":1 ");
+    assert_eq!(run("for i = 1, 30000 do redis.call('sadd', 's', i) end return 1"), ":1 ");
     assert!(run("while true do redis.call('incr', 'n') end").contains("took too long"));
+}
+
+/// Lua as it comes hashes every 32nd byte of these jobs, and compares each with all the others.
+#[test]
+fn long_strings_that_differ_in_few_bytes_do_not_collide() {
+    let header = Header { time_limit: Some(Duration::from_secs(4)), ..Header::default() };
+    let script = "local jobs, text = {}, ('x'):rep(1000) \
+                  for id = 100001, 140000 do jobs[id] = text .. id .. '}' end return 1";
+    assert_eq!(Database::new().execute(&header, &eval(script)), ":1 ");
 }
 
 #[test]
