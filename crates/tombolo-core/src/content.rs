@@ -151,6 +151,10 @@ impl<S: Store> Content<S> {
     /// value.
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
+        // A renewal names the newest value of the key as its original.
+        if matches!(change, Change::Renew { .. }) {
+            self.free(key);
+        }
         let event = self.replica.write(now, key, change)?;
         self.follow_event(key, &event);
         Some(self.replica.written(&event))
@@ -180,11 +184,30 @@ impl<S: Store> Content<S> {
 
     /// Removes `dots` from `key` and adds `new`, whose writer may or may not have seen those dots.
     pub fn merge(&mut self, key: &[u8], dots: &[Dot], new: Option<EntryRef<'_>>) {
+        // Without its marker, an event that is not freed yet would be back.
+        if !dots.is_empty() && self.replica.clear_markers().contains(key) {
+            while self.free_next() {}
+        }
         self.replica.merge(key, dots, new, false);
         match &new {
             Some(event) => self.follow_event(key, event),
             None => self.follow(key),
         }
+    }
+
+    /// Removes the events of `key` that a clear marker deletes (rule 15).
+    pub fn free(&mut self, key: &[u8]) {
+        let dots = self.replica.cleared(key);
+        if !dots.is_empty() {
+            self.replica.merge(key, &dots, None, false);
+            self.conflicts.on_change(key, &mut self.replica);
+            self.feed.on_cleared(key, &self.replica);
+        }
+    }
+
+    /// Frees the next key that may hold a cleared event. Returns false if there is none.
+    pub fn free_next(&mut self) -> bool {
+        self.replica.store_mut().take_cleared().inspect(|key| self.free(key)).is_some()
     }
 
     /// Removes the value `dot` of `key`, which has expired.

@@ -27,7 +27,8 @@ pub enum ChangeKind {
     Update,
     /// The key no longer has a visible value.
     Delete,
-    /// The key no longer has a visible value, because the owner of its value is down (rule 10).
+    /// The key no longer has a visible value, because the owner of its value is down (rule 10),
+    /// or because a clear marker has deleted the value earlier (rule 15).
     Hidden,
     /// A value became visible because its owner is up, or because the owner of a sibling is down.
     Shown,
@@ -127,6 +128,17 @@ impl Feed {
             && let Some((before, after)) = replica.delta().values()
         {
             self.publish(change_between(key, before, after, replica));
+        }
+    }
+
+    /// Publishes the replica's last change, which has freed cleared events of `key` (rule 15).
+    pub fn on_cleared<S: Store>(&mut self, key: &[u8], replica: &Replica<S>) {
+        if let Some((before, after)) = replica.delta().values() {
+            let mut change = change_between(key, before, after, replica);
+            if let Some(gone) = change.as_mut().filter(|it| it.kind == ChangeKind::Delete) {
+                gone.kind = ChangeKind::Hidden;
+            }
+            self.publish(change);
         }
     }
 

@@ -7,6 +7,8 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
+pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
+
 /// The in-memory store of one table, with a single writer. Readers of a concurrent store do not
 /// wait.
 ///
@@ -42,6 +44,22 @@ pub trait Store {
         while let Some(from) = next {
             next = self.walk(from, see);
         }
+    }
+
+    /// The keys of the clear markers: records that delete the events of other records (rule 15).
+    /// The store knows which events those are, and hides them from readers.
+    fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
+        NO_KEYS
+    }
+
+    /// Returns true if a clear marker deletes this entry of `key`.
+    fn is_cleared(&self, _key: &[u8], _entry: &EntryRef<'_>) -> bool {
+        false
+    }
+
+    /// Takes the next key that may hold a cleared entry. Every key that does is returned.
+    fn take_cleared(&mut self) -> Option<Box<[u8]>> {
+        None
     }
 
     /// Restricts readers to the records of these owners; `None` shows all records. This affects

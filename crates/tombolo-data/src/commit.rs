@@ -1,6 +1,6 @@
 //! The one commit. No other code calls the writes of the core.
 
-use crate::encoding::{Lifetime, PartKey, RESERVED, Role};
+use crate::encoding::{Lifetime, PartKey, RESERVED};
 use crate::error::TransactionError;
 use crate::eviction::OVERHEAD;
 use crate::keyspace::Keyspace;
@@ -91,7 +91,17 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
         let seed = writer.0 ^ transactions.rotate_left(32);
-        Start { rules, now: stamp.millis(), stamp, writer, unique, room: Some(self.room), seed }
+        let few = self.table.limits().step;
+        Start {
+            rules,
+            now: stamp.millis(),
+            stamp,
+            writer,
+            unique,
+            room: Some(self.room),
+            few,
+            seed,
+        }
     }
 
     /// Begins a transaction that is committed before the table's lock is released.
@@ -330,7 +340,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
         let grows = |(record, value): &(&[u8], &[u8])| {
             let is_free = PartKey::parse(record)
-                .is_some_and(|part| part.role == Role::Lifetime || part.is_reset(value));
+                .is_some_and(|part| part.role.of().is_none() || part.is_reset(value));
             !is_free && self.table.largest_value(record).is_none_or(|held| held < value.len())
         };
         let bytes = values.filter(grows).map(size).sum();
@@ -373,7 +383,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let mut fruitless = 0;
         for _ in 0..ROUNDS {
             let missing = self.held().saturating_sub(goal).max(self.excess(bytes));
-            if missing > 0 && self.free_dead(missing, spared) {
+            if missing > 0 && (self.table.free_cleared() || self.free_dead(missing, spared)) {
                 has_freed = true;
                 continue;
             }
@@ -444,7 +454,7 @@ fn changes_of<'c>(
 
 /// Returns the key of the collection to which a change adds a member or an increment.
 fn member_of<'k>(record: &'k [u8], change: Change<'_>) -> Option<&'k [u8]> {
-    let part = PartKey::parse(record).filter(|part| part.role != Role::Lifetime)?;
+    let part = PartKey::parse(record).filter(|part| part.role.of().is_some())?;
     (!part.is_reset(change.value()?)).then_some(part.key)
 }
 

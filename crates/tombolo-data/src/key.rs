@@ -1,8 +1,9 @@
 //! Operations on keys of any type.
 
 use crate::editor::Editor;
-use crate::encoding::{CollectionType, PartKey, Sum};
+use crate::encoding::{CollectionType, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
+use crate::records::Collection;
 use crate::time::millis_at;
 use crate::transaction::Transaction;
 use crate::value::Value;
@@ -19,7 +20,7 @@ impl Transaction<'_> {
     }
 
     /// Deletes a key, whatever it holds. Returns true if it held something. Costs one write for
-    /// each member.
+    /// each member of a small collection, and one in all for a large one.
     ///
     /// # Errors
     ///
@@ -42,8 +43,31 @@ impl Transaction<'_> {
         let Some(found) = self.collection(key).filter(|found| found.of().is_some()) else {
             return Ok(false);
         };
-        found.entries().try_for_each(|(part, entry)| self.remove_part(part, entry))?;
+        match found.tally().filter(|_| found.count() > self.start.few) {
+            Some(tally) => self.clear_members(&*found, tally)?,
+            None => found.entries().try_for_each(|(part, entry)| self.remove_part(part, entry))?,
+        }
         Ok(true)
+    }
+
+    /// Removes the members of a large collection by a clear marker (rule 15).
+    fn clear_members(&mut self, found: &dyn Collection, tally: &Tally) -> Done {
+        // The marker cannot cover the later versions of a sum, nor writes that have no dot yet.
+        let me = self.start.writer;
+        if tally.may_need_resets(me) {
+            let sums = found.entries().filter(|(part, _)| part.role.is_sum());
+            let mut shared = sums.filter(|(part, entry)| Sum::needs_reset(me, part.name, *entry));
+            shared.try_for_each(|(part, entry)| self.remove_part(part, entry))?;
+        }
+        let writes = self.writes.as_ref().ok_or(TransactionError::ReadOnly)?;
+        for record in writes.members_put(found.key()) {
+            self.write(&record, Kind::Delete, &[], None)?;
+        }
+        let name = tally.reach().to_bytes();
+        if name.is_empty() {
+            return Ok(());
+        }
+        self.put_part(PartKey { role: Role::Cleared, key: found.key(), name: &name }, &[], None)
     }
 
     /// Removes what this node has seen of a collection's record, which shows `entry`. Increments

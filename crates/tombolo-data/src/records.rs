@@ -1,6 +1,6 @@
 //! The interface by which the rules read a table. The store implements it.
 
-use crate::encoding::{CollectionType, Lifetime, PartKey};
+use crate::encoding::{CollectionType, Lifetime, PartKey, Tally};
 use crate::time::moment;
 use std::{ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Millis};
@@ -126,6 +126,9 @@ pub trait Collection: Send + Sync {
 
     /// The records that readers do not see any more.
     fn remains(&self) -> Box<dyn Iterator<Item = PartKey<'_>> + '_>;
+
+    /// The writers of the stored records. `None` for a small collection, which keeps no tally.
+    fn tally(&self) -> Option<&Tally>;
 
     /// A hash of the members of all types, equal on nodes with the same writes. 0 without members.
     fn fingerprint(&self) -> u64;

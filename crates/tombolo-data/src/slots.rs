@@ -33,8 +33,9 @@ pub(crate) struct Slots<T> {
     /// The entries, followed by slots that wait for reuse.
     slots: Vec<(Vec<u8>, T)>,
     len: usize,
-    /// The numbers of all entries if there are more than [`FEW`]; else empty.
-    index: HashTable<usize>,
+    /// The hashes and numbers of all entries if there are more than [`FEW`]; else empty. With the
+    /// hashes here, a growing table need not read every key again.
+    index: HashTable<(u64, usize)>,
     /// Seed of the hash, so that a client cannot choose keys that collide.
     pub(crate) seed: u64,
 }
@@ -51,7 +52,7 @@ impl<T: Reusable> Slots<T> {
             return self.slots[..self.len].iter().position(|(known, _)| known == key);
         }
         let hash = xxh3_64_with_seed(key, self.seed);
-        self.index.find(hash, |at| self.slots[*at].0 == key).copied()
+        Some(self.index.find(hash, |(known, at)| *known == hash && self.slots[*at].0 == key)?.1)
     }
 
     /// Adds an entry with the default value for a new key, and returns its number.
@@ -64,9 +65,9 @@ impl<T: Reusable> Slots<T> {
         self.slots[at].0.extend_from_slice(key);
         self.len += 1;
         if self.len > FEW {
-            let hash = |at: &usize| xxh3_64_with_seed(&self.slots[*at].0, self.seed);
             for at in self.index.len()..self.len {
-                self.index.insert_unique(hash(&at), at, hash);
+                let hash = xxh3_64_with_seed(&self.slots[at].0, self.seed);
+                self.index.insert_unique(hash, (hash, at), |(hash, _)| *hash);
             }
         }
         at
@@ -98,7 +99,7 @@ impl<T: Reusable> Slots<T> {
         }
         self.len = self.len.min(len);
         if self.len > FEW {
-            self.index.retain(|at| *at < len);
+            self.index.retain(|(_, at)| *at < len);
         } else if self.index.capacity() > 2 * KEPT {
             self.index = HashTable::new();
         } else {

@@ -20,6 +20,9 @@ pub enum Aspect<'a> {
     String,
     /// The expiry of a collection or a counter.
     Lifetime,
+    /// The delete of a large collection. Each member that it has removed is then reported as
+    /// hidden, when the node frees it.
+    Cleared,
     /// The member with this name.
     Member(CollectionType, &'a [u8]),
     /// One writer's increments of the member with this name, or of a counter.
@@ -35,6 +38,7 @@ impl<'a> Subject<'a> {
         };
         let aspect = match part.role {
             Role::Lifetime => Aspect::Lifetime,
+            Role::Cleared => Aspect::Cleared,
             Role::Member(CollectionType::Counter) => {
                 Aspect::Increments(CollectionType::Counter, &[])
             }
@@ -53,11 +57,12 @@ impl<'a> Subject<'a> {
     }
 
     /// Returns true if this value of the record stands for a removal: increments that were taken
-    /// away, or the confirmation that a collection has expired.
+    /// away, a clear marker, or the confirmation that a collection has expired.
     #[inline]
     pub fn is_removal(self, value: &[u8]) -> bool {
         match self.aspect {
             Aspect::String | Aspect::Member(..) => false,
+            Aspect::Cleared => true,
             Aspect::Lifetime => Lifetime::parse(value).is_some_and(Lifetime::has_ended),
             Aspect::Increments(..) => crate::encoding::Sum::is_reset(value),
         }

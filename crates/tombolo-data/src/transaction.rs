@@ -26,6 +26,8 @@ pub struct Start {
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
     pub(crate) room: Option<usize>,
+    /// Number of members up to which a collection is deleted member by member.
+    pub(crate) few: usize,
     /// The state from which the next random number follows.
     pub(crate) seed: u64,
 }
@@ -35,7 +37,8 @@ impl Start {
     /// follow from `seed`.
     #[inline]
     pub fn reading(rules: Rules, now: Millis, seed: u64) -> Start {
-        Start { rules, now, stamp: Stamp(0), writer: Incarnation(0), unique: 0, room: None, seed }
+        let writer = Incarnation(0);
+        Start { rules, now, stamp: Stamp(0), writer, unique: 0, room: None, few: 0, seed }
     }
 
     /// The same conditions for a transaction whose writes the leader will make. It gets sums of its

@@ -78,6 +78,8 @@ impl Write {
 #[derive(Default)]
 struct Touched {
     copy: Option<Arc<dyn Collection>>,
+    /// The numbers of all writes to the collection.
+    all: Vec<usize>,
     /// The numbers of the writes that the copy lacks.
     pending: Vec<usize>,
     /// True if a member was removed, or a new collection has replaced one that expired.
@@ -87,6 +89,7 @@ struct Touched {
 impl Reusable for Touched {
     fn reset(&mut self) {
         self.copy = None;
+        self.all.reset();
         self.pending.reset();
         self.has_shrunk = false;
     }
@@ -164,6 +167,17 @@ impl Writes {
         self.touched.iter().filter(|(_, touched)| touched.has_shrunk).map(|(key, _)| key)
     }
 
+    /// The records of the members and increments that were written to the collection under `key`.
+    pub(crate) fn members_put(&self, key: &[u8]) -> Vec<Box<[u8]>> {
+        let all = self.touched.find(key).map_or(&[][..], |at| &self.touched.get(at).1.all);
+        let is_member = |(record, write): &(&[u8], &Write)| {
+            let part = PartKey::parse(record).filter(|_| write.kind != Kind::Delete);
+            part.is_some_and(|part| part.role.of().is_some() && !part.is_reset(&write.value))
+        };
+        let written = all.iter().map(|at| self.records.get(*at));
+        written.filter(is_member).map(|(record, _)| record.into()).collect()
+    }
+
     /// Returns true if a write concerns this key, as users know it.
     pub(crate) fn concern(&self, key: &[u8]) -> bool {
         self.records.find(key).is_some() || self.touched.find(key).is_some()
@@ -221,7 +235,7 @@ impl Writes {
             keys.changed.insert(part.map_or(record, |part| part.key).into());
         }
         if is_part {
-            touch(&mut self.touched, record, write, at);
+            touch(&mut self.touched, record, write, at, known.is_none());
         }
     }
 
@@ -303,7 +317,7 @@ impl Writes {
         for at in (0..self.records.len()).filter(|_| had_collections) {
             let (record, write) = self.records.get_mut(at);
             write.is_pending = false;
-            touch(&mut self.touched, record, write, at);
+            touch(&mut self.touched, record, write, at, true);
         }
     }
 
@@ -321,16 +335,27 @@ impl Writes {
     }
 }
 
-/// Notes that `write`, which has the number `at`, is not applied to its collection yet.
-fn touch(touched: &mut Slots<Touched>, record: &[u8], write: &mut Write, at: usize) {
+/// Notes that `write`, which has the number `at`, is not applied to its collection yet. `is_first`
+/// says that the record was not written before.
+fn touch(
+    touched: &mut Slots<Touched>,
+    record: &[u8],
+    write: &mut Write,
+    at: usize,
+    is_first: bool,
+) {
     let Some(part) = PartKey::parse(record) else { return };
     let known = touched.find(part.key).unwrap_or_else(|| touched.push(part.key));
     let (_, touched) = touched.get_mut(known);
     let follows_another = |lifetime: Lifetime| lifetime.floor > Millis(0) && !lifetime.has_ended();
     touched.has_shrunk |= write.kind == Kind::Delete
+        || part.role == Role::Cleared
         || part.is_reset(&write.value)
         || part.role == Role::Lifetime
             && Lifetime::parse(&write.value).is_some_and(follows_another);
+    if is_first {
+        touched.all.push(at);
+    }
     if !std::mem::replace(&mut write.is_pending, true) {
         touched.pending.push(at);
     }

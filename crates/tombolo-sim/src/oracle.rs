@@ -5,6 +5,7 @@ use tombolo_core::{
     Declaration, Dot, Epochs, Incarnation, Mark, Millis, Original, OwnerDown, Rank, Stamp, TableId,
     VersionVector,
 };
+use tombolo_data::{Aspect, Subject};
 
 /// Reason for a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,6 +73,8 @@ pub struct Log {
     by_key: BTreeMap<Box<[u8]>, Vec<usize>>,
     replaced_by: BTreeMap<Dot, Vec<Dot>>,
     origins: BTreeSet<Incarnation>,
+    /// Each clear marker, with the last write of each origin that its writer had of the key.
+    clears: Vec<(Dot, VersionVector)>,
     /// All declarations that any process ever had, by epoch.
     declared: BTreeMap<u8, Vec<Declaration>>,
 }
@@ -130,6 +133,34 @@ impl Log {
         let place = same_key.partition_point(|other| self.ops[*other].rank() < op.rank());
         same_key.insert(place, at);
         self.ops.push(op);
+    }
+
+    /// Records that the op `marker` deletes a collection as a whole (rule 15). `has` tells the
+    /// writes that its writer had taken in.
+    pub fn cleared(&mut self, marker: Dot, has: impl Fn(Dot) -> bool) {
+        let key = Subject::of(&self.ops[self.index[&marker]].key).key;
+        let of_key = self.ops.iter().filter(|op| Subject::of(&op.key).key == key && has(op.dot));
+        // A renewal shows its value, whether or not the write of the value has arrived.
+        let saw = of_key.flat_map(|op| [op.dot, self.value_of(op)]);
+        let saw = saw.map(|dot| (dot.origin, dot.seq)).collect();
+        self.clears.push((marker, saw));
+    }
+
+    /// Tests if `op` is a clear marker, or a member whose value was written before one.
+    pub fn is_cleared(&self, op: &Op) -> bool {
+        let Subject { key, aspect } = Subject::of(&op.key);
+        self.clears.iter().any(|(marker, saw)| {
+            let is_member = matches!(aspect, Aspect::Member(..) | Aspect::Increments(..))
+                && Subject::of(&self.ops[self.index[marker]].key).key == key;
+            *marker == op.dot || is_member && saw.covers(self.value_of(op))
+        })
+    }
+
+    /// Returns the write that made the value of `op`, which may be a renewal.
+    fn value_of(&self, op: &Op) -> Dot {
+        let Some(Original { stamp, origin }) = op.mark.original else { return op.dot };
+        let mut all = self.newest_first(&op.key);
+        all.find(|it| it.stamp == stamp && it.dot.origin == origin).map_or(op.dot, |it| it.dot)
     }
 
     /// Returns the op with the given dot.

@@ -108,6 +108,8 @@ listed! {
     AddedUp,
     /// A collection outgrew its page.
     LargeCollection,
+    /// A collection was deleted by a clear marker.
+    Cleared,
     /// A Lua script was executed.
     Script,
     /// A leader made the writes of a program's transaction.

@@ -73,6 +73,18 @@ impl Store for SimStore {
         }
     }
 
+    fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
+        self.shipped.clear_markers()
+    }
+
+    fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
+        self.shipped.is_cleared(key, entry)
+    }
+
+    fn take_cleared(&mut self) -> Option<Box<[u8]>> {
+        self.shipped.take_cleared()
+    }
+
     fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
         self.shipped.show_owners(up);
     }

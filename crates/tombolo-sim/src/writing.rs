@@ -10,8 +10,8 @@ use crate::world::World;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use tombolo_core::{Dot, Incarnation, Millis, TableId};
-use tombolo_data::Order;
 use tombolo_data::time::moment;
+use tombolo_data::{Aspect, Order, Subject};
 
 /// Largest number of writes in a batch.
 const WRITES: usize = 4;
@@ -178,7 +178,19 @@ impl World {
         if let Err(violation) = check_write(self, process, done.table, &op) {
             self.found.get_or_insert(violation);
         }
-        self.oracle.logs.entry(done.table).or_default().add(op);
+        let is_marker = self.config.database && Subject::of(&op.key).aspect == Aspect::Cleared;
+        let log = self.oracle.logs.entry(done.table).or_default();
+        log.add(op);
+        if is_marker {
+            let me = &self.procs[process];
+            let is_live = |dot| me.look(done.table, |t| t.origins().is_live(dot)) == Some(true);
+            let was_live = |dot| me.truth[&done.table].live.contains_key(&dot);
+            log.cleared(done.dot, |dot| {
+                let is_earlier = dot.origin != done.dot.origin || dot.seq < done.dot.seq;
+                is_earlier && (me.has(done.table, dot) || is_live(dot) || was_live(dot))
+            });
+            self.sight(Sight::Cleared);
+        }
     }
 
     /// Returns the events of a key that a process has taken in, without those that are merely

@@ -307,7 +307,9 @@ impl Draft {
     fn add(&mut self, part: PartKey<'_>, event: EntryRef<'_>) -> Result<(), Unfit> {
         match part.role {
             Role::Lifetime => {}
-            Role::Member(CollectionType::Counter) | Role::Increments(_) => return Err(Unfit),
+            Role::Cleared | Role::Member(CollectionType::Counter) | Role::Increments(_) => {
+                return Err(Unfit);
+            }
             Role::Member(of) if *self.of.get_or_insert(of) == of => {}
             Role::Member(_) => return Err(Unfit),
         }

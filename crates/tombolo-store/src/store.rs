@@ -1,7 +1,7 @@
 //! The write handle of a table.
 
 use crate::capture::{Capture, Captures, Grain};
-use crate::collections::Collections;
+use crate::collections::{Changing, Cleared, Collections};
 use crate::heap::Compaction;
 use crate::index::Index;
 use crate::map::{Map, Step, Writer};
@@ -11,6 +11,8 @@ use crate::record::{Rare, Record};
 use crate::records::Records;
 use crate::view::Lens;
 use crate::walk;
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
@@ -39,6 +41,12 @@ const ENOUGH: usize = 256;
 /// groups of a fixed number.
 const REMOVED: usize = 512 << 10;
 
+/// Number of changed records beyond which a collection cannot fit a page.
+const MANY: usize = 1_024;
+
+/// Number of records by which a commit fetches slots ahead of their use.
+const AHEAD: usize = 8;
+
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Order {
@@ -63,7 +71,7 @@ impl Records {
             commits: 0.into(),
             strings: 0.into(),
             changes: 0.into(),
-            collections: Collections::new(Arc::clone(&pages), Arc::clone(&map)),
+            collections: Collections::new(Arc::clone(&pages)),
             map,
             pages,
             index,
@@ -79,6 +87,7 @@ impl Records {
             batch: None,
             arrivals: Arrivals::default(),
             captures: Captures::default(),
+            cleared: Cleared::default(),
         };
         (store, Reader::new(records))
     }
@@ -95,12 +104,16 @@ pub struct ConcurrentStore {
     batch: Option<Batch>,
     arrivals: Arrivals,
     captures: Captures,
+    cleared: Cleared,
 }
 
 /// The changes of a batch that is not committed: the future content of each key. The maps change
 /// only at the commit, and each key once. Otherwise a reader could read an intermediate state of a
 /// key and take it for the result.
-type Batch = BTreeMap<Box<[u8]>, Option<Record>>;
+///
+/// The keys keep the order of their writes. That is often the order of an index, and puts a clear
+/// marker before the members that follow it, where it is cheapest.
+type Batch = IndexMap<Box<[u8]>, Option<Record>, RandomState>;
 
 impl ConcurrentStore {
     /// Number of bytes of all values, as [`Reader::bytes`] returns it.
@@ -126,35 +139,39 @@ impl ConcurrentStore {
         }
         let Step { items, next } = map.step(position);
         let copies: Vec<Record> = items.filter_map(|(_, old)| old.moved(compaction)).collect();
-        for copy in copies {
-            map.place(copy.key()).put(copy.clone());
-            // Update the index of a large collection, which refers to the old records of its
-            // members.
-            if let Some(part) = PartKey::parse(copy.key()).filter(|_| !is_page) {
-                self.records.collections.change().set(part, true, Some(&copy));
-            }
-        }
+        copies.iter().for_each(|copy| map.place(copy.key()).put(copy.clone()));
         if next.is_none() {
             map.free_removed();
+        }
+        // Update the indexes of large collections, which refer to the old records of their members.
+        let records = Arc::clone(&self.records);
+        for copy in copies.iter().filter(|copy| !is_page && copy.key().starts_with(&RESERVED)) {
+            self.index(&mut records.collections.change(), copy.key(), Some(copy));
         }
         // A step that ran out of budget may have skipped records, so it is repeated.
         if compaction.is_tired() { Some(from) } else { walk::after(is_page, next) }
     }
 
-    /// Replaces the record of a key with the result of `change`. Returns true if the key had a
-    /// record.
+    /// Updates the index of collections after a change of the record `key`, which was `old`.
+    fn index(&mut self, collections: &mut Changing<'_>, key: &[u8], old: Option<&Record>) {
+        let stored = |key: &[u8]| self.writer.get(key).as_deref().cloned();
+        collections.follow(key, old, stored, &mut self.cleared);
+    }
+
+    /// Replaces the record of a key with the result of `change`. Returns the old record if it
+    /// belongs to a collection.
     fn change(
         &mut self,
         key: &[u8],
         change: impl FnOnce(Option<&Record>) -> Option<Record>,
-    ) -> bool {
+    ) -> Option<Record> {
         let index = self.records.index.as_ref();
         let is_part = key.starts_with(&RESERVED);
         let is_listed = |record: Option<&Record>| record.is_some_and(Record::has_value);
         let place = self.writer.place(key);
         let old = place.get();
         let new = change(old.as_deref());
-        let had = old.is_some();
+        let part = old.as_deref().filter(|_| is_part).cloned();
         let was = is_listed(old.as_deref());
         let is = is_listed(new.as_ref());
         let before = old.as_deref().map_or(0, Record::size);
@@ -175,7 +192,7 @@ impl ConcurrentStore {
             _ => {}
         }
         self.count_bytes(before, after);
-        had
+        part
     }
 
     /// Replaces the page of a collection with the result of `change`.
@@ -219,11 +236,11 @@ impl ConcurrentStore {
         }
     }
 
-    /// Returns true if the record `part` belongs in a page: its collection is packed or new, and
-    /// the table has no ordered index.
-    fn is_packed(&self, part: PartKey<'_>) -> bool {
-        let is_new = || !self.records.collections.is_spread(part.key);
-        self.records.index.is_none() && (self.pages.get(part.key).is_some() || is_new())
+    /// Returns true if the records of the collection `key` belong in a page: it is packed or new,
+    /// and the table has no ordered index.
+    fn is_packed(&self, key: &[u8]) -> bool {
+        let is_new = || !self.records.collections.is_spread(key);
+        self.records.index.is_none() && (self.pages.get(key).is_some() || is_new())
     }
 
     /// A copy of the record of `key`, without the changes of an open batch.
@@ -257,42 +274,85 @@ impl ConcurrentStore {
         self.change_page(key, |_| after);
     }
 
-    /// Splits the changes of a batch into changes of records and changes of pages.
-    fn sort(&self, batch: Batch) -> (Changes, Changes) {
-        let mut records = Changes::new();
-        let mut packed: BTreeMap<Box<[u8]>, Changes> = BTreeMap::new();
+    /// Splits the changes of a batch by where they are stored.
+    fn sort(&self, batch: Batch) -> Sorted {
+        let mut sorted = Sorted::default();
+        let mut by_collection: BTreeMap<Box<[u8]>, Changes> = BTreeMap::new();
         for (key, after) in batch {
-            match PartKey::parse(&key).filter(|part| self.is_packed(*part)) {
-                Some(part) => packed.entry(part.key.into()).or_default().push((key, after)),
-                None => records.push((key, after)),
+            let Some(part) = PartKey::parse(&key) else {
+                sorted.strings.push((key, after));
+                continue;
+            };
+            match by_collection.get_mut(part.key) {
+                Some(parts) => parts.push((key, after)),
+                None => drop(by_collection.insert(part.key.into(), vec![(key, after)])),
             }
         }
-        let mut pages = Changes::new();
-        for (key, parts) in packed {
-            let before = self.pages.get(&key);
-            let changes = parts.iter().filter_map(|(key, after)| {
-                let events = after.iter().flat_map(Record::events).map(Record::entry);
-                Some((PartKey::parse(key)?, events))
-            });
-            match page::changed(&key, before.as_deref(), changes) {
-                Ok(after) => pages.push((key, after)),
-                Err(Unfit) => {
+        for (key, mut parts) in by_collection {
+            if self.is_packed(&key) {
+                let before = self.pages.get(&key);
+                let after = packed(&key, before.as_deref(), &mut parts);
+                if after.is_err() {
                     let old = before.iter().flat_map(|page| Page::of(page).records());
                     // A capture has these members in the page, and must not find them again.
                     let old = old.inspect(|old| self.captures.keep(&self.records, old.key()));
-                    let old = old.map(|record| (record.key().into(), Some(record)));
-                    let all: Batch = old.chain(parts).collect();
-                    records.extend(all);
-                    pages.push((key, None));
+                    let mut old: BTreeMap<Box<[u8]>, _> =
+                        old.map(|record| (record.key().into(), Some(record))).collect();
+                    parts.iter().for_each(|(key, _)| drop(old.remove(key)));
+                    sorted.parts.extend(old);
+                    sorted.parts.append(&mut parts);
                 }
+                sorted.pages.push((key, after.unwrap_or_default()));
+            } else {
+                sorted.parts.append(&mut parts);
             }
         }
-        (records, pages)
+        sorted
+    }
+
+    /// Changes records of large collections, and the index with them.
+    fn change_parts(&mut self, collections: &mut Changing<'_>, parts: &mut Changes) {
+        for at in 0..parts.len() {
+            if let Some((later, _)) = parts.get(at + AHEAD) {
+                self.records.map.pin().approach(self.records.map.hash(later));
+            }
+            let (key, after) = &mut parts[at];
+            let old = self.change(key, |_| after.take());
+            self.index(collections, key, old.as_ref());
+        }
     }
 }
 
 /// The new records of some keys; `None` removes the key.
 type Changes = Vec<(Box<[u8]>, Option<Record>)>;
+
+/// The changes of a batch, by where they are stored.
+#[derive(Default)]
+struct Sorted {
+    /// The records that belong to no collection.
+    strings: Changes,
+    /// The pages of small collections.
+    pages: Changes,
+    /// The records of large collections.
+    parts: Changes,
+}
+
+/// Returns the page of the collection `key` after changes of its records.
+fn packed(
+    key: &[u8],
+    before: Option<&Record>,
+    parts: &mut Changes,
+) -> Result<Option<Record>, Unfit> {
+    if parts.len() > MANY {
+        return Err(Unfit);
+    }
+    parts.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+    let changes = parts.iter().filter_map(|(key, after)| {
+        let events = after.iter().flat_map(Record::events).map(Record::entry);
+        Some((PartKey::parse(key)?, events))
+    });
+    page::changed(key, before, changes)
+}
 
 impl AsMut<Arrivals> for ConcurrentStore {
     #[inline]
@@ -327,8 +387,8 @@ impl Store for ConcurrentStore {
             self.arrivals.note(key, value);
         }
         if let Some(mut batch) = self.batch.take() {
-            let held = batch.remove(key).unwrap_or_else(|| self.held(key));
-            batch.insert(key.into(), Record::replaced(key, held.as_ref(), gone, new));
+            let held = batch.entry(key.into()).or_insert_with(|| self.held(key));
+            *held = Record::replaced(key, held.as_ref(), gone, new);
             self.batch = Some(batch);
             return;
         }
@@ -336,13 +396,13 @@ impl Store for ConcurrentStore {
             self.change(key, |old| Record::replaced(key, old, gone, new));
             return;
         };
-        if !self.is_packed(part) {
+        if !self.is_packed(part.key) {
             let records = Arc::clone(&self.records);
             // Lock the index first, so that readers of collections wait until the index has the
             // change too.
             let mut collections = records.collections.change();
-            let had = self.change(key, |old| Record::replaced(key, old, gone, new));
-            collections.set(part, had, self.writer.get(key).as_deref());
+            let old = self.change(key, |old| Record::replaced(key, old, gone, new));
+            self.index(&mut collections, key, old.as_ref());
         } else if self.replace_in_page(part, gone, new).is_err() {
             // The change does not fit the page. Use a batch, so that all records leave the page
             // atomically.
@@ -359,10 +419,10 @@ impl Store for ConcurrentStore {
 
     fn commit(&mut self) {
         let Some(batch) = self.batch.take() else { return };
-        let (changes, pages) = self.sort(batch);
+        let Sorted { strings, pages, mut parts } = self.sort(batch);
         let page = |store: &ConcurrentStore, key: &[u8]| store.pages.get(key).as_deref().cloned();
         // Replacing a single page is atomic by itself, and needs no pending records.
-        if changes.is_empty() && pages.len() == 1 {
+        if strings.is_empty() && parts.is_empty() && pages.len() == 1 {
             for (key, after) in pages {
                 self.put_page(&key, page(self, &key).as_ref(), after);
             }
@@ -373,10 +433,10 @@ impl Store for ConcurrentStore {
             let is_there = before.is_some() || after.is_some();
             is_there.then(|| Record::rare(key, Rare::pending(before.cloned(), after, &committed)))
         };
-        let mut keys = Vec::with_capacity(changes.len());
-        for (key, after) in changes {
-            let had = self.change(&key, |before| pending(&key, before, after));
-            keys.push((key, had));
+        let mut keys = Vec::with_capacity(strings.len());
+        for (key, after) in strings {
+            self.change(&key, |before| pending(&key, before, after));
+            keys.push(key);
         }
         let mut page_keys = Vec::with_capacity(pages.len());
         for (key, after) in pages {
@@ -385,25 +445,35 @@ impl Store for ConcurrentStore {
             page_keys.push(key);
         }
         let records = Arc::clone(&self.records);
-        let has_members = keys.iter().any(|(key, _)| PartKey::parse(key).is_some());
-        // Readers of collections wait from before the commit until the index has all changes.
-        let mut collections = has_members.then(|| records.collections.change());
-        for (key, had) in &keys {
-            if let (Some(collections), Some(part)) = (&mut collections, PartKey::parse(key)) {
-                collections.set(part, *had, self.writer.get(key).as_deref());
-            }
+        // Readers reach the members of large collections through the index. They wait for its lock
+        // until after the commit, so these records need not be pending.
+        let mut collections = (!parts.is_empty()).then(|| records.collections.change());
+        if let Some(collections) = &mut collections {
+            self.change_parts(collections, &mut parts);
         }
         records.commits.fetch_add(1, Ordering::Release);
         // This one atomic store makes all changes of the batch visible at once.
         committed.store(true, Ordering::Release);
         records.commits.fetch_add(1, Ordering::Release);
         drop(collections);
-        for (key, _) in keys {
+        for key in keys {
             self.change(&key, |record| record.and_then(Record::settled));
         }
         for key in page_keys {
             self.change_page(&key, |page| page.and_then(Record::settled));
         }
+    }
+
+    fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
+        &self.cleared.markers
+    }
+
+    fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
+        PartKey::parse(key).is_some_and(|part| self.records.collections.is_cleared(part, entry))
+    }
+
+    fn take_cleared(&mut self) -> Option<Box<[u8]>> {
+        Some(self.cleared.take()?.key().into())
     }
 
     fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {

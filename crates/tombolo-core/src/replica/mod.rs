@@ -21,8 +21,9 @@ use crate::clock::{Clock, Dot, Origins, VersionVector};
 use crate::declaration::{Declaration, Epochs};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
-use crate::store::Store;
+use crate::store::{NO_KEYS, Store};
 use crate::time::{Millis, Stamp};
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -39,6 +40,8 @@ pub struct Replica<S> {
     tombstones: Tombstones,
     owners: Owners,
     precedence: Precedence,
+    /// False if no key has a special meaning, even if it looks like that of a clear marker.
+    has_collections: bool,
     /// The cluster time that was passed to the last step.
     time: Millis,
     /// Number of keys that hold a value.
@@ -65,6 +68,7 @@ impl<S: Store> Replica<S> {
             tombstones: Tombstones::default(),
             owners: Owners::default(),
             precedence: Precedence::new(declaration, epochs),
+            has_collections: declaration.takes_collections(),
             time: Millis(0),
             keys: 0,
             expiring: Expiring::default(),
@@ -78,6 +82,7 @@ impl<S: Store> Replica<S> {
     /// Applies an altered declaration: events written from now on belong to the new epoch.
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.precedence = Precedence::new(declaration, epochs);
+        self.has_collections = declaration.takes_collections();
     }
 
     /// The incarnation of this process.
@@ -103,6 +108,22 @@ impl<S: Store> Replica<S> {
     /// The deletes and expired values that are not stable yet.
     pub fn tombstones(&self) -> &Tombstones {
         &self.tombstones
+    }
+
+    /// The keys of the clear markers (rule 15).
+    pub fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
+        if self.has_collections { self.store.clear_markers() } else { NO_KEYS }
+    }
+
+    /// The events of `key` that a clear marker deletes.
+    pub fn cleared(&self, key: &[u8]) -> Vec<Dot> {
+        let mut dots = Vec::new();
+        if !self.clear_markers().is_empty() {
+            self.store.entries(key, &mut |entry| {
+                dots.extend(self.store.is_cleared(key, &entry).then_some(entry.dot));
+            });
+        }
+        dots
     }
 
     /// Sequence number of the last write of this process.

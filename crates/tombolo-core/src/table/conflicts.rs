@@ -87,9 +87,14 @@ impl<S: Store> Table<S> {
         resolvable: &Resolvable,
         resolved: Resolved<'_>,
     ) -> Option<Written<'_>> {
+        if self.paused {
+            return None;
+        }
+        // A cleared sibling must not be chosen over one that stays.
+        self.content.free(&resolvable.key);
         // The policy ran without the lock. If the key has changed meanwhile, the outcome is
         // dropped.
-        if self.paused || self.visible(&resolvable.key, now) != resolvable.siblings {
+        if self.visible(&resolvable.key, now) != resolvable.siblings {
             return None;
         }
         let all = resolvable.siblings.iter().map(|entry| entry.dot);

@@ -1,6 +1,7 @@
 //! One replicated table: a state machine that is composed of parts, each of which owns its fields.
 
 mod atomic;
+mod clearing;
 mod conflicts;
 mod links;
 mod snapshot;

@@ -61,7 +61,11 @@ impl<S: Store> Table<S> {
         // longer see.
         self.upkeep.in_round = self.drop_stable(now) == self.limits.step
             || self.tell_turned()
+            || self.free_cleared()
             || self.sweep(time, may_sweep) && self.upkeep.left > 0;
+        if !self.upkeep.in_round {
+            self.drop_clear_markers();
+        }
         self.upkeep.in_round
     }
 
@@ -71,6 +75,7 @@ impl<S: Store> Table<S> {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
             || self.content.renewals().len() > 0
+            || !self.content.replica().clear_markers().is_empty()
             || self.is_turning()
     }
 

@@ -9,10 +9,12 @@
 mod lifetime;
 mod place;
 mod position;
+mod reach;
 mod sum;
 
 pub use lifetime::Lifetime;
 pub use place::Place;
+pub use reach::{Reach, Tally};
 pub use sum::{SUM_NAME, Sum, Total};
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
@@ -43,6 +45,8 @@ pub enum CollectionType {
 pub enum Role {
     /// The [`Lifetime`] of the whole collection.
     Lifetime,
+    /// A clear marker. The record's name is its [`Reach`].
+    Cleared,
     /// A member of the collection.
     Member(CollectionType),
     /// Increments of a member. The record's name is the member's name plus [`SUM_NAME`] more bytes.
@@ -71,8 +75,9 @@ pub struct PartKey<'a> {
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 8] = [
+    pub const ALL: [Role; 9] = [
         Role::Lifetime,
+        Role::Cleared,
         Role::Member(CollectionType::Counter),
         Role::Member(CollectionType::Hash),
         Role::Member(CollectionType::SortedSet),
@@ -82,10 +87,10 @@ impl Role {
         Role::Increments(CollectionType::SortedSet),
     ];
 
-    /// The type of the collection that the record is a part of. None for a lifetime.
+    /// The type of the collection that the record is a part of. None for a lifetime or a marker.
     pub fn of(self) -> Option<CollectionType> {
         match self {
-            Role::Lifetime => None,
+            Role::Lifetime | Role::Cleared => None,
             Role::Member(of) | Role::Increments(of) => Some(of),
         }
     }
@@ -125,6 +130,7 @@ impl Role {
         };
         match self {
             Role::Lifetime => 0,
+            Role::Cleared => 6,
             Role::Member(of) => number(of),
             Role::Increments(of) => 16 + number(of),
         }

@@ -82,7 +82,9 @@ async fn follow(
                     Aspect::Member(of, _) | Aspect::Increments(of, _) => {
                         caller.may_read_members(table.name(), key, of)
                     }
-                    Aspect::String | Aspect::Lifetime => caller.may_read(table.name(), key),
+                    Aspect::String | Aspect::Lifetime | Aspect::Cleared => {
+                        caller.may_read(table.name(), key)
+                    }
                 };
                 if subject.is_some_and(|it| !matcher.matches(it.key) || !may_read(it)) {
                     continue;

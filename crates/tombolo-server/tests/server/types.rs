@@ -416,7 +416,8 @@ fn a_large_collection_is_deleted_whole() {
     fill(&mut client, "large");
     client.ask("set small 1", "+OK|");
     client.ask("unlink small large nothing large", ":2|");
-    assert!(has_only_strings(&server.node.raw_table("default").unwrap()));
+    let table = server.node.raw_table("default").unwrap();
+    until("the members are freed", || has_only_strings(&table));
 }
 
 /// Adds 600 members to a set, with more bytes than one batch holds.

@@ -90,6 +90,7 @@ fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&Item>, time: u64)
             return item.is_some()
                 && subject.expiry(value).is_some_and(|at| millis_at(at).0 > time);
         }
+        Aspect::Cleared => return false,
         Aspect::String => (CollectionType::Counter, &[][..]),
         Aspect::Member(of, name) | Aspect::Increments(of, name) => (of, name),
     };

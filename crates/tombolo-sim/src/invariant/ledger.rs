@@ -54,7 +54,7 @@ fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
     if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::Upkeep)) {
         return false;
     }
-    if log.ever_hid() && world.is_superseded(op.owner) {
+    if log.is_cleared(op) || log.ever_hid() && world.is_superseded(op.owner) {
         return false;
     }
     let mut others = log.newest_first(&op.key).filter(|other| other.dot != op.dot);

@@ -56,3 +56,46 @@ fn the_upkeep_does_not_spin_on_an_expired_field_of_an_expired_hash() {
          read 1 EXISTS k0 = 0",
     );
 }
+
+#[test]
+fn a_clear_marker_does_not_hide_the_writes_of_an_open_transaction() {
+    in_a_database(
+        "ordered",
+        "send 0 HSET k0 a 1 b 2
+         send 0 DEL k0
+         exec 0 HINCRBY k0 a 1 ; HINCRBY k0 a 2
+         rest
+         read 1 HGET k0 a = 3",
+    );
+}
+
+#[test]
+fn a_clear_marker_takes_the_renewals_of_its_members_along() {
+    in_a_database(
+        "eventual",
+        "send 0 HSET k0 a 1 b 2
+         rest
+         send 1 HPEXPIREAT k0 +90000 FIELDS 1 a
+         send 0 DEL k0
+         rest
+         read 0 EXISTS k0 = 0
+         read 1 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn a_clear_marker_leaves_the_older_sibling_that_it_has_not_seen() {
+    in_a_database(
+        "eventual",
+        "send 1 HSET k0 a unseen
+         pass 5
+         send 0 HSET k0 a seen b seen
+         deliver 0 1 ops 1
+         send 0 DEL k0
+         deliver 0 1 ops 1
+         read 1 HGET k0 a = unseen
+         send 1 HPEXPIREAT k0 +90000 FIELDS 1 a
+         wait 200
+         read 0 HGET k0 a = unseen",
+    );
+}

@@ -7,7 +7,7 @@ use crate::record::Record;
 use std::sync::Arc;
 use std::{iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role, Tally};
 use tombolo_data::{self as data, Member};
 
 /// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
@@ -125,7 +125,8 @@ impl Collection {
             let mut spread = Spread::new(page.key().into());
             for record in page.records() {
                 if let Some(part) = PartKey::parse(record.key()) {
-                    spread.set(part.role, part.name, Some(&record));
+                    spread.count(part, &[], record.events());
+                    spread.set(part, record.events());
                 }
             }
             self.0 = Form::Spread(spread);
@@ -222,6 +223,10 @@ impl data::Collection for Collection {
         }
     }
 
+    fn tally(&self) -> Option<&Tally> {
+        self.spread().map(Spread::tally)
+    }
+
     fn fingerprint(&self) -> u64 {
         self.shown().iter().map(Members::fingerprint).fold(0, u64::wrapping_add)
     }
@@ -257,7 +262,11 @@ impl data::Collection for Collection {
     ) -> Arc<dyn data::Collection> {
         let record = entry.map(|entry| Record::new(&part.to_bytes(), entry));
         let spread = Arc::make_mut(&mut self).spread_mut();
-        spread.set(part.role, part.name, record.as_ref());
+        match part.role {
+            // The transaction's own marker covers all that it has not deleted otherwise.
+            Role::Cleared => drop(spread.take_members()),
+            _ => spread.set(part, record.as_slice()),
+        }
         spread.settle(now);
         self.without_expired_hash(now)
     }

@@ -308,6 +308,15 @@ impl Members {
         // The parts come first, so that finding the first record never passes over other ones.
         parts.chain(plain.filter(is_whole))
     }
+
+    /// Takes the records of [`Members::records`], some of them twice, and frees the indexes
+    /// meanwhile.
+    pub(super) fn into_records(self) -> impl Iterator<Item = Record> + Send {
+        let mut by_score = self.by_score.into_items();
+        let plain = self.by_name.into_items().inspect(move |_| drop(by_score.next()));
+        let parts = self.summed.into_items().flat_map(|summed| summed.sums);
+        plain.map(|listed| listed.record).chain(parts)
+    }
 }
 
 /// The share of a member in the fingerprint of its collection.

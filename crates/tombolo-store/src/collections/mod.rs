@@ -5,12 +5,14 @@
 //! large one are among those of the table, and have an index, which changes in the same write.
 //! Readers get a collection as a consistent snapshot, and can keep it for as long as they like.
 
+mod cleared;
 mod collection;
 mod member;
 mod ranked;
 mod spread;
 mod summed;
 
+pub(crate) use cleared::Cleared;
 pub use collection::Collection;
 
 use crate::map::{MEMBERS, Map as Pages};
@@ -25,9 +27,9 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
-use tombolo_core::Millis;
+use tombolo_core::{EntryRef, Millis};
 use tombolo_data::Collection as _;
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::{PartKey, Role};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key of a collection, with its position in scan order.
@@ -51,8 +53,6 @@ impl Item for Placed {
 /// The collections of one table.
 pub struct Collections {
     pages: Arc<Pages<Record>>,
-    /// The records that are by themselves, among which are the strings.
-    records: Arc<Pages<Record>>,
     /// Number of pages.
     packed: AtomicUsize,
     /// Number of pages with members.
@@ -86,10 +86,9 @@ impl fmt::Debug for Collections {
 }
 
 impl Collections {
-    pub(crate) fn new(pages: Arc<Pages<Record>>, records: Arc<Pages<Record>>) -> Collections {
+    pub(crate) fn new(pages: Arc<Pages<Record>>) -> Collections {
         Collections {
             pages,
-            records,
             packed: AtomicUsize::default(),
             packed_shown: AtomicUsize::default(),
             state: RwLock::default(),
@@ -206,6 +205,14 @@ impl Collections {
                 }
             }
             last
+        })
+    }
+
+    /// Returns true if a clear marker has removed `event` of the record `part`.
+    pub(crate) fn is_cleared(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
+        self.read(|state| {
+            let spread = state.find(part.key).and_then(|found| found.spread());
+            spread.is_some_and(|spread| spread.is_cleared(part, event))
         })
     }
 
@@ -386,22 +393,39 @@ pub(crate) struct Changing<'a> {
 }
 
 impl Changing<'_> {
-    /// Replaces a record of a collection by `record`. `had` is true if the record was there before.
-    pub(crate) fn set(&mut self, part: PartKey<'_>, had: bool, record: Option<&Record>) {
-        let PartKey { role, key, name } = part;
-        // During a batch commit, a deleted record remains as a placeholder without events.
-        let record = record.filter(|record| !record.events().is_empty());
-        let position = self.collections.pages.position(key);
-        self.state.change(key, position, |collection| {
+    /// Follows a change of the record `key`, which was `old`. `stored` reads the table's records as
+    /// they are now. `cleared` gets those that must be freed.
+    pub(crate) fn follow(
+        &mut self,
+        key: &[u8],
+        old: Option<&Record>,
+        stored: impl Fn(&[u8]) -> Option<Record>,
+        cleared: &mut Cleared,
+    ) {
+        let Some(part) = PartKey::parse(key) else { return };
+        let record = stored(key);
+        let before = old.map_or(&[][..], Record::events);
+        let after = record.as_ref().map_or(&[][..], Record::events);
+        let position = self.collections.pages.position(part.key);
+        self.state.change(part.key, position, |collection| {
             if collection.records == 0 {
-                let records = self.collections.records.pin();
-                collection.has_string = records.get(key).is_some_and(|string| string.has_value());
+                collection.has_string = stored(part.key).is_some_and(|string| string.has_value());
             }
-            collection.records += usize::from(record.is_some());
-            collection.records -= usize::from(had);
-            // A new lifetime hides nothing yet. The first reader after its deadline hides the
-            // members.
-            collection.set(role, name, record);
+            collection.count(part, before, after);
+            if part.role != Role::Cleared {
+                // A new lifetime hides nothing yet. The first reader after its deadline hides the
+                // members.
+                collection.set(part, after);
+                let late = after.iter().find(|event| collection.is_cleared(part, &event.entry()));
+                late.cloned().into_iter().for_each(|event| cleared.push(event));
+            } else if after.is_empty() {
+                if cleared.markers.remove(key) {
+                    collection.remove_marker();
+                }
+            } else if cleared.markers.insert(key.into()) {
+                let removed = collection.add_marker(part.name, &stored);
+                removed.into_iter().for_each(|members| cleared.push_all(members));
+            }
             // A collection that has ended must not count as a key on a node where nobody reads it.
             if let Some(ended) = collection.lifetime().filter(|lifetime| lifetime.has_ended()) {
                 collection.settle(ended.floor);

@@ -205,6 +205,20 @@ impl<T: Item> Ranked<T> {
         self.range(0..self.len)
     }
 
+    /// Takes all items in their order, and frees each node when its items are taken.
+    pub fn into_items(self) -> impl Iterator<Item = T> {
+        let mut open: Vec<Arc<Node<T>>> = self.root.into_iter().collect();
+        let leaves = iter::from_fn(move || {
+            loop {
+                match Arc::unwrap_or_clone(open.pop()?) {
+                    Node::Leaf(items) => return Some(items),
+                    Node::Inner(inner) => open.extend(inner.into_iter().rev().map(|it| it.node)),
+                }
+            }
+        });
+        leaves.flatten()
+    }
+
     /// The leaf that holds the item with a rank, and the item's index there.
     fn leaf(&self, rank: usize) -> Option<(&[T], usize)> {
         if rank >= self.len {

@@ -7,7 +7,7 @@ use super::summed;
 use crate::record::Record;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role, Sum};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum, Tally};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The members of an unpacked collection, as sorted sequences of their records.
@@ -32,6 +32,17 @@ pub(super) struct Spread {
     hidden: Vec<Members>,
     /// Sums whose increments are all cancelled by a reset. Readers do not see them.
     resets: Ranked<Listed>,
+    /// The writers of the records in the table.
+    tally: Tally,
+    /// The clear markers, if there are any.
+    markers: Option<Box<Markers>>,
+}
+
+#[derive(Clone, Default)]
+struct Markers {
+    count: usize,
+    /// Covers the events that any of the markers removes.
+    reach: Reach,
 }
 
 impl Spread {
@@ -47,6 +58,8 @@ impl Spread {
             shown: Vec::new(),
             hidden: Vec::new(),
             resets: Ranked::default(),
+            tally: Tally::default(),
+            markers: None,
         }
     }
 
@@ -91,16 +104,80 @@ impl Spread {
         hidden.chain(resets).filter_map(|record| PartKey::parse(record.key()))
     }
 
-    /// Replaces one record of the collection with `record`; `None` removes the record.
-    pub(super) fn set(&mut self, role: Role, name: &[u8], record: Option<&Record>) {
+    pub(super) fn tally(&self) -> &Tally {
+        &self.tally
+    }
+
+    /// Counts a change of a stored record from the events `old` to the events `new`.
+    pub(super) fn count(&mut self, part: PartKey<'_>, old: &[Record], new: &[Record]) {
+        self.records = self.records + usize::from(!new.is_empty()) - usize::from(!old.is_empty());
+        new.iter().for_each(|event| self.tally.add(part, &event.entry()));
+        old.iter().for_each(|event| self.tally.remove(part, &event.entry()));
+    }
+
+    /// Returns true if a clear marker has removed `event` of the record `part`.
+    pub(super) fn is_cleared(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
+        self.markers.as_ref().is_some_and(|markers| markers.reach.covers(part, event))
+    }
+
+    /// Removes all members from the index, and returns them.
+    pub(super) fn take_members(&mut self) -> Vec<Members> {
+        self.oldest = Millis(u64::MAX);
+        self.newest = Millis(0);
+        let mut all = std::mem::take(&mut self.shown);
+        all.append(&mut self.hidden);
+        all
+    }
+
+    /// Adds the clear marker with this name, and returns the members that it may have removed. That
+    /// takes constant time unless some were written concurrently: `stored` must then read them all.
+    pub(super) fn add_marker(
+        &mut self,
+        name: &[u8],
+        stored: impl Fn(&[u8]) -> Option<Record>,
+    ) -> Vec<Members> {
+        let reach = Reach::parse(name);
+        let markers = self.markers.get_or_insert_default();
+        markers.count += 1;
+        if markers.reach.includes(&reach) {
+            return Vec::new();
+        }
+        markers.reach.join(&reach);
+        let covers_all = markers.reach.includes(&self.tally.reach());
+        let removed = self.take_members();
+        if !covers_all {
+            // The index has only the newest event of a record, and an older one may survive.
+            let listed = removed.iter().flat_map(Members::records);
+            for record in listed.filter_map(|listed| stored(listed.key())) {
+                let part = PartKey::parse(record.key()).expect("it is the record of a member");
+                self.set(part, record.events());
+            }
+        }
+        removed
+    }
+
+    pub(super) fn remove_marker(&mut self) {
+        self.markers.take_if(|markers| {
+            markers.count -= 1;
+            markers.count == 0
+        });
+    }
+
+    /// Gives the lifetime, a member or a sum these events.
+    pub(super) fn set(&mut self, part: PartKey<'_>, events: &[Record]) {
+        let PartKey { role, name, .. } = part;
         let (Role::Member(of) | Role::Increments(of)) = role else {
-            let events = record.into_iter().flat_map(Record::events);
-            let lifetimes = events.filter_map(|event| Lifetime::parse(event.entry().value?));
+            debug_assert_eq!(role, Role::Lifetime, "markers have methods of their own");
+            let lifetimes = events.iter().filter_map(|event| Lifetime::parse(event.entry().value?));
             self.lifetime = lifetimes.max();
             return;
         };
         let is_sum = role.is_sum();
-        let record = record.and_then(|record| if is_sum { joined(record) } else { newest(record) });
+        let values = events.iter().filter(|event| {
+            let entry = event.entry();
+            entry.value.is_some() && !self.is_cleared(part, &entry)
+        });
+        let record = if is_sum { joined(values) } else { newest(values) };
         let spot = (xxh3_64(name), name);
         if is_sum {
             self.resets.remove(spot);
@@ -175,19 +252,18 @@ impl Spread {
     }
 }
 
-/// The event of a record that readers see.
-fn newest(record: &Record) -> Option<Record> {
-    let values = record.events().iter().filter(|event| event.entry().value.is_some());
+/// The one of a record's values that readers see.
+fn newest<'r>(values: impl Iterator<Item = &'r Record>) -> Option<Record> {
     values.max_by_key(|event| event.entry().rank()).cloned()
 }
 
-/// Merges the concurrent events of a sum's record into one sum.
-fn joined(record: &Record) -> Option<Record> {
-    let newest = newest(record)?;
-    if record.events().len() < 2 {
+/// Merges the concurrent values of a sum's record into one sum.
+fn joined<'r>(values: impl Iterator<Item = &'r Record> + Clone) -> Option<Record> {
+    let newest = newest(values.clone())?;
+    if values.clone().count() < 2 {
         return Some(newest);
     }
-    let sums = record.events().iter().filter_map(|event| Sum::parse(event.entry().value?));
+    let sums = values.filter_map(|event| Sum::parse(event.entry().value?));
     let sum = sums.reduce(Sum::join)?.to_bytes();
     Some(Record::new(newest.key(), EntryRef { value: Some(&sum), ..newest.entry() }))
 }

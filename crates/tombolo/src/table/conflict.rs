@@ -290,7 +290,7 @@ impl RawTable {
         let subject = Subject::of(key);
         match subject.aspect {
             Aspect::String => {}
-            Aspect::Lifetime => return text(subject.key),
+            Aspect::Lifetime | Aspect::Cleared => return text(subject.key),
             Aspect::Member(_, name) | Aspect::Increments(_, name) => {
                 return format!("{} {}", text(subject.key), text(name));
             }

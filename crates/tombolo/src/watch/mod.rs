@@ -54,7 +54,8 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         expires: Option<SystemTime>,
     },
     /// The key no longer shows its value, because the node that wrote it is down. Only tables
-    /// declared `owner_down=hide` have this event.
+    /// declared `owner_down=hide` have this event, and databases: there it comes for each member of
+    /// a large collection, shortly after the delete of the whole.
     Hidden {
         /// The key.
         key: K,

@@ -4,6 +4,27 @@ use super::Mutant;
 
 pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
+        name: "data: a clear marker removes later writes of its origins",
+        seeds: 4000,
+        file: "encoding/reach.rs",
+        right: "(1..=self.of(event.dot.origin).seq).contains(&event.dot.seq)",
+        wrong: "event.dot.seq > 0 && self.of(event.dot.origin).seq > 0",
+    },
+    Mutant {
+        name: "data: a clear marker leaves the transaction's own members",
+        seeds: 4000,
+        file: "key.rs",
+        right: "writes.members_put(found.key())",
+        wrong: "writes.members_put(b\"\")",
+    },
+    Mutant {
+        name: "data: a clear marker stands for the resets of sums",
+        seeds: 4000,
+        file: "key.rs",
+        right: "if tally.may_need_resets(me) {",
+        wrong: "if false && tally.may_need_resets(me) {",
+    },
+    Mutant {
         name: "data: a collection hides a string",
         seeds: 4000,
         file: "value.rs",

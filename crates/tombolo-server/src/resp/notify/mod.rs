@@ -273,11 +273,16 @@ impl Followed {
             _ => return,
         };
         let subject = Subject::of(key);
-        if matches!(event, WatchEvent::Delete { .. }) && notices::is_spent(subject, event) {
-            // The removal was reported when the increments were cancelled.
+        let is_member = subject.aspect != Aspect::String;
+        let is_freed = match event {
+            WatchEvent::Delete { .. } => notices::is_spent(subject, event),
+            WatchEvent::Hidden { .. } => is_member,
+            _ => false,
+        };
+        // The removal was reported with the reset of the increments, or with the clear marker.
+        if is_freed {
             return;
         }
-        let is_member = subject.aspect != Aspect::String;
         // Clients know a collection only by its key, not by the record keys of its members.
         let key = if is_member { subject.key.into() } else { Arc::clone(key) };
         let database = self.database.load(Ordering::Relaxed);

@@ -87,7 +87,8 @@ pub(super) type Name = (u8, &'static str);
 pub(super) const DELETED: &[Name] = &[(b'g', "del")];
 pub(super) const EXPIRED: &[Name] = &[(b'x', "expired")];
 
-/// True if the event concerns a counter record whose increments have all been cancelled.
+/// True if the event concerns a clear marker, or a counter record whose increments have all been
+/// cancelled.
 pub(super) fn is_spent(subject: Subject<'_>, event: &WatchEvent) -> bool {
     let (WatchEvent::Insert { value, .. }
     | WatchEvent::Update { value, .. }
@@ -95,7 +96,7 @@ pub(super) fn is_spent(subject: Subject<'_>, event: &WatchEvent) -> bool {
     else {
         return false;
     };
-    matches!(subject.aspect, Aspect::Increments(..)) && subject.is_removal(value)
+    matches!(subject.aspect, Aspect::Increments(..) | Aspect::Cleared) && subject.is_removal(value)
 }
 
 /// Returns the Redis event names for a change of a collection.
@@ -104,8 +105,7 @@ pub(super) fn names_of_member(
     subject: Subject<'_>,
     event: &WatchEvent,
 ) -> &'static [Name] {
-    let is_gone = matches!(event, WatchEvent::Delete { .. } | WatchEvent::Hidden { .. })
-        || is_spent(subject, event);
+    let is_gone = matches!(event, WatchEvent::Delete { .. }) || is_spent(subject, event);
     let is_left = |name| members(table, subject.key).is_some_and(|left| left.get(name).is_some());
     let aspect = match subject.aspect {
         // A member may consist of increments alone. If the member remains, it was overwritten, and

@@ -1,0 +1,37 @@
+//! Clear markers: single records that delete many others (rule 15).
+
+use super::Table;
+use crate::clock::Dot;
+use crate::store::Store;
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+/// Upper estimate of the memory of a clear marker with the index of its collection, in bytes.
+const MARKER: usize = 1_024;
+
+impl<S: Store> Table<S> {
+    /// Frees the events of at most [`Limits::step`](super::Limits::step) records that clear markers
+    /// have removed. Sends nothing: every node does so by itself. Returns false if there was none.
+    pub fn free_cleared(&mut self) -> bool {
+        !self.paused && (0..self.limits.step).take_while(|_| self.content.free_next()).count() > 0
+    }
+
+    /// Drops the clear markers that are stable, and those beyond
+    /// [`Limits::waiting_bytes`](super::Limits::waiting_bytes). Each node keeps the same ones, so
+    /// that the fingerprints agree.
+    pub(super) fn drop_clear_markers(&mut self) {
+        let replica = self.content.replica();
+        let may_wait = self.limits.waiting_bytes / MARKER;
+        let mut done: Vec<(Box<[u8]>, Dot)> = Vec::new();
+        for (number, key) in replica.clear_markers().iter().enumerate() {
+            replica.store().entries(key, &mut |entry| {
+                if number >= may_wait || entry.dot.seq <= self.stable(entry.dot.origin) {
+                    done.push((key.clone(), entry.dot));
+                }
+            });
+        }
+        for (key, dot) in done {
+            self.content.merge(&key, &[dot], None);
+        }
+    }
+}
