@@ -56,7 +56,7 @@ impl TableCopy {
         let stamp = written.stamp;
         let mark = written.mark;
         let entry = EntryRef { dot, stamp, mark, expires: None, value: Some(&value) };
-        let op = OpRef { key: &key, entry, replaces: written.replaces, request: None };
+        let op = OpRef { key: &key, entry, replaces: written.replaces, after: &[], request: None };
         tombolo_wire::encode_op(out, TABLE, &op);
     }
 

@@ -21,6 +21,7 @@ mod clock;
 mod conflict;
 mod content;
 mod declaration;
+mod early;
 mod entry;
 mod error;
 mod executed;

@@ -41,6 +41,9 @@ pub struct OpRef<'a> {
     pub entry: EntryRef<'a>,
     /// The dots that the writer saw under the key and supersedes.
     pub replaces: &'a [Dot],
+    /// Writes of other origins that this op and the later ones of its origin follow: of each
+    /// origin, those up to the dot. Only a leader names any (rule 16).
+    pub after: &'a [Dot],
     /// The request that the op executes, if it executes one (rule 12).
     pub request: Option<RequestRef<'a>>,
 }
@@ -330,6 +333,9 @@ pub struct Chunk {
     /// The components of the responder's `seen` that advanced between the capture and the reading
     /// of this chunk.
     pub seen_since: VersionVector,
+    /// Further writes that the response may reflect, up to this chunk: the responder is catching
+    /// up, or its table has changed during the walk (rule 16).
+    pub ahead: VersionVector,
     /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
     /// Requests that the responder knows to be executed. They are sent before their writes, in
@@ -349,6 +355,12 @@ pub struct ChunkKey {
 }
 
 impl ChunkKey {
+    /// The bytes of the key and its values, and an estimate for the rest.
+    pub(crate) fn size(&self) -> usize {
+        let values = self.entries.iter().filter_map(|entry| entry.value.as_deref());
+        self.key.len() + 64 + values.map(<[u8]>::len).sum::<usize>()
+    }
+
     /// Returns true if the responder lists `dot` as live under this key.
     pub fn lists(&self, dot: Dot) -> bool {
         self.entries.iter().any(|entry| entry.dot == dot) || self.others.contains(&dot)

@@ -61,6 +61,8 @@ pub struct Config {
     pub ledger_bytes: usize,
     /// Memory of the leftovers that may wait for an absent member, in bytes.
     pub waiting_bytes: usize,
+    /// Largest difference that a table applies in one step, in bytes.
+    pub one_step_bytes: usize,
     /// Starts every node in the end phase, so that all tombstones must disappear.
     pub whole_at_end: bool,
     /// Enables snapshots on disk, from which restarted nodes read their tables.
@@ -114,6 +116,8 @@ impl Config {
             // Drawn from a copy of the generator, so that the other parameters of a seed stay the
             // same.
             dropping: rng.clone().chance(12),
+            // No record, a few records, or all.
+            one_step_bytes: [0, 600, 600, 1 << 20][rng.clone().below(4)],
             shipped_walks: rng.chance(8),
             database: false,
             calm: false,
@@ -148,6 +152,8 @@ impl Config {
             altering: false,
             disagree: false,
             dropping: false,
+            one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
+            snapshots: faults.snapshots || calm && rng.chance(50),
             database: true,
             calm,
             short_of_memory,
@@ -194,6 +200,7 @@ impl Config {
             max_drift: 40,
             ledger_bytes: 1 << 20,
             waiting_bytes: Limits::default().waiting_bytes,
+            one_step_bytes: 0,
             whole_at_end: false,
             snapshots: false,
             flipped_bits: false,
@@ -257,6 +264,7 @@ impl Config {
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
             step: 1,
             waiting_bytes: self.waiting_bytes,
+            one_step_bytes: self.one_step_bytes,
         }
     }
 }

@@ -4,6 +4,7 @@ use crate::fault::Fault;
 use crate::invariant::{apart, check_rest};
 use crate::network::{Channel, Lane};
 use crate::oracle::Cause;
+use crate::process::Process;
 use crate::sight::Sight;
 use crate::tables::WantedWrite;
 use crate::world::World;
@@ -157,11 +158,30 @@ impl World {
             self.sight(Sight::HeldBack);
         } else if attached {
             let truth = self.procs[channel.to].truth.entry(table).or_default();
-            truth.applied.extend(ops.iter().map(|op| op.entry.dot));
+            truth.early.extend(ops.iter().map(|op| (from, op.entry.dot)));
+            self.note_applied(channel.to);
         }
         // After a gap, the node asks the peer for a sync (rule 3).
         if arrival == Arrival::Gap {
             self.event(channel.to, Event::Gap { from, table });
+        }
+    }
+
+    /// Records the ops that wait no longer. They were applied, or dropped with their link.
+    pub(crate) fn note_applied(&mut self, process: usize) {
+        let Process { node, truth, .. } = &mut self.procs[process];
+        let mut waits = false;
+        for (id, truth) in truth.iter_mut().filter(|(_, truth)| !truth.early.is_empty()) {
+            node.tables().look(*id, |t| {
+                let waiting: Vec<_> = t.waiting_ops().collect();
+                let over = truth.early.extract_if(.., |op| !waiting.contains(op));
+                let applied = over.filter(|(from, _)| t.is_attached(*from));
+                truth.applied.extend(applied.map(|(_, dot)| dot));
+                waits |= !waiting.is_empty();
+            });
+        }
+        if waits {
+            self.sight(Sight::OpWaits);
         }
     }
 

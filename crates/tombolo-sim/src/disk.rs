@@ -1,6 +1,7 @@
 //! Disks of the nodes, which outlive their processes.
 
 use crate::backups::Backup;
+use crate::blackout::Blackout;
 use std::collections::BTreeMap;
 use tombolo_core::{Declaration, Dot, Dropped, Entry, Epochs, Member, TableId, VersionVector};
 
@@ -44,6 +45,8 @@ pub struct Disks {
     pub(crate) open: BTreeMap<(usize, TableId), Recording>,
     /// The tables that each node knew to be dropped. Every drop is written to disk at once.
     pub(crate) dropped: BTreeMap<usize, Vec<Dropped>>,
+    /// The blackout at the end of the schedule, once it has happened.
+    pub(crate) blackout: Option<Blackout>,
     /// Backups that are being made, by process and table.
     pub(crate) backups: BTreeMap<(usize, TableId), Backup>,
 }

@@ -4,7 +4,7 @@
 //! A random number decides everything that depends on chance in production: the arrival of a frame,
 //! or the thread that gets a lock first.
 
-use crate::invariant::{check_begin, check_open};
+use crate::invariant::{check_begin, check_lost, check_open};
 use crate::network::{Channel, Lane};
 use crate::process::Process;
 use crate::requests::ReceivedRequest;
@@ -137,6 +137,7 @@ impl World {
         self.dirty.insert(process);
         // Record new tables first: the effects may write to tables that this event has created.
         self.note_tables(process);
+        self.note_applied(process);
         if self.config.dropping {
             self.note_dropped(process);
         }
@@ -228,6 +229,13 @@ impl World {
                 let truth = self.procs[process].truth.entry(table).or_default();
                 truth.synced = true;
                 truth.synced_open |= open;
+            }
+            Notice::Lost { table, missing } => {
+                self.sight(Sight::Lost);
+                self.oracle.logs.entry(table).or_default().lost.join(&missing);
+                if let Err(violation) = check_lost(self, process, &missing) {
+                    self.found.get_or_insert(violation);
+                }
             }
             Notice::Superseded { .. } => self.procs[process].superseded = true,
             // Differing fingerprints are rare, but allowed. The cause is a value of a process that

@@ -167,6 +167,8 @@ impl World {
         }
         self.fault(Fault::Pause, &[self.procs[process].slot]);
         self.procs[process].node.pause(table);
+        // A pause drops the ops that wait.
+        self.procs[process].truth.entry(table).or_default().early.clear();
         let empty = Log::default();
         let log = self.oracle.logs.get(&table).unwrap_or(&empty);
         // Capture the state after the pause has begun, because the table must not change from here

@@ -11,6 +11,7 @@
 
 mod atomic;
 mod backups;
+mod blackout;
 mod calls;
 mod check;
 mod clients;

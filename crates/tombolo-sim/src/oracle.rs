@@ -53,6 +53,10 @@ pub struct Op {
     /// stable: the node had not met them, or knew them to be superseded. Their older writes may win
     /// over the delete (rule 7).
     pub unmet: BTreeSet<Incarnation>,
+    /// False if the next write of the origin belongs to the same transaction.
+    pub ends_transaction: bool,
+    /// `seen` of the writer before the write, if it was the leader.
+    pub leader_had: Option<VersionVector>,
     /// The peers that have acknowledged the op to its writer.
     pub held_by: BTreeSet<Incarnation>,
 }
@@ -77,6 +81,8 @@ pub struct Log {
     clears: Vec<(Dot, VersionVector)>,
     /// All declarations that any process ever had, by epoch.
     declared: BTreeMap<u8, Vec<Declaration>>,
+    /// The writes that some process went on without, after it had shown parts of them (rule 16).
+    pub lost: VersionVector,
 }
 
 impl Log {
@@ -219,6 +225,8 @@ impl Log {
 pub struct Truth {
     /// The ops that the process applied, its own included, also those beyond a gap.
     pub applied: BTreeSet<Dot>,
+    /// The ops that have arrived and wait for earlier writes, each with the peer that sent it.
+    pub early: Vec<(Incarnation, Dot)>,
     /// The dots that were live at the last check, each with true for a value and false for a
     /// tombstone.
     pub live: BTreeMap<Dot, bool>,

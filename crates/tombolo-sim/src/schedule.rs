@@ -1,6 +1,6 @@
 //! The random part of a schedule: chooses each next step.
 
-use crate::config::some_alteration;
+use crate::config::{Config, some_alteration};
 use crate::fault::Fault;
 use crate::invariant::{check, is_settled};
 use crate::network::Channel;
@@ -23,7 +23,10 @@ impl World {
             self.step();
             self.settle_step()?;
         }
-        Ok(())
+        // The state of a table that is altered or dropped depends on more than its snapshots.
+        let Config { snapshots, altering, disagree, dropping, .. } = self.config;
+        let is_plain = !(altering || disagree || dropping);
+        if snapshots && is_plain && self.rng.chance(50) { self.black_out() } else { Ok(()) }
     }
 
     /// Ends a step: stops the processes that have to stop, and checks the invariants.

@@ -81,6 +81,10 @@ listed! {
     Answered,
     /// Several keys were written as a batch.
     Batch,
+    /// An op waited for a write that it follows.
+    OpWaits,
+    /// A table stopped catching up without writes that no running process had.
+    Lost,
     /// An op arrived at a paused table.
     HeldBack,
     /// A watcher resumed at its old position, several changes behind.
@@ -92,6 +96,8 @@ listed! {
     FromSnapshot,
     /// All processes ended at once.
     AllStopped,
+    /// All processes ended at once, and no client wrote until the cluster had settled again.
+    Blackout,
     /// A program declared a table differently from the existing declaration on its node.
     DeclaredOtherwise,
     /// A declaration lost against another that was made independently.

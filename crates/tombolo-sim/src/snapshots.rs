@@ -43,6 +43,9 @@ impl World {
         let declared = self.procs[process].node.declared(id);
         let Some(Message::Declare { name, declaration, epochs }) = declared else { return };
         if !open {
+            if self.procs[process].look(id, |t| t.is_whole()) != Some(true) {
+                return;
+            }
             let members = self.procs[process].node.members().to_tell();
             let begin =
                 |t: &mut SimTable| (tombolo_store::Recording::begin(t, usize::MAX), held(t));
@@ -112,6 +115,9 @@ impl World {
         self.local(process);
         let now = self.steady();
         let slot = self.procs[process].slot;
+        if let Some(blackout) = &mut self.disks.blackout {
+            blackout.moments.entry(id).or_default().push(saved(&snapshot));
+        }
         let Snapshot { name, declaration, epochs, members, frames } = snapshot;
         let node = &mut self.procs[process].node;
         let restored = node.restore(now, &name, declaration, epochs, &members);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
     Declaration, Dot, Epochs, Evict, Incarnation, Limits, Mark, Millis, NewTable, OpRef, OwnerDown,
-    Stamp, Table, TableId, Tables,
+    Stamp, Table, TableId, Tables, VersionVector,
 };
 use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
 use tombolo_store::Reader;
@@ -53,6 +53,8 @@ pub(crate) struct Sent {
     pub(crate) packet: Rc<[u8]>,
     pub(crate) ops: Vec<DoneWrite>,
     pub(crate) is_batch: bool,
+    /// `seen` of the writer before the write, if it was the leader.
+    pub(crate) leader_had: Option<VersionVector>,
 }
 
 /// An outbox that keeps the packets for the simulated network.
@@ -61,6 +63,7 @@ struct Gathered {
     encoder: tombolo_wire::Ops,
     ops: Vec<DoneWrite>,
     sent: Vec<Sent>,
+    leader_had: Option<VersionVector>,
 }
 
 impl Outbox for Gathered {
@@ -84,7 +87,8 @@ impl Outbox for Gathered {
         assert_eq!(self.ops.last().map(|op| op.dot.seq), Some(seq), "a packet names its last op");
         let packet = self.encoder.finish(is_batch).into();
         let ops = std::mem::take(&mut self.ops);
-        self.sent.push(Sent { table: self.table, packet, ops, is_batch });
+        let leader_had = self.leader_had.clone();
+        self.sent.push(Sent { table: self.table, packet, ops, is_batch, leader_had });
     }
 }
 
@@ -172,7 +176,9 @@ impl SimTables {
         let now = self.wall.get();
         table.set_wall(now);
         let encoder = tombolo_wire::Ops::default();
-        let mut outbox = Gathered { table: id, encoder, ops: Vec::new(), sent: Vec::new() };
+        let leader_had = table.leads().then(|| table.seen());
+        let mut outbox =
+            Gathered { table: id, encoder, ops: Vec::new(), sent: Vec::new(), leader_had };
         let result = work(&mut Writer {
             table,
             keyspace,

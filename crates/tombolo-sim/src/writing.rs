@@ -9,7 +9,7 @@ use crate::tables::{DoneWrite, Sent, SimWriter, WantedWrite};
 use crate::world::World;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use tombolo_core::{Dot, Incarnation, Millis, TableId};
+use tombolo_core::{Dot, Incarnation, Millis, TableId, VersionVector};
 use tombolo_data::time::moment;
 use tombolo_data::{Aspect, Order, Subject};
 
@@ -117,7 +117,7 @@ impl World {
     pub(crate) fn send_ops(
         &mut self,
         process: usize,
-        Sent { table, packet, ops, is_batch }: Sent,
+        Sent { table, packet, ops, is_batch, leader_had }: Sent,
         cause: Cause,
         asker: Option<Incarnation>,
     ) -> Vec<Dot> {
@@ -137,7 +137,9 @@ impl World {
             }
         }
         for done in ops {
-            self.note_written(process, DoneWrite { cause, asker, ..done }, linked.clone());
+            let ends = !is_batch || dots.last() == Some(&done.dot);
+            let done = DoneWrite { cause, asker, ..done };
+            self.note_written(process, done, (ends, leader_had.clone()), linked.clone());
         }
         if self.config.database && cause != Cause::Client {
             self.note_freed(&dots);
@@ -146,7 +148,13 @@ impl World {
     }
 
     /// Records an op that was sent on the links `linked`.
-    fn note_written(&mut self, process: usize, done: DoneWrite, linked: Vec<(usize, u64)>) {
+    fn note_written(
+        &mut self,
+        process: usize,
+        done: DoneWrite,
+        (ends_transaction, leader_had): (bool, Option<VersionVector>),
+        linked: Vec<(usize, u64)>,
+    ) {
         self.dirty.insert(process);
         self.counts.ops += 1;
         let me = self.procs[process].slot;
@@ -171,6 +179,8 @@ impl World {
             replaces: done.replaces,
             alone,
             unmet: BTreeSet::new(),
+            ends_transaction,
+            leader_had,
             held_by: BTreeSet::new(),
         };
         // Check before adding the op to the log, because the op is compared with all other ops of

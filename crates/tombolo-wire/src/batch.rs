@@ -88,7 +88,7 @@ pub(crate) fn decode_batch<'a>(
     replaces.clear();
     let mut table = None;
     // The list grows with the ops that are there, so that a forged count reserves no memory.
-    let mut ops: Vec<(OpRef<'a>, usize)> = Vec::new();
+    let mut ops: Vec<(OpRef<'a>, usize, usize)> = Vec::new();
     for _ in 0..count {
         let length = reader.u32("length of an op")? as usize;
         let op = reader.take("op", length)?;
@@ -96,25 +96,25 @@ pub(crate) fn decode_batch<'a>(
             let kind = op.first().copied().unwrap_or_default();
             return Err(reader.unknown("kind of an op", kind));
         }
-        let (of, op) = read_op(op, from, replaces)?;
+        let (of, op, after) = read_op(op, from, replaces)?;
         if of != *table.get_or_insert(of) {
             return Err(reader.unknown("table of an op", of.0));
         }
         // An origin numbers the writes of a batch without a gap.
-        let expected = ops.last().map(|(last, _)| last.entry.dot.seq.saturating_add(1));
+        let expected = ops.last().map(|(last, ..)| last.entry.dot.seq.saturating_add(1));
         if expected.is_some_and(|expected| op.entry.dot.seq != expected) {
             return Err(reader.error("sequence numbers", Problem::Order));
         }
-        ops.push((op, replaces.len()));
+        ops.push((op, after, replaces.len()));
     }
     reader.end()?;
     // `replaces` may have been reallocated while it grew, so the ops can borrow their slices only
     // now.
     let mut start = 0;
-    let ops = ops.into_iter().map(|(op, end)| {
-        let op = OpRef { replaces: &replaces[start..end], ..op };
+    let ops = ops.into_iter().map(|(op, after, end)| {
+        let (after, replaces) = replaces[start..end].split_at(after);
         start = end;
-        op
+        OpRef { replaces, after, ..op }
     });
     Ok((table.expect("the batch has ops"), ops.collect()))
 }

@@ -26,9 +26,14 @@ const DOT: usize = 16;
 /// Flag of an op that executes a request.
 const REQUEST: u8 = 8;
 
-/// Returns the length of the optional owner and original fields that `flags` announce.
+/// Flag of an op whose list of dots begins with writes that it follows.
+const AFTER: u8 = 64;
+
+/// Returns the length of the optional fields of fixed size that `flags` announce.
 fn marks_length(flags: u8) -> usize {
-    8 * usize::from(flags & OWNER != 0) + 16 * usize::from(flags & ORIGINAL != 0)
+    4 * usize::from(flags & AFTER != 0)
+        + 8 * usize::from(flags & OWNER != 0)
+        + 16 * usize::from(flags & ORIGINAL != 0)
 }
 
 /// The part of an op that identifies the request it executes, with the result.
@@ -90,9 +95,12 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     let entry = &op.entry;
     let value = entry.value.unwrap_or_default();
     let answered = op.request.as_ref().map_or(0, Answered::length);
-    let flags = flags_of(entry) | (u8::from(op.request.is_some()) * REQUEST);
+    let flags = flags_of(entry)
+        | (u8::from(op.request.is_some()) * REQUEST)
+        | (u8::from(!op.after.is_empty()) * AFTER);
+    let dots = op.after.len() + op.replaces.len();
     let marks = marks_length(flags);
-    let length = HEAD + marks + answered + op.replaces.len() * DOT + op.key.len() + value.len();
+    let length = HEAD + marks + answered + dots * DOT + op.key.len() + value.len();
 
     // All fixed fields go into an array whose length is known at compile time, so that the writes
     // need no bounds checks.
@@ -100,7 +108,7 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     head[0..4].copy_from_slice(&length_of(length));
     head[4] = OP;
     head[5] = flags;
-    head[6..10].copy_from_slice(&(op.replaces.len() as u32).to_le_bytes());
+    head[6..10].copy_from_slice(&(dots as u32).to_le_bytes());
     head[10..14].copy_from_slice(&(op.key.len() as u32).to_le_bytes());
     head[14..22].copy_from_slice(&table.0.to_le_bytes());
     head[22..30].copy_from_slice(&entry.dot.seq.to_le_bytes());
@@ -111,11 +119,14 @@ pub fn encode_op(out: &mut Vec<u8>, table: TableId, op: &OpRef<'_>) {
     // Reserve the full length, so that the buffer grows at most once per op.
     out.reserve(LENGTH_BYTES + length);
     out.extend_from_slice(&head);
-    for dot in op.replaces {
+    for dot in op.after.iter().chain(op.replaces) {
         let mut bytes = [0; DOT];
         bytes[..8].copy_from_slice(&dot.origin.0.to_le_bytes());
         bytes[8..].copy_from_slice(&dot.seq.to_le_bytes());
         out.extend_from_slice(&bytes);
+    }
+    if !op.after.is_empty() {
+        out.extend_from_slice(&(op.after.len() as u32).to_le_bytes());
     }
     if let Some(owner) = entry.mark.owner {
         out.extend_from_slice(&owner.0.to_le_bytes());
@@ -166,23 +177,24 @@ pub fn decode_op<'a>(
     replaces: &'a mut Vec<Dot>,
 ) -> Result<(TableId, OpRef<'a>), DecodeError> {
     replaces.clear();
-    let (table, op) = read_op(frame, from, replaces)?;
-    Ok((table, OpRef { replaces, ..op }))
+    let (table, op, after) = read_op(frame, from, replaces)?;
+    let (after, replaces) = replaces.split_at(after);
+    Ok((table, OpRef { replaces, after, ..op }))
 }
 
-/// Decodes a complete frame with an op. The replaced dots are appended to `replaces`, and left out
-/// of the returned op.
+/// Decodes a complete frame with an op. Its dots are appended to `replaces`, and left out of the
+/// returned op. Also returns how many of them, at their front, are writes that the op follows.
 #[inline]
 pub(crate) fn read_op<'a>(
     frame: &'a [u8],
     from: Incarnation,
     replaces: &mut Vec<Dot>,
-) -> Read<(TableId, OpRef<'a>)> {
+) -> Read<(TableId, OpRef<'a>, usize)> {
     let mut reader = Reader::new("op", frame);
     let head = reader.chunk::<HEAD>("fixed fields")?;
     let flags = head[1];
     let expires = u64_at(head, 34);
-    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | REQUEST | OWNER | ORIGINAL) != 0 {
+    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | REQUEST | OWNER | ORIGINAL | AFTER) != 0 {
         return Err(reader.unknown("flags", flags));
     }
     // Unused fields must be zero, so that every op has a single encoding.
@@ -193,6 +205,10 @@ pub(crate) fn read_op<'a>(
     let dots = u32_at(head, 2).saturating_mul(DOT);
     // The length is a multiple of `DOT`, so nothing is left over.
     let (dots, _) = reader.take("replaces", dots)?.as_chunks::<DOT>();
+    let after = match flags & AFTER {
+        0 => 0,
+        _ => read_after(&mut reader, dots.len())?,
+    };
     let owner = match flags & OWNER {
         0 => None,
         _ => Some(Incarnation(reader.u64("owner")?)),
@@ -229,8 +245,16 @@ pub(crate) fn read_op<'a>(
         expires: (flags & EXPIRES != 0).then_some(Millis(expires)),
         value,
     };
-    let op = OpRef { key, entry, replaces: &[], request };
-    Ok((TableId(u64_at(head, 10)), op))
+    let op = OpRef { key, entry, replaces: &[], after: &[], request };
+    Ok((TableId(u64_at(head, 10)), op, after))
+}
+
+/// Reads how many of an op's `dots` are writes that it follows.
+fn read_after(reader: &mut Reader<'_>, dots: usize) -> Read<usize> {
+    match reader.u32("after")? {
+        count if (1..=dots).contains(&(count as usize)) => Ok(count as usize),
+        count => Err(reader.unknown("after", count)),
+    }
 }
 
 /// Reads a little-endian `u64` at offset `at`, which must lie within the array.

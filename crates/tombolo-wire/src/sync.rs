@@ -154,6 +154,7 @@ fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
 
 fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_vector(out, &chunk.seen_since);
+    write_vector(out, &chunk.ahead);
     write::list(out, &chunk.keys, |out, key| {
         write::bytes(out, &key.key);
         write_dots(out, &key.others);
@@ -164,6 +165,7 @@ fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
 
 fn read_chunk(reader: &mut Reader<'_>) -> Read<Chunk> {
     let seen_since = read_vector(reader, "seen since")?;
+    let ahead = read_vector(reader, "ahead")?;
     let keys = reader.list("keys", LEAST_KEY, |reader| {
         Ok(ChunkKey {
             key: Box::from(reader.bytes("key")?),
@@ -172,7 +174,7 @@ fn read_chunk(reader: &mut Reader<'_>) -> Read<Chunk> {
         })
     })?;
     let requests = read_remembered(reader)?;
-    Ok(Chunk { seen_since, keys, requests })
+    Ok(Chunk { seen_since, ahead, keys, requests })
 }
 
 fn read_live(reader: &mut Reader<'_>) -> Read<LiveSet> {

@@ -179,8 +179,10 @@ fn an_op_with_unknown_flags_or_fields_is_refused() {
     frame[0] = 1;
     assert!(decode_frame(&frame, SENDER, &mut Vec::new()).is_ok());
     let mut flags = frame.clone();
+    flags[1] = 128;
+    assert_eq!(refusal_of(&flags).problem, Problem::Unknown(128));
     flags[1] = 64;
-    assert_eq!(refusal_of(&flags).problem, Problem::Unknown(64));
+    assert_eq!(refusal_of(&flags).field, "after");
     flags[1] = 8;
     assert_eq!(refusal_of(&flags).field, "asker");
     let mut expires = frame.clone();
@@ -342,7 +344,7 @@ fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
     // A chunk with one key and one entry. The entry's flags and what they announce come last,
     // except for the number of requests.
     let chunk = |flags: &[u8]| {
-        let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\x01\0\0\x01";
+        let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\0\x01\0\0\x01";
         [&head[..], &[0; 17], flags, &[0]].concat()
     };
     for good in [&[0][..], &[4], &[8, 1], &[12, 255]] {
@@ -396,7 +398,7 @@ fn batch_of(count: u64, ops: &[(u64, u64)]) -> Vec<u8> {
         let dot = Dot { origin: SENDER, seq: *seq };
         let mark = Mark::default();
         let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: None };
-        let op = OpRef { key: b"k", entry, replaces: &[], request: None };
+        let op = OpRef { key: b"k", entry, replaces: &[], after: &[], request: None };
         encode_op(&mut frames, TableId(*table), &op);
     }
     frames

@@ -217,7 +217,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
         expires: None,
         value: Some(b"future"),
     };
-    let op = OpRef { key, entry, replaces: &[], request: None };
+    let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
     let declare = Message::Declare {
         name: "t".to_owned(),
         declaration: Declaration::default(),

@@ -1,6 +1,7 @@
 //! The list of mutants.
 
 mod captures;
+mod catching_up;
 mod data;
 mod records;
 mod tables;
@@ -23,5 +24,10 @@ pub(super) struct Mutant {
 
 /// Every mutant. The numbers are those of the rules in `docs/replication.md`.
 pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
-    records::MUTANTS.iter().chain(tables::MUTANTS).chain(data::MUTANTS).chain(captures::MUTANTS)
+    records::MUTANTS
+        .iter()
+        .chain(tables::MUTANTS)
+        .chain(data::MUTANTS)
+        .chain(captures::MUTANTS)
+        .chain(catching_up::MUTANTS)
 }

@@ -158,6 +158,11 @@ fn life(view: &Status) -> Vec<String> {
     }
     lines.extend(view.paths.iter().map(|path| format!("{}: {}", path.peer, path.problem)));
     for table in &view.tables {
+        if table.catching_up && table.writable {
+            let name = &table.name;
+            lines
+                .push(format!("table {name} is catching up: reads may show parts of transactions"));
+        }
         if let Some(pause) = &table.paused {
             let since = age(pause.since, view.now);
             let name = &table.name;
@@ -333,6 +338,9 @@ fn state(table: &TableStatus) -> (String, Tone) {
     }
     if !table.complete {
         return (format!("syncing with {}", table.missing.join(", ")), Tone::Busy);
+    }
+    if table.catching_up {
+        return ("catching up".to_owned(), Tone::Busy);
     }
     if !table.held.is_empty() {
         return (format!("kept apart from {}", held(table)), Tone::Busy);

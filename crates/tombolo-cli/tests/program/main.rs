@@ -12,3 +12,4 @@ mod operate;
 mod serve;
 mod snapshots;
 mod tls;
+mod transactions;

@@ -231,6 +231,7 @@ impl<T: Tables> Catalog<T> {
         assert!(!known.writable, "a table opens once");
         known.writable = true;
         known.epochs.settle();
+        self.with(id, |table| table.open());
     }
 
     /// Notes the incompatible declaration of `peer`, or that it has none.

@@ -1,6 +1,7 @@
 //! The events that the node machine handles, and the effects that it returns.
 
 use crate::atomic::{Reply, Request, RequestId};
+use crate::clock::VersionVector;
 use crate::declaration::{Declaration, DeclarationError, Epochs};
 use crate::error::DeclarationMismatch;
 use crate::id::{Incarnation, NodeId, TableId};
@@ -320,6 +321,14 @@ pub enum Notice {
         table: TableId,
         /// The peer.
         peer: Incarnation,
+    },
+    /// A table has stopped catching up without some writes, because no running process has them.
+    /// It may show parts of their transactions.
+    Lost {
+        /// The table.
+        table: TableId,
+        /// For each origin, the last write that the table may reflect.
+        missing: VersionVector,
     },
     /// A wall clock has moved out of, or back into, the tolerated drift from the cluster time.
     Clock {

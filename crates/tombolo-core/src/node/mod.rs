@@ -23,6 +23,7 @@ mod context;
 
 // The state of one table, and the rules for two declarations of it.
 mod agreement;
+mod catching_up;
 mod filling;
 mod leadership;
 mod reports;

@@ -1,5 +1,6 @@
 //! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
 
+use super::catching_up;
 use super::context::Context;
 use super::event::{Effect, Notice};
 use super::filling::Filling;
@@ -258,9 +259,11 @@ impl Replication {
             && state.differs.is_empty()
             && state.peers.values().all(|synced| *synced)
             && !cx.catalog.with(id, |table| {
-                state.peers().any(|peer| {
+                let is_active = |peer| {
                     table.asking(peer).is_some() || table.is_behind(peer) || table.differs(peer)
-                })
+                };
+                let waits = table.waiting_ops().next().is_some();
+                waits || table.is_catching_up() || state.peers().any(is_active)
             })
     }
 }
@@ -363,6 +366,12 @@ impl Replication {
     pub(super) fn tick(&mut self, cx: &mut Context<impl Tables>, now: Millis, awake: &[TableId]) {
         let mut wanted = Vec::new();
         for id in awake.iter().copied() {
+            catching_up::tick(cx, now, id);
+            // The writes that a complete response waits for may have arrived.
+            cx.catalog.with(id, |table| {
+                let complete = self.tables[&id].peers().filter(|peer| table.is_finishing(*peer));
+                self.finishing.extend(complete.map(|peer| (peer, id)));
+            });
             wanted.extend(self.of(id).take_due(cx, now, id).into_iter().map(|peer| (peer, id)));
         }
         for table in awake.iter().copied() {
@@ -417,6 +426,7 @@ impl Replication {
                 let exclusive =
                     cx.catalog.with(table, |it| it.on_chunk(from, session, &chunk, now));
                 cx.effects.override_writes(table, exclusive);
+                catching_up::release_ops(cx, table);
             }
             SyncBody::Done { live, removed_ahead } => {
                 cx.catalog.with(table, |it| it.on_done(from, session, live, removed_ahead, now));
@@ -457,7 +467,7 @@ impl Replication {
     ) -> Option<(Incarnation, TableId, Finished)> {
         let (peer, table) = *self.finishing.first()?;
         let finished = cx.catalog.with(table, |machine| machine.finish_step(peer));
-        // `Walked` and `Exclusive` are intermediate steps. Every other result ends the sync.
+        // `Walked` and `Exclusive` are intermediate steps. After `Waits`, a tick resumes.
         if !matches!(finished, Finished::Walked | Finished::Exclusive(_)) {
             self.finishing.remove(&(peer, table));
         }

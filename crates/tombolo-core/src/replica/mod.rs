@@ -5,16 +5,20 @@
 //! the store. Each change of a key leaves a [`Delta`], from which the ledger and the feed learn of
 //! the change.
 
+mod basis;
 mod delta;
 mod expiry;
+mod horizon;
 mod owners;
 mod precedence;
 mod tombstones;
 mod write;
 
+use basis::Basis;
 pub use delta::{Delta, Discarded};
 pub use expiry::End;
 use expiry::Expiring;
+use horizon::Horizon;
 pub use write::Written;
 
 use crate::clock::{Clock, Dot, Origins, VersionVector};
@@ -42,6 +46,8 @@ pub struct Replica<S> {
     precedence: Precedence,
     /// False if no key has a special meaning, even if it looks like that of a clear marker.
     has_collections: bool,
+    horizon: Horizon,
+    basis: Basis,
     /// The cluster time that was passed to the last step.
     time: Millis,
     /// Number of keys that hold a value.
@@ -69,6 +75,8 @@ impl<S: Store> Replica<S> {
             owners: Owners::default(),
             precedence: Precedence::new(declaration, epochs),
             has_collections: declaration.takes_collections(),
+            horizon: Horizon::default(),
+            basis: Basis::default(),
             time: Millis(0),
             keys: 0,
             expiring: Expiring::default(),
@@ -174,7 +182,10 @@ impl<S: Store> Replica<S> {
 
     /// Advances `seen` of `origin` to `seq` at the end of a sync.
     pub fn claim(&mut self, origin: Incarnation, seq: u64) {
-        self.claims += u64::from(seq > self.origins.seen(origin));
+        if seq > self.origins.seen(origin) {
+            self.claims += 1;
+            self.basis.on_claim();
+        }
         self.advance(origin, seq);
     }
 

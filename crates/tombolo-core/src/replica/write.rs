@@ -22,6 +22,8 @@ pub struct Written<'a> {
     pub expires: Option<Millis>,
     /// The dots that the write supersedes.
     pub replaces: &'a [Dot],
+    /// The writes of other origins that the write follows. See [`OpRef::after`].
+    pub after: &'a [Dot],
 }
 
 impl<'a> Written<'a> {
@@ -33,8 +35,14 @@ impl<'a> Written<'a> {
         value: Option<&'a [u8]>,
         request: Option<RequestRef<'a>>,
     ) -> OpRef<'a> {
-        let Written { dot, stamp, mark, expires, replaces } = *self;
-        OpRef { key, entry: EntryRef { dot, stamp, mark, expires, value }, replaces, request }
+        let Written { dot, stamp, mark, expires, replaces, after } = *self;
+        OpRef {
+            key,
+            entry: EntryRef { dot, stamp, mark, expires, value },
+            replaces,
+            after,
+            request,
+        }
     }
 }
 
@@ -110,7 +118,19 @@ impl<S: Store> Replica<S> {
     /// The last local write, `event`, with the fields that its op carries to the peers.
     pub fn written(&self, event: &EntryRef<'_>) -> Written<'_> {
         let EntryRef { dot, stamp, mark, expires, .. } = *event;
-        Written { dot, stamp, mark, expires, replaces: self.delta.removed() }
+        Written {
+            dot,
+            stamp,
+            mark,
+            expires,
+            replaces: self.delta.removed(),
+            after: self.basis.after(),
+        }
+    }
+
+    /// Notes that this process executes the requests of its island from now on, or not.
+    pub fn set_leads(&mut self, leads: bool) {
+        self.basis.set_leads(leads);
     }
 
     /// Creates the next event of this process, with `mark` in the current epoch.
@@ -126,6 +146,7 @@ impl<S: Store> Replica<S> {
         if !self.precedence.removes_unseen(self.precedence.epoch()) {
             self.clock.rewind_to(now);
         }
+        self.basis.on_write(self.me, &self.origins);
         // Omit the owner if it is this process, which the dot names already.
         let owner = mark.owner.filter(|owner| *owner != self.me);
         EntryRef {

@@ -1,7 +1,7 @@
 //! The removals at the end of a response (rule 4d).
 
 use crate::clock::{Dot, DotSet, Dots, VersionVector};
-use crate::message::LiveSet;
+use crate::message::{LiveSet, OpRef};
 use crate::replica::Replica;
 use crate::store::Store;
 use alloc::boxed::Box;
@@ -14,6 +14,8 @@ pub(super) struct Removals {
     removed_ahead: Vec<Dot>,
     /// The dead dots that the walk has not found yet.
     dead: Dots,
+    /// The dead dots that the walk has found. They stay live while their removal waits.
+    found: Dots,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<u64>,
 }
@@ -28,7 +30,7 @@ pub(super) struct Dead {
 
 impl Removals {
     pub(super) fn new(live: Vec<LiveSet>, removed_ahead: Vec<Dot>) -> Removals {
-        Removals { live, removed_ahead, dead: Dots::new(), next: Some(0) }
+        Removals { live, removed_ahead, dead: Dots::new(), found: Dots::new(), next: Some(0) }
     }
 
     /// Returns true once the first step was done.
@@ -39,6 +41,16 @@ impl Removals {
     /// The responder's removed-ahead dots.
     pub(super) fn into_removed_ahead(self) -> Vec<Dot> {
         self.removed_ahead
+    }
+
+    /// Returns the value that `op` writes, if that value is dead at the responder.
+    pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<Dead> {
+        let dot = op.entry.dot;
+        let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
+        let is_dead = seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
+            || self.removed_ahead.contains(&dot);
+        let expires = op.entry.expires.is_some();
+        (is_dead && op.entry.value.is_some()).then(|| Dead { key: op.key.into(), dot, expires })
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
@@ -91,6 +103,9 @@ impl Removals {
             if let Some(tombstones) = replica.tombstones().of(*origin) {
                 *gone -= tombstones;
             }
+            if let Some(found) = self.found.get(origin) {
+                *gone -= found;
+            }
         }
         // Drop empty sets: an empty map signals that the search is complete.
         dead.retain(|_, gone| !gone.is_empty());
@@ -108,6 +123,7 @@ impl Removals {
             }
         });
         for Dead { dot, .. } in &found {
+            self.found.entry(dot.origin).or_default().insert(dot.seq);
             let of_origin = dead.get_mut(&dot.origin).expect("the dot was found in it");
             of_origin.remove(dot.seq);
             if of_origin.is_empty() {

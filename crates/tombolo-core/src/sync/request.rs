@@ -9,7 +9,7 @@ use crate::clock::{Dot, VersionVector, digest_part};
 use crate::content::Content;
 use crate::entry::Entry;
 use crate::id::Incarnation;
-use crate::message::{Ask, Begin, Chunk, LiveSet, Purpose, Rest, SyncBody};
+use crate::message::{Ask, Begin, Chunk, LiveSet, OpRef, Purpose, Rest, SyncBody};
 use crate::progress::Peers;
 use crate::replica::Written;
 use crate::stability::Stability;
@@ -85,6 +85,8 @@ pub enum Finished {
     Nothing,
     /// Some keys were scanned, and more steps follow.
     Walked,
+    /// The response reflects writes that are still on their way. Try again later (rule 16).
+    Waits,
     /// The join is complete: `seen` includes that of the peer at its capture.
     Complete(SyncReport),
     /// One part of the peer's table has arrived.
@@ -257,17 +259,21 @@ impl Syncs {
         let open = self.session(peer, session, now)?;
         open.progress.expected = begin.lacking;
         let seen = open.asked.with_changes(&begin.seen);
+        if let Sink::Join(join) | Sink::Fill(join) = &mut open.sink {
+            join.on_begin(&seen);
+        }
         open.seen = Some(seen.clone());
         Some(seen)
     }
 
-    /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them.
+    /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them. A
+    /// join keeps up to `room` bytes from the readers.
     pub fn on_chunk<S: Store>(
         &mut self,
         content: &mut Content<S>,
-        peer: Incarnation,
-        session: u64,
+        (peer, session): (Incarnation, u64),
         chunk: &Chunk,
+        room: usize,
         now: Millis,
     ) -> Vec<ExclusiveWrite> {
         let Some(open) = self.open.get_mut(&peer) else { return Vec::new() };
@@ -282,7 +288,8 @@ impl Syncs {
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
         match &mut open.sink {
-            Sink::Join(join) | Sink::Fill(join) => join.on_chunk(content, chunk, &seen),
+            Sink::Join(join) => join.on_chunk(content, chunk, seen, room),
+            Sink::Fill(join) => join.on_chunk(content, chunk, seen, 0),
             Sink::Preview(preview) => preview.on_chunk(content.replica(), chunk, &seen),
             Sink::Override => return self.overriding.on_chunk(content, chunk),
         }
@@ -321,6 +328,7 @@ impl Syncs {
         content: &mut Content<S>,
         peers: &mut Peers,
         peer: Incarnation,
+        room: usize,
     ) -> Finished {
         let Some(open) = self.open.get_mut(&peer) else { return Finished::Nothing };
         let (Some(seen), Some(removals)) = (&open.seen, &mut open.removals) else {
@@ -331,9 +339,14 @@ impl Syncs {
             // nor advance `seen`.
             Sink::Fill(_) => {}
             Sink::Join(join) => {
+                join.release(content, room);
                 if let Some(dead) = removals.step(seen, content.replica(), true) {
-                    join.on_dead(content, dead);
+                    join.keep_dead(dead);
+                    join.release(content, room);
                     return Finished::Walked;
+                }
+                if join.on_end(content, seen, room) {
+                    return Finished::Waits;
                 }
             }
             Sink::Preview(preview) => {
@@ -356,8 +369,38 @@ impl Syncs {
         self.close(content, peers, peer)
     }
 
+    /// The `seen` and the horizon of the response of `peer`, if it [waits](Finished::Waits).
+    pub fn waiting(&self, peer: Incarnation) -> Option<(&VersionVector, &VersionVector)> {
+        let open = self.open.get(&peer)?;
+        let Sink::Join(join) = &open.sink else { return None };
+        Some((open.seen.as_ref()?, join.horizon()))
+    }
+
+    /// Adds the values of `ops` that are dead at `peer` to the removals of its waiting response.
+    /// The search could not find them, because the ops were waiting too.
+    pub fn on_late_ops(&mut self, peer: Incarnation, ops: &[OpRef<'_>]) {
+        if let Some(Open {
+            sink: Sink::Join(join),
+            seen: Some(seen),
+            removals: Some(removals),
+            ..
+        }) = self.open.get_mut(&peer)
+        {
+            join.keep_dead(ops.iter().filter_map(|op| removals.find_in(op, seen)).collect());
+        }
+    }
+
+    /// Makes the table catch up with the responses that have waited for `patience` milliseconds.
+    pub fn end_waits<S: Store>(&mut self, content: &mut Content<S>, now: Millis, patience: u64) {
+        for open in self.open.values_mut() {
+            if let Sink::Join(join) = &mut open.sink {
+                join.end_wait(content, now, patience);
+            }
+        }
+    }
+
     /// Ends a complete sync with `peer`.
-    fn close<S: Store>(
+    pub fn close<S: Store>(
         &mut self,
         content: &mut Content<S>,
         peers: &mut Peers,
@@ -366,7 +409,8 @@ impl Syncs {
         let Some(open) = self.open.remove(&peer) else { return Finished::Nothing };
         match open.sink {
             Sink::Fill(join) => Finished::Filled(join.report()),
-            Sink::Join(join) => {
+            Sink::Join(mut join) => {
+                join.merge_rest(content);
                 let removed_ahead = open.removals.map_or(Vec::new(), Removals::into_removed_ahead);
                 // `seen` is present: `finish_step` has checked it.
                 join::claim(content, peers, &open.seen.unwrap_or_default(), removed_ahead);

@@ -10,6 +10,7 @@ use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::mem;
 
 /// Size limit in bytes up to which the siblings of a key travel in one chunk.
 const SIBLINGS: usize = 8 << 20;
@@ -33,6 +34,8 @@ struct Response {
     requests: u64,
     /// Keys that the walk found to have entries that the asker lacks.
     todo: Vec<Box<[u8]>>,
+    /// The writes beyond the capture that the last chunk must name (rule 16).
+    ahead: VersionVector,
 }
 
 /// The causal context of the asker.
@@ -117,6 +120,7 @@ impl Responses {
             next: (lacking > 0).then_some(0),
             requests: 0,
             todo: Vec::new(),
+            ahead: replica.ahead(),
         };
         self.0.insert(peer, response);
         let clock = replica.last_stamp();
@@ -140,10 +144,15 @@ impl Responses {
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
         } else if !response.todo.is_empty() {
-            response.keys_chunk(content, chunk_bytes)
+            let chunk = response.keys_chunk(content, chunk_bytes);
+            response.note_end_of_reads(content.replica());
+            chunk
         } else if let Some(from) = response.next {
             response.walk(content.replica().store(), from);
+            response.note_end_of_reads(content.replica());
             None
+        } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
+            Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
         } else {
             let Response { session, done, .. } = self.0.remove(&peer).expect("it was there above");
             return Answered::Send(session, done);
@@ -194,7 +203,7 @@ impl Response {
             // Read now, not when the walk found the key: it may hold something else by now (rule
             // 4c).
             let found = read(store, &self.asker, &key);
-            if found.entries.len() > 1 && size(&found) > SIBLINGS {
+            if found.entries.len() > 1 && found.size() > SIBLINGS {
                 // Large siblings may together exceed the size of a message, so each is sent in its
                 // own chunk.
                 if chunk.keys.is_empty() {
@@ -204,7 +213,7 @@ impl Response {
                 break;
             }
             if !found.entries.is_empty() {
-                bytes += size(&found);
+                bytes += found.size();
                 chunk.keys.push(found);
             }
         }
@@ -213,7 +222,17 @@ impl Response {
         }
         debug_assert!(content.replica().origins().covers_all(&self.seen), "`seen` never shrinks");
         chunk.seen_since = content.replica().origins().seen_vector().beyond(&self.seen);
+        chunk.ahead = content.replica().ahead();
         Some(chunk)
+    }
+
+    /// Notes the horizon of the table, if its last key has just been read. A value that was deleted
+    /// ahead of the walk is in no chunk, so the response reflects that delete as well.
+    fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
+        if self.next.is_none() && self.todo.is_empty() {
+            self.ahead.join(&replica.origins().seen_vector().beyond(&self.seen));
+            self.ahead.join(&replica.ahead());
+        }
     }
 
     /// Takes one entry of a key to be sent alone. The next read of the key leaves it out.
@@ -246,11 +265,6 @@ fn read<S: Store>(store: &S, asker: &Context, key: &[u8]) -> ChunkKey {
         false => found.others.push(entry.dot),
     });
     found
-}
-
-fn size(found: &ChunkKey) -> usize {
-    let values = found.entries.iter().filter_map(|entry| entry.value.as_deref());
-    found.key.len() + 64 + values.map(<[u8]>::len).sum::<usize>()
 }
 
 /// The digest parts in which unnamed origins differ. The asker and the responder are always named,

@@ -17,6 +17,7 @@ impl<S: Store> Table<S> {
 
     /// Sets this node's part in the leadership. The node machine calls this.
     pub fn set_duty(&mut self, duty: Duty) {
+        self.content.replica_mut().set_leads(duty.serves);
         self.duty = duty;
     }
 

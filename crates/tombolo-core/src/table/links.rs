@@ -32,6 +32,7 @@ impl<S: Store> Table<S> {
     /// stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
         self.peers.detach(peer);
+        self.early.forget(peer);
         self.responses.close(peer);
         self.syncs.forget(peer);
     }

@@ -1,5 +1,6 @@
 //! One replicated table: a state machine that is composed of parts, each of which owns its fields.
 
+mod arrivals;
 mod atomic;
 mod clearing;
 mod conflicts;
@@ -9,17 +10,18 @@ mod syncs;
 mod upkeep;
 mod view;
 
+pub use arrivals::Arrival;
 pub use snapshot::Replayed;
 pub use upkeep::Sweep;
 
 use crate::conflict::Conflicts;
 use crate::content::Content;
 use crate::declaration::{Declaration, Epochs};
+use crate::early::Early;
 use crate::entry::Change;
 use crate::feed::Feed;
 use crate::id::Incarnation;
 use crate::lease::Duty;
-use crate::message::OpRef;
 use crate::progress::Peers;
 use crate::replica::{Replica, Written};
 use crate::stability::Stability;
@@ -47,6 +49,9 @@ pub struct Limits {
     pub step: usize,
     /// Memory limit of the tombstones and other leftovers that wait for an absent member, in bytes.
     pub waiting_bytes: usize,
+    /// Largest difference that is applied in one step, in bytes of memory: of the ops that wait,
+    /// and of each sync. With a larger one the table is catching up (rule 16).
+    pub one_step_bytes: usize,
 }
 
 impl Default for Limits {
@@ -59,31 +64,23 @@ impl Default for Limits {
             feed_bytes: 4 << 20,
             step: 256,
             waiting_bytes: 2 << 20,
+            one_step_bytes: 8 << 20,
         }
     }
 }
 
-/// The result of an op that a peer sent.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Arrival {
-    /// The op was taken in, or was known already.
-    InOrder,
-    /// The op was taken in, and one before it is missing: request a sync from the peer.
-    Gap,
-    /// The op was not taken in, because the table is paused. A sync brings it afterwards.
-    Paused,
-}
-
-/// One replicated table (rules 2 to 11 and 13).
+/// One replicated table (rules 2 to 11, 13 and 16).
 pub struct Table<S> {
     content: Content<S>,
     peers: Peers,
+    early: Early,
     stability: Stability,
     duty: Duty,
     syncs: Syncs,
     responses: Responses,
     upkeep: Upkeep,
     limits: Limits,
+    is_open: bool,
     paused: bool,
 }
 
@@ -101,12 +98,14 @@ impl<S: Store> Table<S> {
         Table {
             content: Content::new(replica, conflicts, Feed::new(limits.feed_bytes)),
             peers: Peers::default(),
+            early: Early::default(),
             stability: Stability::default(),
             duty: Duty::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),
             upkeep: Upkeep::default(),
             limits,
+            is_open: false,
             paused: false,
         }
     }
@@ -160,45 +159,6 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().commit();
     }
 
-    /// Takes in an op from the linked peer `from`: its own (rule 3), or one of the leader that it
-    /// passes on (rule 12).
-    #[inline]
-    pub fn take_in(&mut self, from: Incarnation, op: &OpRef<'_>) -> Arrival {
-        if self.paused {
-            return Arrival::Paused;
-        }
-        let dot = op.entry.dot;
-        // Observe the stamp even if the op is ignored: later local writes must have higher stamps
-        // (rule 2).
-        self.content.replica_mut().observe(op.entry.stamp);
-        let Some(is_new) = self.peers.on_op(from, dot, self.content.replica()) else {
-            // The peer is not attached here yet, so the op was not taken in. A sync brings it.
-            return Arrival::Gap;
-        };
-        if is_new {
-            self.content.merge_op(op);
-        }
-        let reach = self.peers.join_arrivals(from, dot.origin, self.content.replica_mut());
-        if reach >= dot.seq { Arrival::InOrder } else { Arrival::Gap }
-    }
-
-    /// Takes in a batch of the linked peer `from`: its ops, in the order of their dots (rule 3).
-    /// Readers see all of them at once.
-    pub fn take_in_batch(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Arrival {
-        if self.paused {
-            return Arrival::Paused;
-        }
-        let mut arrival = Arrival::InOrder;
-        self.content.replica_mut().begin();
-        for op in ops {
-            if self.take_in(from, op) == Arrival::Gap {
-                arrival = Arrival::Gap;
-            }
-        }
-        self.content.replica_mut().commit();
-        arrival
-    }
-
     /// Pauses the table: neither its live dots nor its `seen` change until [`Table::unpause`]. Ops
     /// of peers are not taken in, and so not acknowledged. Syncs under way are abandoned, nothing
     /// expires, no outcome is written. Responses to peers continue.
@@ -209,6 +169,7 @@ impl<S: Store> Table<S> {
         self.paused = true;
         // Abandon open syncs, because their final phase would remove records and advance `seen`.
         self.syncs.abandon_all();
+        self.early = Early::default();
     }
 
     /// Ends a pause. The caller must then request a sync from each peer.

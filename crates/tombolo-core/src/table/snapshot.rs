@@ -38,6 +38,10 @@ impl<S: Store> Table<S> {
             fingerprint: self.fingerprint(),
             lacking: origins.iter().map(|origin| origins.live_count(origin)).sum(),
         })];
+        if !self.is_whole() {
+            let ahead = self.content.replica().ahead();
+            opening.push(SyncBody::Chunk(Chunk { ahead, ..Chunk::default() }));
+        }
         let executed = self.content.executed();
         let mut next = 0;
         while next < executed.learned() {

@@ -88,7 +88,8 @@ impl<S: Store> Table<S> {
         chunk: &Chunk,
         now: Millis,
     ) -> Vec<ExclusiveWrite> {
-        self.syncs.on_chunk(&mut self.content, peer, session, chunk, now)
+        let room = self.room();
+        self.syncs.on_chunk(&mut self.content, (peer, session), chunk, room, now)
     }
 
     /// Takes in the last message of a sync response. [`Table::finish_step`] applies the message.
@@ -110,7 +111,11 @@ impl<S: Store> Table<S> {
 
     /// Does a bounded step of the final phase of the sync with `peer`.
     pub fn finish_step(&mut self, peer: Incarnation) -> Finished {
-        self.syncs.finish_step(&mut self.content, &mut self.peers, peer)
+        let room = self.room();
+        match self.syncs.finish_step(&mut self.content, &mut self.peers, peer, room) {
+            Finished::Waits => self.finish_at_once(peer),
+            finished => finished,
+        }
     }
 
     /// Begins the response to a request of `peer`, and returns its first message. An older response

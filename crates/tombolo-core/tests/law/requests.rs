@@ -53,7 +53,7 @@ fn the_next_leader_does_not_execute_again_what_it_took_in() {
     let request = Some(RequestRef { id, floor: 0, told: None, lost: false });
     told.table.take_in(
         leader.id,
-        &OpRef { key: &key, entry: entry.as_ref(), replaces: &replaces, request },
+        &OpRef { key: &key, entry: entry.as_ref(), replaces: &replaces, after: &[], request },
     );
     let mut synced = Replica::new(LEFT, &Setup::siblings());
     exchange(&mut synced, &mut told, Aim::Join);

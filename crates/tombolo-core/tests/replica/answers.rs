@@ -88,6 +88,7 @@ impl Answers {
     /// The asker applies a piece of the end. False if there is nothing to apply.
     pub fn finish(&mut self, asker: &mut Replica, answerer: &Replica) -> bool {
         match asker.table.finish_step(answerer.id) {
+            Finished::Waits => unreachable!("only an open table makes a response wait"),
             Finished::Nothing => return false,
             Finished::Walked | Finished::Filled(_) | Finished::Overridden => {}
             Finished::Exclusive(exclusive) => self.exclusive.extend(exclusive),

@@ -136,7 +136,7 @@ impl Replica {
         let key = &op.key;
         let entry = op.entry.as_ref();
         let replaces = &op.replaces;
-        let op = OpRef { key, entry, replaces, request: None };
+        let op = OpRef { key, entry, replaces, after: &[], request: None };
         self.table.take_in(op.entry.dot.origin, &op)
     }
 

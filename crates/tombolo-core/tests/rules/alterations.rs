@@ -35,7 +35,7 @@ fn contested() -> (Table<BTreeStore>, u64) {
     put(&mut table, b"ours");
     let theirs = put(&mut self::table(PEER), b"theirs");
     let entry = theirs.as_ref();
-    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], request: None });
+    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     assert_eq!(table.sibling_keys(), 1);
     let head = table.watch();
     (table, head)
@@ -95,7 +95,7 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
     table.attach(PEER);
     table.on_attach(PEER, 0);
     let entry = before.as_ref();
-    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], request: None });
+    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     let values: Vec<_> = table.visible(b"key", NOW).into_iter().map(|it| it.value).collect();
     assert_eq!(values, [Some(b"after".as_slice().into())]);
 }
@@ -113,6 +113,6 @@ fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_th
     table.attach(PEER);
     table.on_attach(PEER, 0);
     let entry = older.as_ref();
-    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], request: None });
+    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     assert_eq!(table.visible(b"key", NOW), []);
 }

@@ -1,8 +1,8 @@
-//! Batches between two tables: taken in whole, and whole in a sync.
+//! Batches between two tables: taken in whole, or by a table that is catching up.
 
 use tombolo_core::{
-    Aim, Answered, Arrival, BTreeStore, Change, Chunk, Declaration, Dot, Entry, EntryRef, Epochs,
-    Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, SyncBody, Table,
+    Aim, Answered, Arrival, BTreeStore, Change, Chunk, Declaration, Dot, Duty, Entry, EntryRef,
+    Epochs, Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, SyncBody, Table,
 };
 
 const WRITER: Incarnation = Incarnation(1);
@@ -45,17 +45,27 @@ fn batch(table: &mut Table<BTreeStore>, changes: &[(&[u8], Change<'_>)]) -> Vec<
 fn take_in(table: &mut Table<BTreeStore>, ops: &[Op]) -> Arrival {
     let ops = ops.iter().map(|(key, entry, replaces)| {
         let entry = entry.as_ref();
-        OpRef { key, entry, replaces, request: None }
+        OpRef { key, entry, replaces, after: &[], request: None }
     });
     table.take_in_batch(WRITER, &ops.collect::<Vec<_>>())
 }
 
 /// Answers a question of `asker` whole, and returns the chunks.
 fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> Vec<Chunk> {
+    sync_beside(asker, answerer, |_| {})
+}
+
+/// As [`sync`], and calls `write` between the capture and the walk.
+fn sync_beside(
+    asker: &mut Table<BTreeStore>,
+    answerer: &mut Table<BTreeStore>,
+    write: impl FnOnce(&mut Table<BTreeStore>),
+) -> Vec<Chunk> {
     let (session, body) = asker.ask(WRITER, Aim::Join, Vec::new(), NOW);
     let SyncBody::Ask(ask) = body else { panic!("a question is an Ask") };
     let SyncBody::Begin(begin) = answerer.answer(OTHER, session, ask) else { panic!("Begin") };
     asker.on_begin(WRITER, session, &begin, NOW);
+    write(answerer);
     let mut chunks = Vec::new();
     loop {
         match answerer.answer_step(OTHER) {
@@ -88,6 +98,33 @@ fn the_dots_of_a_batch_follow_each_other_and_it_is_taken_in_once() {
     }
 }
 
+#[test]
+fn a_value_that_is_deleted_ahead_of_the_walk_leaves_the_asker_catching_up() {
+    let mut writer = table(WRITER, OTHER);
+    let mut other = table(OTHER, WRITER);
+    batch(&mut writer, &[(b"waiting", put(b"job"))]);
+    let mut late = Vec::new();
+    sync_beside(&mut other, &mut writer, |writer| {
+        late = batch(writer, &[(b"waiting", Change::Delete)]);
+    });
+    assert!(other.is_empty() && !other.is_whole() && other.is_catching_up());
+    assert_eq!(take_in(&mut other, &late), Arrival::InOrder);
+    assert!(other.is_whole());
+}
+
+#[test]
+fn the_next_op_of_a_leader_names_what_a_sync_has_brought() {
+    let mut writer = table(WRITER, OTHER);
+    let mut leader = table(OTHER, WRITER);
+    leader.set_duty(Duty { serves: true, ..Duty::default() });
+    let after = |leader: &mut Table<_>| leader.write(NOW, b"k", put(b"")).unwrap().after.to_vec();
+    assert_eq!(after(&mut leader), []);
+    batch(&mut writer, &[(b"a", put(b"1")), (b"b", put(b"1"))]);
+    sync(&mut leader, &mut writer);
+    assert_eq!(after(&mut leader), [Dot { origin: WRITER, seq: 2 }]);
+    assert_eq!(after(&mut leader), []);
+}
+
 /// Number of entries that these chunks bring.
 fn entries(chunks: &[Chunk]) -> usize {
     chunks.iter().flat_map(|chunk| &chunk.keys).map(|found| found.entries.len()).sum()
@@ -106,7 +143,10 @@ fn siblings_that_are_large_together_are_sent_one_by_one() {
         let dot = Dot { origin: third, seq };
         let mark = Mark::default();
         let entry = EntryRef { dot, stamp: Stamp(seq), mark, expires: None, value: Some(&large) };
-        writer.take_in(third, &OpRef { key: b"key", entry, replaces: &[], request: None });
+        writer.take_in(
+            third,
+            &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None },
+        );
     }
     let chunks = sync(&mut other, &mut writer);
     assert_eq!(other.fingerprint(), writer.fingerprint());

@@ -49,7 +49,10 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
             value: Some(b"v"),
         };
         table.attach(other);
-        table.take_in(other, &OpRef { key: b"theirs", entry, replaces: &[], request: None });
+        table.take_in(
+            other,
+            &OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None },
+        );
         let ours = Change::Put { value: b"v", expires, owner: None };
         assert!(table.write(NOW, b"ours", ours).is_some());
     });

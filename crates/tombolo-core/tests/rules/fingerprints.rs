@@ -43,7 +43,7 @@ fn write(
     let mut entry = EntryRef { dot, stamp, mark, expires, value: Some(value) }.to_entry();
     let mut key = key.to_vec();
     change(&mut key, &mut entry);
-    let op = OpRef { key: &key, entry: entry.as_ref(), replaces: &[], request: None };
+    let op = OpRef { key: &key, entry: entry.as_ref(), replaces: &[], after: &[], request: None };
     other.take_in(WRITER, &op);
 }
 
@@ -161,7 +161,10 @@ fn two_contents_are_also_mended_among_more_origins_than_a_request_names() {
             let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(value) };
             table.attach(origin);
             table.on_attach(origin, 0);
-            table.take_in(origin, &OpRef { key: &key, entry, replaces: &[], request: None });
+            table.take_in(
+                origin,
+                &OpRef { key: &key, entry, replaces: &[], after: &[], request: None },
+            );
             table.detach(origin);
         }
     }

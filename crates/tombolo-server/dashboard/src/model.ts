@@ -68,6 +68,7 @@ export interface Table {
   records: number;
   bytes: number;
   complete: boolean;
+  catching_up: boolean;
   missing: string[];
   conflict: string | null;
   ledger: { noted: number; kept: number; dropped: number; undecided: number };

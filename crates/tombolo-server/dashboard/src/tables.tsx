@@ -91,6 +91,13 @@ function declared(table: Table) {
 /** Whether all nodes have the same table, and if not, why. */
 function State({ table }: { table: Table }) {
   if (table.held.some((held) => held.apart)) return <Held table={table} />;
+  if (table.catching_up) {
+    return (
+      <>
+        <Tag tone="busy">catching up</Tag> {table.progress && <Progress table={table} />}
+      </>
+    );
+  }
   if (table.progress) return <Progress table={table} />;
   if (table.conflict) return <Tag tone="bad">declared differently</Tag>;
   if (table.paused) return <Tag tone="busy">paused</Tag>;

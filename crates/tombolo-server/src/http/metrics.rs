@@ -179,6 +179,8 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     family("tombolo_table_complete", "1 if synced with all linked peers, else 0.", |t| {
         u64::from(t.complete)
     });
+    let help = "1 while readers may see parts of transactions, else 0.";
+    family("tombolo_table_catching_up", help, |t| u64::from(t.catching_up));
     let help = "1 if another node declares the table differently, else 0.";
     family("tombolo_table_conflict", help, |t| u64::from(t.conflict.is_some()));
     family("tombolo_table_unacknowledged", "Writes that some peer lacks.", |t| t.unacknowledged);

@@ -43,6 +43,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use serde::Deserialize;
 use tokio::net::TcpListener;
 
 use tokio_util::sync::CancellationToken;
@@ -121,11 +122,25 @@ async fn health() -> &'static str {
     "alive\n"
 }
 
-async fn ready(State(state): State<Arc<ApiState>>) -> Response {
-    let missing = state.node.missing();
+/// The query of `/ready`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Demands {
+    /// Present if no table may be catching up. Its value means nothing.
+    #[serde(rename = "caught-up")]
+    caught_up: Option<String>,
+}
+
+async fn ready(State(state): State<Arc<ApiState>>, uri: Uri) -> Result<Response, ApiError> {
+    let demands: Demands = params::query_of(&uri)?;
+    let mut missing = state.node.missing();
+    if demands.caught_up.is_some() {
+        let tables = state.node.catching_up();
+        missing.extend(tables.iter().map(|table| format!("table {table} is catching up")));
+    }
     // Load balancers judge by the status code alone.
     let code = if missing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    response::json(code, &ReadyView { ready: missing.is_empty(), missing })
+    Ok(response::json(code, &ReadyView { ready: missing.is_empty(), missing }))
 }
 
 async fn metrics(State(state): State<Arc<ApiState>>) -> Response {

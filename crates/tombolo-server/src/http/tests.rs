@@ -130,6 +130,7 @@ fn table(name: &str) -> TableStatus {
         seen: vec![("n1".into(), 8)],
         writable: true,
         complete: true,
+        catching_up: false,
         missing: vec![],
         unacknowledged: 0,
         writes: 8,

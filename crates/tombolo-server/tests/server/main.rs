@@ -6,6 +6,7 @@ mod batches;
 mod beside_redis;
 mod browse;
 mod caching;
+mod catching_up;
 mod clearing;
 mod conflicts;
 mod http;

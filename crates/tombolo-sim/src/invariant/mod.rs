@@ -11,6 +11,7 @@ mod causal;
 mod convergence;
 mod dead_for_ever;
 mod dropped;
+mod existed;
 mod fresh;
 mod hide;
 mod ledger;
@@ -29,12 +30,14 @@ mod stores;
 mod survival;
 mod tombstones;
 mod watch;
+mod whole;
 mod zombie;
 
 pub use begin::{check_begin, check_open};
 pub use hide::is_hidden;
 pub(crate) use rest::check_rest;
 pub use watch::{check_watcher, shown_by};
+pub(crate) use whole::check_lost;
 
 use crate::oracle::{Log, Op};
 use crate::process::Process;
@@ -118,6 +121,7 @@ pub fn check(world: &mut World) -> Checked {
             let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
             paused::check(&view)?;
             loss::check(world, &view)?;
+            whole::check(world, &view)?;
             // An older write of a forgotten member may win over a delete (rule 7).
             if !world.config.forgetting {
                 newest_wins::check(&view)?;
@@ -157,6 +161,8 @@ pub fn check_end(world: &World) -> Checked {
     members::check(world)?;
     dropped::check_end(world)?;
     convergence::check(world)?;
+    whole::check_end(world)?;
+    existed::check(world)?;
     stores::check(world)?;
     same_view::check(world)?;
     survival::check(world)?;
@@ -172,6 +178,7 @@ pub fn is_settled(world: &World) -> bool {
     members::check(world).is_ok()
         && dropped::check_end(world).is_ok()
         && convergence::check(world).is_ok()
+        && whole::check_end(world).is_ok()
         && tombstones::check(world).is_ok()
         && hide::check_end(world).is_ok()
         && same_view::check(world).is_ok()

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `declare TEXT` | sets the table's declaration for nodes that start later |
 //! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
+//! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
 //! | `crash N`, `restart N` | ends a process; starts a new one with the same node name |
 //! | `goodbye N`, `released N` | N says goodbye, and runs on; tests that no peer needs N |
@@ -54,6 +55,7 @@
 //! | `held A B`, `joined A B` | tests that A holds its table apart from that of B, or does not |
 //! | `off A B` | A finds the clock of B wrong |
 //! | `open N`, `shut N` | tests that the table takes writes on N, or does not |
+//! | `catching-up N`, `caught-up N` | tests that the table is catching up on N, or is not |
 //! | `declared N TEXT` | tests how the table is declared on N |
 //! | `gone N` | tests that N does not have the table |
 //! | `leads N` | tests that N may execute atomic operations |
@@ -127,6 +129,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
                 world.event(process, Event::Discovered { addresses: nowhere, complete: true });
             }
         }
+        "one-step" => world.config.one_step_bytes = number(1),
         "cut" => world.cut(number(1), number(2)),
         "reject" => world.reject(number(1), number(2)),
         "cut-way" => world.cut_one_way(number(1), number(2)),

@@ -8,7 +8,7 @@ use crate::world::World;
 use tombolo_core::{TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const WORDS: [&str; 22] = [
+pub(super) const WORDS: [&str; 24] = [
     "expect",
     "siblings",
     "tombstones",
@@ -31,6 +31,8 @@ pub(super) const WORDS: [&str; 22] = [
     "missing",
     "acked",
     "waiting",
+    "catching-up",
+    "caught-up",
 ];
 
 pub(super) fn see(world: &mut World, words: &[&str]) -> Checked {
@@ -71,6 +73,10 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "leads" => {
             let leads = of_table(world, process, |t| t.leads());
             if leads { "leads".to_string() } else { "another".to_string() }
+        }
+        "catching-up" | "caught-up" => {
+            let is_late = of_table(world, process, |t| t.is_catching_up());
+            if is_late { "catching-up".to_string() } else { "caught-up".to_string() }
         }
         "links" => world.network.peers(process).len().to_string(),
         "members" => world.procs[process].node.members().others().count().to_string(),

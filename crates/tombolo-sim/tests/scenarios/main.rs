@@ -1,6 +1,7 @@
 //! Named scenarios, each a script for one situation that random schedules contain now and then.
 
 mod basics;
+mod catching_up;
 mod checkpoints;
 mod clocks;
 mod cuts;

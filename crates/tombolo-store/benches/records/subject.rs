@@ -149,7 +149,7 @@ impl Writer for OursWriter {
             value: Some(&value(self.peer_seq)),
         };
         let replaces = &[Dot { origin: ME, seq: over }];
-        self.table.take_in(PEER, &OpRef { key, entry, replaces, request: None });
+        self.table.take_in(PEER, &OpRef { key, entry, replaces, after: &[], request: None });
     }
 }
 

@@ -22,6 +22,7 @@ pub struct Op {
     pub key: Vec<u8>,
     pub entry: Entry,
     pub replaces: Vec<Dot>,
+    pub after: Vec<Dot>,
     pub request: Option<Remembered>,
 }
 
@@ -36,7 +37,7 @@ impl Op {
         let key = &self.key;
         let entry = self.entry.as_ref();
         let replaces = &self.replaces;
-        OpRef { key, entry, replaces, request }
+        OpRef { key, entry, replaces, after: &self.after, request }
     }
 }
 
@@ -206,10 +207,10 @@ pub fn dump_part() -> impl Strategy<Value = DumpPart> {
 
 pub fn op() -> impl Strategy<Value = Op> {
     let request = option::of(remembered());
-    (number(), bytes(), entry(), vec(dot(), 0..5), request).prop_map(
-        |(table, key, entry, replaces, request)| {
+    (number(), bytes(), entry(), vec(dot(), 0..5), vec(dot(), 0..3), request).prop_map(
+        |(table, key, entry, replaces, after, request)| {
             let table = TableId(table);
-            Op { table, key, entry, replaces, request }
+            Op { table, key, entry, replaces, after, request }
         },
     )
 }
@@ -237,8 +238,13 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     let key = (bytes(), vec(dot(), 0..4), vec(entry(), 0..4));
     let key =
         key.prop_map(|(key, others, entries)| ChunkKey { key: Box::from(key), others, entries });
-    let parts = (vector(), vec(key, 1..6), vec(remembered(), 0..3));
-    parts.prop_map(|(seen_since, keys, requests)| Chunk { seen_since, keys, requests })
+    let parts = (vector(), vector(), vec(key, 1..6), vec(remembered(), 0..3));
+    parts.prop_map(|(seen_since, ahead, keys, requests)| Chunk {
+        seen_since,
+        ahead,
+        keys,
+        requests,
+    })
 }
 
 /// Ops of one table with consecutive dots, as a batch contains them, and their encoding.

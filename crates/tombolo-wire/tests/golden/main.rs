@@ -79,13 +79,15 @@ fn an_op_with_everything() {
     };
     let id = RequestId { origin: OTHER, number: 4 };
     let request = Some(RequestRef { id, floor: 3, told: Some(b"was"), lost: false });
-    let op = OpRef { key: b"key", entry, replaces: &replaces, request };
+    let after = [Dot { origin: OTHER, seq: 7 }];
+    let op = OpRef { key: b"key", entry, replaces: &replaces, after: &after, request };
     let mut out = Vec::new();
     encode_op(&mut out, TABLE, &op);
     assert_bytes(
         &out,
-        "78000000 01 3f 01000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
-         0504000000000000 e1 5200000000000000 2c01000000000000 5200000000000000 \
+        "8c000000 01 7f 02000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
+         0504000000000000 e1 5200000000000000 0700000000000000 \
+         5200000000000000 2c01000000000000 01000000 5200000000000000 \
          6300000000000000 6400000000000000 5200000000000000 0400000000000000 0300000000000000 \
          0300 776173 6b6579 76616c7565",
     );
@@ -101,7 +103,11 @@ fn an_op_that_deletes() {
     let mark = Mark::default();
     let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: None };
     let mut out = Vec::new();
-    encode_op(&mut out, TABLE, &OpRef { key: b"k", entry, replaces: &[], request: None });
+    encode_op(
+        &mut out,
+        TABLE,
+        &OpRef { key: b"k", entry, replaces: &[], after: &[], request: None },
+    );
     assert_bytes(
         &out,
         "2c000000 01 00 00000000 01000000 a100000000000000 0900000000000000 0100000000000000 \
@@ -132,8 +138,8 @@ fn a_batch_of_two() {
     };
     let replaces = [Dot { origin: OTHER, seq: 3 }];
     let ops = vec![
-        OpRef { key: b"a", entry: entry(9, Some(b"v")), replaces: &[], request: None },
-        OpRef { key: b"b", entry: entry(10, None), replaces: &replaces, request: None },
+        OpRef { key: b"a", entry: entry(9, Some(b"v")), replaces: &[], after: &[], request: None },
+        OpRef { key: b"b", entry: entry(10, None), replaces: &replaces, after: &[], request: None },
     ];
     let mut batch = Ops::default();
     ops.iter().for_each(|op| batch.add(TABLE, op));
@@ -351,9 +357,14 @@ fn sync_chunk() {
     };
     let seen_since = [(SENDER, 6)].into_iter().collect();
     check(
-        sync(SyncBody::Chunk(Chunk { seen_since, keys: vec![key], requests: vec![remembered()] })),
-        "94000000 05 a100000000000000 02 03 \
-         01 5100000000000000 06 \
+        sync(SyncBody::Chunk(Chunk {
+            seen_since,
+            ahead: [(OTHER, 9)].into_iter().collect(),
+            keys: vec![key],
+            requests: vec![remembered()],
+        })),
+        "9e000000 05 a100000000000000 02 03 \
+         01 5100000000000000 06 01 5200000000000000 09 \
          01 03 6b6579 02 5100000000000000 06 5200000000000000 08 \
          02 5100000000000000 06 0700000000000000 3f e1 5200000000000000 6300000000000000 \
          6400000000000000 ac02 01 76 5200000000000000 08 0900000000000000 00 \

@@ -27,6 +27,13 @@ pub enum BackupError {
         /// Name of the table.
         table: String,
     },
+    /// A table is [catching up](Node::catching_up) on this node, and may hold parts of
+    /// transactions.
+    #[error("table {table:?} is catching up on this node; wait, or ask another node")]
+    CatchingUp {
+        /// Name of the table.
+        table: String,
+    },
     /// The values that writers have replaced took too much memory while they waited to be saved.
     #[error(
         "a backup was given up: table {table:?} changed faster than the backup was read; read it \
@@ -125,7 +132,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`BackupError::NotReady`].
+    /// [`BackupError::NotReady`] and [`BackupError::CatchingUp`].
     pub fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
         let mut tables = self.raw_tables();
         tables.retain(|table| only.is_none_or(|only| table.name() == only));
@@ -133,7 +140,8 @@ impl Node {
             return Err(BackupError::NotReady { table: table.name().to_owned() });
         }
         let (numbers, parts): (Vec<u32>, Vec<&SharedTable>) = numbered(&tables).unzip();
-        let (captures, at) = capture_all(&parts);
+        let (captures, at) = capture_all(&parts)
+            .map_err(|part| BackupError::CatchingUp { table: part.name.clone() })?;
         let source = |((number, part), capture): ((u32, &SharedTable), Capture)| Source {
             name: part.name.clone(),
             number,

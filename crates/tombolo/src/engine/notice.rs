@@ -67,6 +67,7 @@ impl Engine {
                 let (table, peer) = self.names(table, peer);
                 tracing::warn!(table, peer, "the table differs from the peer's; comparing both");
             }
+            Notice::Lost { table, .. } => self.lost(table),
             Notice::Syncing { table, peer } => self.bracket(table, peer, true),
             Notice::Filled { table, peer, report } => self.remember(table, peer, report),
             Notice::Synced { table, peer, report } => self.synced(table, peer, report),
@@ -118,6 +119,14 @@ impl Engine {
         self.discovery.recheck();
         let left = cause == DownCause::Left;
         self.events.tell(NodeEvent::NodeDown { node: node.name, left });
+    }
+
+    fn lost(&self, table: TableId) {
+        tracing::warn!(
+            table = self.table(table).map(|table| table.name.clone()),
+            "the table has stopped catching up, because no running node has the missing writes; \
+             it may hold parts of their transactions"
+        );
     }
 
     /// Logs that a member is forgotten, and drops what is known of its last link and its syncs.

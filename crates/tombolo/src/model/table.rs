@@ -35,6 +35,9 @@ pub struct TableStatus {
     pub writable: bool,
     /// True if the table is synced with every linked node.
     pub complete: bool,
+    /// True while readers on this node may see parts of transactions. See
+    /// [`Node::catching_up`](crate::Node::catching_up).
+    pub catching_up: bool,
     /// Linked nodes that the table is not synced with yet.
     pub missing: Vec<String>,
     /// Writes of this node that some linked node has not acknowledged.

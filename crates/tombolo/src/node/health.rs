@@ -184,6 +184,20 @@ impl Node {
         readiness::missing(self.engine())
     }
 
+    /// Names the tables that are catching up. In all others, readers on this node see every
+    /// transaction whole or not at all.
+    ///
+    /// A table catches up when it applies a large difference in steps, as after a split. It serves
+    /// readers and writers meanwhile. It is listed from before the first step until a second after
+    /// the last. If the missing writes are out of reach, it is listed until they arrive, or until
+    /// every member that may have them has ended or is forgotten.
+    pub fn catching_up(&self) -> Vec<String> {
+        let tables = self.engine().registry.all().into_iter();
+        let late = tables.filter(|table| table.peek(|machine| machine.is_catching_up()));
+        let names: BTreeSet<String> = late.map(|table| table.name.clone()).collect();
+        names.into_iter().collect()
+    }
+
     /// Waits until at least `count` members are up, this node included.
     ///
     /// # Errors

@@ -1,12 +1,13 @@
 //! Nodes at moments that a program cannot choose.
 
 use super::Node;
+use crate::backup::BackupError;
 use crate::model::error::WriteError;
 use crate::snapshot::Keeper;
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::Declaration;
+use tombolo_core::{Declaration, Dot, EntryRef, Event, Mark, OpRef, Stamp};
 
 async fn start() -> Node {
     let node = Node::builder().name("n").listen("127.0.0.1:0".parse().unwrap());
@@ -36,4 +37,34 @@ async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
         assert_eq!(late.get(&[key]), None);
         assert_eq!(late.put(&[key], b"v", None), Err(WriteError::Withdrawn));
     }
+}
+
+#[tokio::test]
+async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let named = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
+    let source = named("a").start().await.unwrap();
+    source.create_table("t", Declaration::default()).await.unwrap();
+    let kept = named("b").snapshots(dir.path(), Duration::from_secs(100_000));
+    let node = kept.join([source.status().address]).start().await.unwrap();
+    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    // The source stays linked and never sends the first write, so the table cannot catch up.
+    let dot = Dot { origin: source.engine().me.incarnation(), seq: 2 };
+    let mark = Mark::default();
+    let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(b"part") };
+    let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
+    while !table.is_catching_up() {
+        table.parts()[0].with(|machine| machine.take_in(dot.origin, &op));
+        node.engine().handle(Event::Gap { from: dot.origin, table: table.parts()[0].id });
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(node.catching_up(), ["t"]);
+    assert_eq!(node.backup(None).unwrap_err(), BackupError::CatchingUp { table: "t".into() });
+
+    table.put(b"mine", b"value", None).unwrap();
+    let keeper = node.snapshots.as_ref().unwrap();
+    keeper.save(node.engine()).await;
+    assert!(!keeper.status().tables.contains_key("t"));
+    node.leave().await;
+    assert!(keeper.status().tables.contains_key("t"));
 }

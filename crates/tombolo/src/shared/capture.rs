@@ -16,11 +16,14 @@ const ROOM: usize = 64 << 20;
 /// Bytes that a capture may hold however low the node's memory limit is.
 const LEAST_ROOM: usize = 16 << 20;
 
-/// Begins a capture of each table, all at one moment. Returns them with the time of that moment.
+/// Begins a capture of each table, all at one moment. Returns them with the time of that moment,
+/// or else a table that is catching up.
 ///
 /// This is the only place that holds the locks of several tables, and it never waits long for one
 /// while it holds another.
-pub(crate) fn capture_all(tables: &[&SharedTable]) -> (Vec<Capture>, Millis) {
+pub(crate) fn capture_all<'t>(
+    tables: &[&'t SharedTable],
+) -> Result<(Vec<Capture>, Millis), &'t SharedTable> {
     let mut machines = Vec::with_capacity(tables.len());
     while let Some(table) = tables.get(machines.len()) {
         match table.machine.try_lock_for(PATIENCE) {
@@ -31,12 +34,15 @@ pub(crate) fn capture_all(tables: &[&SharedTable]) -> (Vec<Capture>, Millis) {
             }
         }
     }
+    if let Some(at) = machines.iter().position(|machine| !machine.table.is_whole()) {
+        return Err(tables[at]);
+    }
     let begin = |(table, machine): (&&SharedTable, &mut BellGuard<'_, Machine>)| {
         let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
         let clock = machine.table.last_stamp();
         machine.table.store_mut().capture(grain, clock, room(table))
     };
-    (tables.iter().zip(&mut machines).map(begin).collect(), now())
+    Ok((tables.iter().zip(&mut machines).map(begin).collect(), now()))
 }
 
 /// Returns the bytes that a capture may hold: so few that a slow reader does not fill the node.

@@ -186,9 +186,13 @@ fn save_table(
         // count as saved.
         let (state, recording) = table.peek(|machine| {
             let state = State { seen: machine.seen(), fingerprint: machine.fingerprint(), epoch };
-            let changed = before != Some(&state);
+            // A table that is catching up keeps its last whole snapshot, unless the node has
+            // stopped with writes that it may be alone to have.
+            let saved = before.map_or(0, |before| before.seen.reach(table.me));
+            let must = engine.running.is_cancelled() && machine.last_written() > saved;
+            let is_due = before != Some(&state) && (machine.is_whole() || must);
             let room = LEAST_ROOM + 2 * machine.store().bytes();
-            (state, changed.then(|| Recording::begin(machine, room)))
+            (state, is_due.then(|| Recording::begin(machine, room)))
         });
         let Some(recording) = recording else { return Ok(None) };
         // Entries of a new epoch would need a declaration that the file does not have.

@@ -33,6 +33,7 @@ fn join(table: &mut TableStatus, other: TableStatus) {
         seen,
         writable,
         complete,
+        catching_up,
         missing,
         unacknowledged,
         writes,
@@ -60,6 +61,7 @@ fn join(table: &mut TableStatus, other: TableStatus) {
     table.seen = counts.into_iter().collect();
     table.writable &= writable;
     table.complete &= complete;
+    table.catching_up |= catching_up;
     unite(&mut table.missing, missing);
     table.unacknowledged += unacknowledged;
     table.writes += writes;

@@ -236,6 +236,7 @@ fn table(
                 .collect(),
             writable: view.writable,
             complete: view.writable && view.missing.is_empty(),
+            catching_up: table.is_catching_up(),
             missing: view.missing.iter().map(|peer| names.name(*peer)).collect(),
             unacknowledged: written - table.acked_by_all().min(written),
             writes: written,

@@ -29,6 +29,8 @@ pub(crate) fn of(
         }
         format!("table {} is not yet synced with {}", table.name, table.missing.join(" and "))
     });
+    let catching_up = tables.iter().filter(|table| table.complete && table.catching_up);
+    let catching_up = catching_up.map(|table| format!("table {} is catching up", table.name));
     let held = tables.iter().flat_map(|table| {
         let held = table.held.iter().filter(|held| held.apart);
         held.map(|held| format!("table {} is kept apart from {}'s", table.name, held.peer))
@@ -40,7 +42,7 @@ pub(crate) fn of(
     let findings: [(Verdict, Vec<String>); 4] = [
         (Verdict::Split, split.collect()),
         (Verdict::Down, ended.collect()),
-        (Verdict::Converging, incomplete.collect()),
+        (Verdict::Converging, incomplete.chain(catching_up).collect()),
         (Verdict::Apart, apart.collect()),
     ];
     if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {

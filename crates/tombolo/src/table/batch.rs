@@ -19,12 +19,9 @@ use tombolo_data::{AtomicOp, Edit, Order, Transaction};
 /// exceptions:
 ///
 /// - A walk (an iteration, a scan, a range) is not a snapshot. It shows each key as it finds it.
-/// - A node that is being filled for the first time gets earlier batches in pieces.
-///   [`RawTable::is_writable`] is false until then.
-/// - Some nodes get the batches that they missed in pieces: a node that was unlinked for so long
-///   that it was forgotten, an island that meets the others for the first time, and a node that
-///   missed too many batches. Too many are more than 4 MiB of keys in this table, or more than 8
-///   MiB of keys and values in batches that share keys. All other members get whole batches.
+/// - A node that is [catching up](RawTable::is_catching_up) gets the batches that it missed in
+///   pieces: when it is filled for the first time, or after a long absence.
+/// - A batch stays a part if all nodes that have its rest end while another is catching up.
 ///
 /// A batch has no limit but memory. It holds the table's lock on every node for as long as its
 /// writes take.

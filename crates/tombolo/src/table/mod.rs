@@ -144,6 +144,12 @@ impl RawTable {
         self.shared.is_writable()
     }
 
+    /// True while readers on this node may see parts of transactions. See
+    /// [`Node::catching_up`](crate::Node::catching_up).
+    pub fn is_catching_up(&self) -> bool {
+        self.parts().iter().any(|part| part.peek(|table| table.is_catching_up()))
+    }
+
     /// True if the table was dropped, or replaced by another node's. This handle never works again.
     pub fn is_withdrawn(&self) -> bool {
         self.shared.is_withdrawn()

@@ -30,8 +30,8 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Begins a batch: readers on every node see all of its writes or none. Writing the batch waits
-    /// for the table's [`Ack`], for at most the table's timeout.
+    /// Begins a batch: readers see all of its writes or none, on every node that is not catching
+    /// up. Writing the batch waits for the table's [`Ack`], for at most the table's timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

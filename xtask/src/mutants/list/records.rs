@@ -111,7 +111,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "3: an op after a gap is dropped",
         seeds: 700,
-        file: "table/mod.rs",
+        file: "table/arrivals.rs",
         right: "        if is_new {\n",
         wrong: "        if is_new && dot.seq == self.seen_of(from) + 1 {\n",
     },

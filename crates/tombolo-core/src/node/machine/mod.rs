@@ -8,6 +8,7 @@ mod operations;
 mod status;
 mod syncs;
 
+use super::catching_up;
 use super::context::Context;
 use super::event::{Effect, Event};
 use super::hold::{Holding, Holds};
@@ -82,7 +83,10 @@ impl<T: Tables> Node<T> {
             Event::Unlinked { peer, closed } => self.on_unlinked(now, &peer, closed),
             Event::Received { from, message } => self.on_message(now, from, message),
             Event::Gap { table, .. } | Event::Answered { table, .. } if !cx.catalog.has(table) => {}
-            Event::Gap { from, table } => replication.ask(cx, now, from, table),
+            Event::Gap { from, table } => {
+                catching_up::release_ops(cx, table);
+                replication.ask(cx, now, from, table);
+            }
             Event::Answered { table, id, attempt, reply } => {
                 leaders.on_reply(cx, now, table, (id, attempt), reply);
             }

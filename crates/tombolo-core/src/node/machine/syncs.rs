@@ -3,6 +3,7 @@
 use super::Node;
 use crate::id::{Incarnation, TableId};
 use crate::message::{Message, Purpose, SyncBody};
+use crate::node::catching_up;
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
 use crate::node::replication::Answer;
@@ -32,8 +33,9 @@ impl<T: Tables> Node<T> {
     /// Does a bounded step of the syncs whose responses are complete. `None` when no work is left.
     pub fn finish_some(&mut self, now: Millis) -> Option<Vec<Effect>> {
         let (peer, table, finished) = self.replication.finish_step(&self.cx)?;
+        catching_up::release_ops(&mut self.cx, table);
         match finished {
-            Finished::Walked | Finished::Nothing => {}
+            Finished::Walked | Finished::Waits | Finished::Nothing => {}
             Finished::Complete(report) => self.on_synced(now, peer, table, report),
             Finished::Filled(report) => {
                 self.cx.effects.notify(Notice::Filled { table, peer, report });
@@ -66,6 +68,10 @@ impl<T: Tables> Node<T> {
         // Acknowledge again: the sync may have filled a gap before ops that arrived from the peer.
         if let Some(seq) = self.cx.catalog.with(table, |machine| machine.ack_for(peer)) {
             self.cx.effects.send(peer, Message::Ack { table, seq });
+        }
+        // The response may have begun before the peer had the writes that its ops follow.
+        if self.cx.catalog.with(table, |it| it.waiting_ops().any(|(from, _)| from == peer)) {
+            self.replication.ask(&mut self.cx, now, peer, table);
         }
     }
 

@@ -4,6 +4,7 @@
 //! comment, and everything else is the transcript, which `UPDATE=1` writes anew. The commands:
 //!
 //! - `start a [knows b c]`: a new process of that name; discovery tells it those addresses.
+//! - `stepwise a`: its later tables apply every difference as it comes, like a large one.
 //! - `declare a players [policy=newest ttl=500]`: a program creates the table on `a`.
 //! - `alter a players policy=newest`: an operator alters it there.
 //! - `approve a players`, `choose a players`: an operator joins what is kept apart, or lets the

@@ -1,6 +1,6 @@
 //! One process of a dialogue: a node, its tables, and what its shell would keep.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
     BTreeStore, Change, Entry, ExclusiveWrite, Incarnation, Limits, Millis, NewTable, Node, NodeId,
@@ -31,13 +31,15 @@ impl Op {
         let key = &self.key;
         let entry = self.entry.as_ref();
         let replaces = &self.replaces;
-        OpRef { key, entry, replaces, request: None }
+        OpRef { key, entry, replaces, after: &[], request: None }
     }
 }
 
 /// The tables of one process.
 pub struct Memory {
     me: Incarnation,
+    /// The limits of the tables that are created from now on.
+    limits: Cell<Limits>,
     tables: RefCell<BTreeMap<TableId, Table<BTreeStore>>>,
 }
 
@@ -46,7 +48,7 @@ impl Tables for Memory {
 
     fn create(&mut self, new: NewTable<'_>) {
         let store = BTreeStore::default();
-        let limits = Limits::default();
+        let limits = self.limits.get();
         let table = Table::new(self.me, store, limits, new.declaration, new.epochs.clone());
         self.tables.get_mut().insert(new.id, table);
     }
@@ -89,7 +91,8 @@ pub struct Process {
 
 impl Process {
     pub fn new(id: NodeId, now: Millis) -> Process {
-        let memory = Memory { me: id.incarnation(), tables: RefCell::default() };
+        let memory =
+            Memory { me: id.incarnation(), limits: Cell::default(), tables: RefCell::default() };
         let settings = Settings::new(id.clone(), id.name.clone());
         Process {
             id,
@@ -104,6 +107,11 @@ impl Process {
 
     pub fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<BTreeStore>) -> R) -> R {
         self.node.tables().with(id, step)
+    }
+
+    /// Makes later tables take every difference for a large one.
+    pub fn make_stepwise(&self) {
+        self.node.tables().limits.set(Limits { one_step_bytes: 0, ..Limits::default() });
     }
 
     /// The tables that it has.

@@ -224,7 +224,11 @@ impl Names {
             true => String::new(),
             false => format!(", seen since {}", self.vector(&chunk.seen_since)),
         };
-        format!("chunk {}{since}", list(keys))
+        let ahead = match chunk.ahead.is_empty() {
+            true => String::new(),
+            false => format!(", ahead {}", self.vector(&chunk.ahead)),
+        };
+        format!("chunk {}{since}{ahead}", list(keys))
     }
 
     /// The text of a notice to an operator; none if messages have just said the same.
@@ -247,6 +251,9 @@ impl Names {
                 format!("warns: the clock of {} is {ahead} ms ahead", label(node))
             }
             Notice::Clock { node, .. } => format!("finds the clock of {} right again", label(node)),
+            Notice::Lost { table, missing } => {
+                format!("warns: {} goes on without {}", self.table(*table), self.vector(missing))
+            }
             Notice::Differs { table, peer } => {
                 format!("warns: {} differs from {}'s", self.table(*table), self.node(*peer))
             }

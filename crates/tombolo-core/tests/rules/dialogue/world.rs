@@ -47,6 +47,7 @@ impl World {
         match words[..] {
             ["start", name] => self.start(name, &[]),
             ["start", name, "knows", ref peers @ ..] => self.start(name, peers),
+            ["stepwise", name] => self.node(name).make_stepwise(),
             ["declare", name, table, ref how @ ..] => self.declare(name, table, declared(how)),
             ["alter", name, table, ref how @ ..] => self.alter(name, table, declared(how)),
             ["approve", name, table] => self.decide(name, |now, node| node.approve(now, table)),

@@ -245,6 +245,7 @@ fn cluster(_: &Shared, text: &mut String) -> fmt::Result {
 /// Reports the role `master`, because every node takes writes.
 fn replication(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
+    write!(text, "catching_up:{}\r\n", u8::from(!shared.node.catching_up().is_empty()))?;
     write!(text, "tombolo_links:{}\r\n", shared.node.other_nodes().len())
 }
 

@@ -1,0 +1,184 @@
+//! Ops that arrived before writes that they follow. They wait for those writes (rule 16).
+//!
+//! An op that waits is like one that is still on its way: it is not acknowledged, and it is lost
+//! with its link.
+
+use crate::atomic::{Remembered, RequestRef};
+use crate::clock::{Dot, VersionVector};
+use crate::entry::Entry;
+use crate::id::Incarnation;
+use crate::message::OpRef;
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+
+/// The ops that wait, in the order of their arrival.
+#[derive(Default, Debug)]
+pub struct Early {
+    frames: Vec<Frame>,
+    bytes: usize,
+    /// The peers whose ops have stopped waiting, and were not acknowledged since.
+    unacknowledged: BTreeSet<Incarnation>,
+}
+
+/// One op, or the ops of one batch.
+#[derive(Debug)]
+pub struct Frame {
+    /// The peer that sent the ops.
+    pub from: Incarnation,
+    ops: Vec<Op>,
+    bytes: usize,
+    /// The time of the first tick after the arrival.
+    since: Option<Millis>,
+}
+
+/// One op, owned.
+#[derive(Debug)]
+struct Op {
+    key: Box<[u8]>,
+    entry: Entry,
+    replaces: Box<[Dot]>,
+    after: Box<[Dot]>,
+    request: Option<Remembered>,
+}
+
+/// Returns true if a table that has `seen` lacks no write that `op` follows.
+#[inline]
+pub fn is_in_turn(op: &OpRef<'_>, seen: impl Fn(Incarnation) -> u64) -> bool {
+    let Dot { origin, seq } = op.entry.dot;
+    let reach = seen(origin);
+    seq <= reach || seq == reach + 1 && op.after.iter().all(|dot| dot.seq <= seen(dot.origin))
+}
+
+impl Early {
+    /// Returns true if no op waits.
+    pub fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    /// The ops that wait: the peer that sent each, and its dot.
+    pub fn iter(&self) -> impl Iterator<Item = (Incarnation, Dot)> + '_ {
+        self.frames.iter().flat_map(|it| it.ops.iter().map(|op| (it.from, op.entry.dot)))
+    }
+
+    /// Makes the `ops` of one frame wait. Returns false, and keeps none of them, if all waiting ops
+    /// would take more than `room` bytes.
+    pub fn keep(&mut self, from: Incarnation, ops: &[OpRef<'_>], room: usize) -> bool {
+        let bytes = ops.iter().map(Op::size).sum::<usize>();
+        if self.bytes + bytes > room {
+            return false;
+        }
+        self.bytes += bytes;
+        self.frames.push(Frame { from, ops: ops.iter().map(Op::of).collect(), bytes, since: None });
+        true
+    }
+
+    /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions of
+    /// their frames, in that order.
+    pub fn follow(&self, seen: &mut VersionVector) -> Vec<usize> {
+        let mut order = Vec::new();
+        let mut left: Vec<usize> = (0..self.frames.len()).collect();
+        loop {
+            let before = left.len();
+            left.retain(|at| {
+                let ops = &self.frames[*at].ops;
+                let goes = is_in_turn(&ops[0].as_ref(), |origin| seen.reach(origin));
+                if goes {
+                    let last = ops[ops.len() - 1].entry.dot;
+                    seen.raise(last.origin, last.seq);
+                    order.push(*at);
+                }
+                !goes
+            });
+            // A frame may follow one that arrived later, on another link.
+            if left.len() == before {
+                return order;
+            }
+        }
+    }
+
+    /// Takes the frames that are in turn after `seen`, in the order in which they are.
+    pub fn take_in_turn(&mut self, mut seen: VersionVector) -> Vec<Frame> {
+        let order = self.follow(&mut seen);
+        self.take(order)
+    }
+
+    /// Takes all frames.
+    pub fn take_all(&mut self) -> Vec<Frame> {
+        self.take((0..self.frames.len()).collect())
+    }
+
+    /// Takes the frames at `positions`, in that order.
+    pub fn take(&mut self, positions: Vec<usize>) -> Vec<Frame> {
+        let mut frames: Vec<Option<Frame>> = self.frames.drain(..).map(Some).collect();
+        let taken: Vec<Frame> = positions.into_iter().filter_map(|at| frames[at].take()).collect();
+        self.frames = frames.into_iter().flatten().collect();
+        self.bytes -= taken.iter().map(|frame| frame.bytes).sum::<usize>();
+        self.unacknowledged.extend(taken.iter().map(|frame| frame.from));
+        taken
+    }
+
+    /// Takes the peers whose ops have stopped waiting since the last call.
+    pub fn take_unacknowledged(&mut self) -> BTreeSet<Incarnation> {
+        mem::take(&mut self.unacknowledged)
+    }
+
+    /// Returns true if an op has waited for `patience` milliseconds, counted from the first call
+    /// after its arrival.
+    pub fn is_overdue(&mut self, now: Millis, patience: u64) -> bool {
+        let times = self.frames.iter_mut().map(|frame| *frame.since.get_or_insert(now));
+        times.min().is_some_and(|since| now.since(since) >= patience)
+    }
+
+    /// Drops the ops that `peer` has sent.
+    pub fn forget(&mut self, peer: Incarnation) {
+        self.frames.retain(|frame| frame.from != peer);
+        self.bytes = self.frames.iter().map(|frame| frame.bytes).sum();
+    }
+}
+
+impl Frame {
+    /// The ops, in the order of their dots.
+    pub fn ops(&self) -> Vec<OpRef<'_>> {
+        self.ops.iter().map(Op::as_ref).collect()
+    }
+}
+
+impl Op {
+    fn of(op: &OpRef<'_>) -> Op {
+        let dot = op.entry.dot;
+        let request = op.request.map(|RequestRef { id, floor, told, lost }| {
+            let told = told.map(Arc::from);
+            Remembered { id, floor, dot, told, lost, old: false }
+        });
+        let entry = op.entry.to_entry();
+        Op {
+            key: op.key.into(),
+            entry,
+            replaces: op.replaces.into(),
+            after: op.after.into(),
+            request,
+        }
+    }
+
+    fn as_ref(&self) -> OpRef<'_> {
+        let request = self.request.as_ref().map(|known| RequestRef {
+            id: known.id,
+            floor: known.floor,
+            told: known.told.as_deref(),
+            lost: known.lost,
+        });
+        let entry = self.entry.as_ref();
+        OpRef { key: &self.key, entry, replaces: &self.replaces, after: &self.after, request }
+    }
+
+    /// Returns the bytes of memory that a copy of `op` takes.
+    fn size(op: &OpRef<'_>) -> usize {
+        let told = op.request.and_then(|request| request.told);
+        let bytes = [Some(op.key), op.entry.value, told].into_iter().flatten().map(<[u8]>::len);
+        size_of::<Op>() + size_of_val(op.replaces) + size_of_val(op.after) + bytes.sum::<usize>()
+    }
+}

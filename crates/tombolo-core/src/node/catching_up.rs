@@ -1,0 +1,45 @@
+//! The times of catching up (rule 16): how long ops and syncs wait, and when the state ends.
+
+use super::context::Context;
+use super::event::Notice;
+use super::host::Tables;
+use crate::clock::Dot;
+use crate::id::TableId;
+use crate::members::{Known, Members};
+use crate::message::Message;
+use crate::store::Store;
+use crate::table::Table;
+use crate::time::Millis;
+
+/// Applies the ops of a table that need not wait any more, and acknowledges them.
+pub(super) fn release_ops(cx: &mut Context<impl Tables>, table: TableId) {
+    cx.catalog.with(table, |machine| {
+        for peer in machine.release_ops() {
+            if let Some(seq) = machine.ack_for(peer) {
+                cx.effects.send(peer, Message::Ack { table, seq });
+            }
+        }
+    });
+}
+
+/// Ends the waits that have lasted too long, and catching up if nothing more is to come.
+pub(super) fn tick(cx: &mut Context<impl Tables>, now: Millis, table: TableId) {
+    let calm = cx.settings.sync_interval;
+    let missing = cx.catalog.with(table, |machine| {
+        // Writers wait for the acknowledgements of waiting ops, so the wait is short.
+        machine.end_waits(now, calm / 4);
+        machine.end_catching_up(now, calm, |machine, dot| may_arrive(&cx.members, machine, dot))
+    });
+    if let Some(missing) = missing.filter(|missing| !missing.is_empty()) {
+        cx.effects.notify(Notice::Lost { table, missing });
+    }
+    release_ops(cx, table);
+}
+
+/// Returns true if a process that may be running has the write `dot`, or cannot be asked.
+fn may_arrive<S: Store>(members: &Members, table: &Table<S>, dot: Dot) -> bool {
+    members.others().any(|known: &Known| {
+        let member = known.member.id.incarnation();
+        !members.has_ended(member) && (!known.linked || table.peer_has(member, dot))
+    })
+}

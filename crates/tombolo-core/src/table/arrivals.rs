@@ -1,0 +1,207 @@
+//! Taking in the ops of peers (rule 3), in an order that keeps the table whole (rule 16).
+
+use super::Table;
+use crate::clock::{Dot, VersionVector};
+use crate::early::{Frame, is_in_turn};
+use crate::id::Incarnation;
+use crate::message::OpRef;
+use crate::store::Store;
+use crate::sync::Finished;
+use crate::time::Millis;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+/// The result of an op that a peer sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Arrival {
+    /// The op was taken in, or was known already.
+    InOrder,
+    /// A write that the op follows is missing: request a sync from the peer. The op was taken in,
+    /// or waits for that write.
+    Gap,
+    /// The op was not taken in, because the table is paused. A sync brings it afterwards.
+    Paused,
+}
+
+impl<S: Store> Table<S> {
+    /// Takes in an op from the linked peer `from`: its own (rule 3), or one of the leader that it
+    /// passes on (rule 12).
+    #[inline]
+    pub fn take_in(&mut self, from: Incarnation, op: &OpRef<'_>) -> Arrival {
+        let ops = core::slice::from_ref(op);
+        self.divert(from, ops).unwrap_or_else(|| self.apply(from, op))
+    }
+
+    /// Takes in a batch of the linked peer `from`: its ops, in the order of their dots (rule 3).
+    /// Readers see all of them at once.
+    pub fn take_in_batch(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Arrival {
+        if let Some(arrival) = self.divert(from, ops) {
+            return arrival;
+        }
+        self.content.replica_mut().begin();
+        let arrival = ops.iter().fold(Arrival::InOrder, |_, op| self.apply(from, op));
+        self.content.replica_mut().commit();
+        arrival
+    }
+
+    /// Handles the ops of one frame, unless they are in turn and the table is not paused.
+    #[inline]
+    fn divert(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<Arrival> {
+        if self.paused {
+            return Some(Arrival::Paused);
+        }
+        if is_in_turn(ops.first()?, |origin| self.seen_of(origin)) {
+            return None;
+        }
+        self.take_in_early(from, ops);
+        Some(Arrival::Gap)
+    }
+
+    /// Makes ops wait for the writes that they follow. Without room, applies them and all others.
+    #[cold]
+    fn take_in_early(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
+        let room = self.room();
+        if !self.is_attached(from) || self.early.keep(from, ops, room) {
+            return;
+        }
+        let frames = self.early.take_all();
+        self.apply_at_once(frames);
+        // A single op needs no batch, and a table that is catching up gets many of them.
+        if ops.len() == 1 {
+            return self.apply_in_any_order(from, ops);
+        }
+        self.content.replica_mut().begin();
+        self.apply_in_any_order(from, ops);
+        self.content.replica_mut().commit();
+    }
+
+    #[inline]
+    fn apply(&mut self, from: Incarnation, op: &OpRef<'_>) -> Arrival {
+        let dot = op.entry.dot;
+        // Observe the stamp even if the op is ignored: later local writes must have higher stamps
+        // (rule 2).
+        self.content.replica_mut().observe(op.entry.stamp);
+        let Some(is_new) = self.peers.on_op(from, dot, self.content.replica()) else {
+            // The peer is not attached here yet, so the op was not taken in. A sync brings it.
+            return Arrival::Gap;
+        };
+        if is_new {
+            self.content.merge_op(op);
+        }
+        let reach = self.peers.join_arrivals(from, dot.origin, self.content.replica_mut());
+        if reach >= dot.seq { Arrival::InOrder } else { Arrival::Gap }
+    }
+
+    /// Applies ops, and moves the horizon over those that are not in turn.
+    fn apply_in_any_order(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
+        ops.iter().for_each(|op| _ = self.apply(from, op));
+        self.reflect(ops);
+    }
+
+    /// Moves the horizon over ops that were applied, and over the writes that they follow.
+    fn reflect(&mut self, ops: &[OpRef<'_>]) {
+        let dots = ops.iter().flat_map(|op| op.after.iter().chain([&op.entry.dot]));
+        self.content.replica_mut().run_ahead(dots.map(|dot| (dot.origin, dot.seq)));
+    }
+
+    /// Applies the complete response of `peer` and the ops that follow it in one step, if the table
+    /// is whole afterwards.
+    pub(super) fn finish_at_once(&mut self, peer: Incarnation) -> Finished {
+        let Some((theirs, horizon)) = self.syncs.waiting(peer) else { return Finished::Nothing };
+        let mut seen = self.seen();
+        seen.join(theirs);
+        let in_turn = self.early.follow(&mut seen);
+        if !seen.includes(horizon) {
+            return Finished::Waits;
+        }
+        let frames = self.early.take(in_turn);
+        self.content.replica_mut().begin();
+        // The ops go first: unlike a chunk, an op tells the ledger what its writer has discarded.
+        for frame in &frames {
+            let ops = frame.ops();
+            ops.iter().for_each(|op| _ = self.apply(frame.from, op));
+            self.syncs.on_late_ops(peer, &ops);
+        }
+        let finished = self.syncs.close(&mut self.content, &mut self.peers, peer);
+        frames.iter().for_each(|frame| self.reflect(&frame.ops()));
+        self.content.replica_mut().commit();
+        finished
+    }
+
+    /// Bytes that the ops, and each sync, may keep from the readers. A table that is not whole has
+    /// nothing to gain by waiting.
+    pub(super) fn room(&self) -> usize {
+        if self.is_open && self.is_whole() { self.limits.one_step_bytes } else { 0 }
+    }
+
+    /// Notes that clients use the table from now on. Before, no op and no sync waits.
+    pub fn open(&mut self) {
+        self.is_open = true;
+        self.content.replica_mut().skip_calm();
+    }
+
+    /// Applies the ops that need not wait any more. Returns the peers whose ops have stopped
+    /// waiting since the last call: they need an acknowledgement.
+    pub fn release_ops(&mut self) -> BTreeSet<Incarnation> {
+        if !self.early.is_empty() {
+            let frames = match self.is_whole() {
+                true => self.early.take_in_turn(self.seen()),
+                false => self.early.take_all(),
+            };
+            self.apply_at_once(frames);
+        }
+        self.early.take_unacknowledged()
+    }
+
+    fn apply_at_once(&mut self, frames: Vec<Frame>) {
+        if !frames.is_empty() {
+            self.content.replica_mut().begin();
+            frames.iter().for_each(|frame| self.apply_in_any_order(frame.from, &frame.ops()));
+            self.content.replica_mut().commit();
+        }
+    }
+
+    /// Ends the waits of ops and syncs that have lasted for `patience` milliseconds. The table is
+    /// catching up then.
+    pub fn end_waits(&mut self, now: Millis, patience: u64) {
+        self.syncs.end_waits(&mut self.content, now, patience);
+        if self.early.is_overdue(now, patience) {
+            let mut frames = self.early.take_in_turn(self.seen());
+            frames.extend(self.early.take_all());
+            self.apply_at_once(frames);
+        }
+    }
+
+    /// The ops that wait for writes that they follow: the peer that sent each, and its dot.
+    pub fn waiting_ops(&self) -> impl Iterator<Item = (Incarnation, Dot)> + '_ {
+        self.early.iter()
+    }
+
+    /// Returns true if the table holds whole transactions, each with all that it follows. Only
+    /// such a state may be saved.
+    pub fn is_whole(&self) -> bool {
+        self.content.replica().is_whole()
+    }
+
+    /// Returns true while the table is not whole, and for a moment afterwards.
+    pub fn is_catching_up(&self) -> bool {
+        self.content.replica().is_catching_up()
+    }
+
+    /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
+    /// `may_arrive` tests the first missing write of an origin.
+    ///
+    /// Returns the writes that the table goes on without, if it has ended now. Usually there are
+    /// none.
+    pub fn end_catching_up(
+        &mut self,
+        now: Millis,
+        calm: u64,
+        may_arrive: impl Fn(&Self, Dot) -> bool,
+    ) -> Option<VersionVector> {
+        let ahead = self.content.replica().ahead();
+        let first = |origin| Dot { origin, seq: self.seen_of(origin) + 1 };
+        let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
+        self.content.replica_mut().end_catching_up(expects_more, now, calm).then_some(ahead)
+    }
+}

@@ -1,0 +1,47 @@
+//! A node that may show parts of transactions says so in every place.
+
+use crate::support::{Server, cut, heal, pair, until, web, whole};
+use std::collections::BTreeSet;
+
+/// Returns the places in which `server` says that it is catching up.
+fn places(server: &Server) -> BTreeSet<&'static str> {
+    let metrics = web::request(server.http, "GET", "/metrics", "", "").1;
+    let (code, ready) = web::get(server.http, "/ready?caught-up");
+    let tables = web::get(server.http, "/api/v1/status").1["tables"].take();
+    let places = [
+        ("INFO", server.connect().info("default").contains("catching_up:1")),
+        ("ready", code == 503 && ready["missing"][0] == "table default is catching up"),
+        ("status", tables.as_array().unwrap().iter().any(|table| table["catching_up"] == true)),
+        ("metrics", metrics.contains("tombolo_table_catching_up{table=\"default\"} 1")),
+    ];
+    places.into_iter().filter(|(_, says)| *says).map(|(place, _)| place).collect()
+}
+
+#[test]
+fn a_node_that_applies_a_large_difference_says_so_and_stays_ready() {
+    let servers = pair();
+    assert_eq!(places(&servers[1]), BTreeSet::new());
+    let mut writer = servers[0].connect();
+    let mut said = BTreeSet::new();
+    // A busy machine may miss the state, so the split is repeated.
+    until("every place has said so", || {
+        cut(&servers);
+        for key in 0..12 {
+            writer.command(&[b"SET", &[key], &vec![key; 1 << 20]]);
+            writer.expect("+OK\r\n");
+        }
+        heal(&servers);
+        let fingerprint = |at: usize| servers[at].node.raw_table("default").unwrap().fingerprint();
+        until("it has caught up", || {
+            let is_equal = fingerprint(0) == fingerprint(1);
+            said.extend(places(&servers[1]));
+            assert_eq!(web::get(servers[1].http, "/ready").0, 200);
+            is_equal && servers[1].node.catching_up().is_empty()
+        });
+        whole(&servers);
+        said.len() == 4
+    });
+    until("no place says so any more", || places(&servers[1]).is_empty());
+    assert_eq!(web::get(servers[1].http, "/ready?caught-up").0, 200);
+    assert_eq!(web::get(servers[1].http, "/ready?caughtup").0, 400);
+}

@@ -1,0 +1,50 @@
+//! A blackout: all processes crash at once, and the nodes restart from snapshots of different
+//! moments. No client writes until the cluster has settled.
+
+use crate::disk::Moment;
+use crate::fault::Fault;
+use crate::sight::Sight;
+use crate::violation::Checked;
+use crate::world::World;
+use std::collections::BTreeMap;
+use tombolo_core::{Consistency, TableId};
+
+/// The facts of a blackout that the state afterwards is checked against.
+#[derive(Debug)]
+pub(crate) struct Blackout {
+    /// Number of the first process that started after the crash.
+    pub(crate) first: usize,
+    /// The state of each snapshot that a node restarted from.
+    pub(crate) moments: BTreeMap<TableId, Vec<Moment>>,
+    /// True if one leader had ordered all writes, so that all snapshots are of one history.
+    pub(crate) was_ordered: bool,
+}
+
+impl World {
+    /// Crashes every process, and starts all nodes again in any order. An early one may begin the
+    /// cluster before the others are there.
+    pub(crate) fn black_out(&mut self) -> Checked {
+        self.sight(Sight::Blackout);
+        let was_calm = std::mem::take(&mut self.config.calm);
+        let was_ordered = was_calm && self.config.tables[0].consistency == Consistency::Ordered;
+        for process in self.alive() {
+            self.fault(Fault::Crash, &[self.procs[process].slot]);
+            self.crash(process);
+        }
+        // A node uses no file that was not completed.
+        self.disks.open.clear();
+        self.network.cut.clear();
+        let first = self.procs.len();
+        self.disks.blackout = Some(Blackout { first, moments: BTreeMap::new(), was_ordered });
+        let mut down: Vec<usize> = (0..self.config.nodes).collect();
+        while !down.is_empty() {
+            let next = self.rng.below(down.len());
+            self.restart(down.swap_remove(next));
+            self.settle_step()?;
+            for _ in 0..[0, 0, 1, 10][self.rng.below(4)] {
+                self.round()?;
+            }
+        }
+        Ok(())
+    }
+}

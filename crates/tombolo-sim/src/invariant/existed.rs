@@ -1,0 +1,50 @@
+//! After a blackout, the cluster returns to a state that existed: that of the newest snapshot.
+//!
+//! Nodes that wrote side by side may have no newest snapshot. Then the cluster has the transactions
+//! of all snapshots, merged as after a split.
+
+use super::{Checked, View, loss, whole};
+use crate::blackout::Blackout;
+use crate::disk::Moment;
+use crate::world::World;
+use tombolo_core::{Incarnation, VersionVector};
+
+const EXISTED: &str = "a restarted cluster has a state that existed";
+
+pub(super) fn check(world: &World) -> Checked {
+    let Some(blackout) = &world.disks.blackout else { return Ok(()) };
+    for (table, moments) in &blackout.moments {
+        for process in world.alive() {
+            let view = View::of(world, process, *table, &world.oracle.logs[table]);
+            check_view(world, &view, blackout, moments)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_view(world: &World, view: &View<'_>, blackout: &Blackout, moments: &[Moment]) -> Checked {
+    let is_old = |origin: Incarnation| world.by_incarnation[&origin] < blackout.first;
+    let seen: VersionVector = view.seen.iter().filter(|(origin, _)| is_old(*origin)).collect();
+    let saved: VersionVector = moments.iter().flat_map(|moment| moment.seen.iter()).collect();
+    if seen != saved {
+        return Err(view.violation(EXISTED, format!("has seen {seen:?}, the snapshots {saved:?}")));
+    }
+    let Some(newest) = moments.iter().find(|moment| moment.seen == saved) else {
+        let text = format!("the snapshots {moments:?} are not of one history");
+        return if blackout.was_ordered { Err(view.violation(EXISTED, text)) } else { Ok(()) };
+    };
+    let was_there = |found| newest.entries.contains(found) || view.log.lost.covers(found.1.dot);
+    let values = view.entries.iter().filter(|(_, entry)| entry.value.is_some());
+    if let Some(extra) = values.filter(|it| is_old(it.1.dot.origin)).find(|it| !was_there(it)) {
+        return Err(view.violation(EXISTED, format!("{extra:?} is not in the newest snapshot")));
+    }
+    for op in newest.entries.iter().filter_map(|(_, entry)| view.log.find(entry.dot)) {
+        // The nodes themselves write after the restart: outcomes, and the upkeep of collections.
+        let is_replaced = loss::beaters(view, op)
+            .any(|by| !is_old(by.dot.origin) || view.log.lost.covers(by.dot));
+        if whole::is_gone(world, view, op) && !is_replaced {
+            return Err(view.violation(EXISTED, format!("{op:?} of the newest snapshot is gone")));
+        }
+    }
+    Ok(())
+}

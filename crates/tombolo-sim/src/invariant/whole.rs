@@ -1,0 +1,92 @@
+//! Rule 16: a table that is not catching up shows no part of a transaction.
+//!
+//! Its records reflect exactly the writes that its `seen` covers. `seen` ends between two
+//! transactions, and covers all that a leader had of earlier leaders when it wrote.
+//!
+//! The one exception is writes that some node went on without, because no running process had them.
+
+use super::{Checked, View, loss};
+use crate::oracle::Op;
+use crate::violation::Violation;
+use crate::world::World;
+use tombolo_core::{Dot, TableId, VersionVector};
+
+const WHOLE: &str = "transactions are whole";
+
+pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
+    // Stricter than the promise: a table goes on saying that it is catching up when it is whole.
+    let state = view.process.look(view.table, |t| (t.is_whole(), t.is_catching_up()));
+    match state {
+        Some((_, true)) if world.config.calm => {
+            return Err(view.violation(WHOLE, "is catching up without a fault".to_string()));
+        }
+        Some((true, _)) => {}
+        Some((false, true)) => return Ok(()),
+        _ => return Err(view.violation(WHOLE, "is not whole, and does not say so".to_string())),
+    }
+    let counts = |dot: Dot| view.seen.covers(dot) || view.log.lost.covers(dot);
+    if let Some((_, entry)) = view.entries.iter().find(|(_, entry)| !counts(entry.dot)) {
+        return Err(view.violation(WHOLE, format!("{:?} is shown ahead of its turn", entry.dot)));
+    }
+    for op in view.log.iter().filter(|op| view.seen.covers(op.dot)) {
+        let next = Dot { seq: op.dot.seq + 1, ..op.dot };
+        let text = if !op.ends_transaction && !view.seen.covers(next) {
+            format!("{:?} is shown without the rest of its transaction", op.dot)
+        } else if is_gone(world, view, op) && !loss::beaters(view, op).any(|by| counts(by.dot)) {
+            format!("{:?} was removed by a write ahead of its turn", op.dot)
+        } else if let Some(earlier) = followed(view, op).find(|dot| !counts(*dot)) {
+            format!("{:?} is shown without {earlier:?}, which its leader had", op.dot)
+        } else {
+            continue;
+        };
+        return Err(view.violation(WHOLE, text));
+    }
+    Ok(())
+}
+
+/// Tests if the value of `op` is missing, although it was not cleared, and neither its time nor its
+/// owner has ended.
+pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
+    op.value.is_some()
+        && !view.is_live(op.dot)
+        && !view.log.is_cleared(op)
+        && !world.oracle.may_be_over(op.expires)
+        && !loss::is_banished(world, view, op)
+}
+
+/// Returns the writes of leaders that `op` follows, and that `seen` does not cover.
+fn followed<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item = Dot> + 'a {
+    let had = op.leader_had.iter().flat_map(VersionVector::iter);
+    let lacked = had.flat_map(|(origin, last)| {
+        (view.seen.reach(origin) + 1..=last).map(move |seq| Dot { origin, seq })
+    });
+    lacked.filter(|dot| view.log.find(*dot).is_some_and(|op| op.leader_had.is_some()))
+}
+
+/// Checks a process at the moment it goes on without the writes `missing`.
+pub(crate) fn check_lost(world: &World, process: usize, missing: &VersionVector) -> Checked {
+    let peers = world.network.peers(process).into_iter().map(|peer| &world.procs[peer]);
+    // The link to a process that has ended may still seem to be up.
+    let mut origins = peers.filter(|peer| peer.alive && !world.is_superseded(peer.incarnation));
+    let Some(origin) = origins.find(|peer| missing.reach(peer.incarnation) > 0) else {
+        return Ok(());
+    };
+    let slots = vec![world.procs[process].slot, origin.slot];
+    let text = format!("n{} gave up on writes of its peer n{}", slots[0], slots[1]);
+    Err(Violation { invariant: WHOLE, slots, text })
+}
+
+/// Checks that no table is catching up for ever.
+pub(super) fn check_end(world: &World) -> Checked {
+    for process in world.alive() {
+        let me = &world.procs[process];
+        let is_late = |id: &TableId| {
+            me.look(*id, |t| t.is_catching_up() || t.waiting_ops().next().is_some()) == Some(true)
+        };
+        if let Some(table) = me.node.tables().ids().into_iter().find(is_late) {
+            let text = format!("n{} is still catching up on {table:?}", me.slot);
+            return Err(Violation { invariant: "catching up ends", slots: vec![me.slot], text });
+        }
+    }
+    Ok(())
+}

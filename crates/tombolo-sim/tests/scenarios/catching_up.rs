@@ -1,0 +1,160 @@
+//! Rule 16: a small difference is applied in one step, and a table says so if it applies a large
+//! one. The invariant checks every step, beside the reads here.
+
+use crate::scenario;
+
+/// Plays `story` on linked nodes with an ordered database, of which node 0 leads.
+fn in_a_database(nodes: usize, one_step: usize, story: &str) {
+    let beginning = "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60";
+    scenario(nodes, &format!("one-step {one_step} \n {beginning} \n {story} \n whole"));
+}
+
+/// Node 1 misses a transaction of node 0, and has got only its first key when `story` begins.
+fn amid_a_large_sync(nodes: usize, story: &str) {
+    let beginning = "cut 0 1
+         unlink 0 1
+         exec 0 SET k0 1 ; SET k1 1 ; SET k2 1
+         heal 0 1
+         link 0 1
+         come 1 0 receiving
+         catching-up 1";
+    in_a_database(nodes, 0, &format!("{beginning} \n {story}"));
+}
+
+#[test]
+fn the_ops_of_a_new_leader_wait_for_the_last_ones_of_the_old_leader() {
+    in_a_database(
+        3,
+        10_000,
+        "hold 0 2 ops 1000
+         exec 0 SET k0 old ; SET k1 old
+         rest
+         hold 1 2 control 1000      # no report tells node 2 what it lacks
+         cut 0 2
+         unlink 0 2
+         unlink 0 1
+         crash 0
+         rest
+         leads 1
+         send 1 SET k1 new
+         deliver 1 2 ops 1
+         read 2 EXISTS k1 = 0
+         waiting 1
+         rest
+         read 2 MGET k0 k1 = old new
+         acked 1
+         caught-up 2",
+    );
+}
+
+#[test]
+fn a_few_dropped_ops_are_applied_in_one_step_with_those_behind_them() {
+    in_a_database(
+        2,
+        10_000,
+        "exec 0 SET k0 1 ; SET k3 1
+         rest
+         exec 0 SET k0 2 ; SET k1 2 ; DEL k3
+         overflow 0 1
+         resume 0 1
+         come 1 0 receiving
+         exec 0 SET k1 3 ; SET k2 3
+         rest
+         read 1 MGET k0 k1 k2 = 2 3 3
+         read 1 EXISTS k3 = 0
+         acked 0
+         caught-up 1",
+    );
+}
+
+#[test]
+fn ops_do_not_wait_long_for_a_slow_sync() {
+    in_a_database(
+        2,
+        10_000,
+        "send 0 SET k0 1
+         overflow 0 1
+         hold 1 0 messages 200      # the request for the sync is late
+         rest
+         send 0 SET k1 2
+         wait 20
+         read 1 EXISTS k1 = 0
+         caught-up 1
+         wait 80
+         read 1 GET k1 = 2
+         read 1 EXISTS k0 = 0
+         catching-up 1",
+    );
+}
+
+#[test]
+fn a_table_is_catching_up_until_after_the_last_step_of_a_large_sync() {
+    amid_a_large_sync(
+        2,
+        "rest
+         read 1 MGET k0 k1 k2 = 1 1 1
+         catching-up 1
+         wait 300
+         caught-up 1",
+    );
+}
+
+#[test]
+fn a_table_is_catching_up_as_long_as_its_source_may_return() {
+    amid_a_large_sync(
+        2,
+        "cut 0 1
+         unlink 0 1
+         down 1 0
+         wait 1000
+         catching-up 1
+         leads 1
+         send 1 SET k3 1
+         read 1 GET k3 = 1",
+    );
+}
+
+#[test]
+fn catching_up_ends_when_the_source_has_ended() {
+    amid_a_large_sync(2, "unlink 0 1 \n crash 0 \n wait 600 \n caught-up 1");
+}
+
+#[test]
+fn catching_up_ends_when_the_source_is_forgotten() {
+    amid_a_large_sync(
+        2,
+        "cut 0 1
+         unlink 0 1
+         down 1 0
+         forget 1 0
+         wait 300
+         caught-up 1",
+    );
+}
+
+#[test]
+fn a_node_that_is_filled_by_one_that_is_catching_up_is_catching_up_too() {
+    scenario(
+        3,
+        "database consistency=ordered
+         start 0 1
+         wait 60
+         link 0 1
+         wait 60
+         cut 0 2
+         cut 0 1
+         unlink 0 1
+         exec 0 SET k0 1 ; SET k1 1 ; SET k2 1
+         heal 0 1
+         link 0 1
+         come 1 0 receiving
+         cut 0 1
+         unlink 0 1
+         start 2
+         link 1 2
+         wait 1000
+         open 2
+         catching-up 2
+         whole",
+    );
+}
