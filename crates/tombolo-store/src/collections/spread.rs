@@ -189,6 +189,11 @@ impl Spread {
         }
         let record = record.filter(|record| !is_reset(record));
         let written = record.as_ref().map(|record| record.entry().original().stamp.millis());
+        // The first member after an expiry must not mix with the old ones: the next reader would
+        // have to separate them one by one.
+        if let Some(written) = written.filter(|written| self.cutoff_at(*written) > self.cutoff) {
+            self.settle(written);
+        }
         self.oldest = written.map_or(self.oldest, |written| self.oldest.min(written));
         let written = written.unwrap_or_default();
         self.newest = self.newest.max(written);

@@ -2,10 +2,10 @@
 
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
-use tombolo_core::Store;
+use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Stamp, Store};
 use tombolo_data::Collection;
-use tombolo_data::encoding::{CollectionType, PartKey};
-use tombolo_store::{Order, Reader};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_store::{Order, Reader, visits};
 
 /// More fields than a page holds.
 const MANY: usize = 400;
@@ -150,6 +150,24 @@ fn a_member_that_stays_is_seen_while_its_collection_outgrows_the_page() {
         let is_old = number(&now.expect("it is there")) - number(&last) >= 100;
         assert!(shown.is_some() || is_old, "{last:?}");
     });
+}
+
+/// So it is on a follower that nobody has read since the deadline.
+#[test]
+fn a_collection_that_begins_again_after_its_expiry_visits_no_old_member() {
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
+    let lifetime = PartKey::lifetime(b"key").to_bytes();
+    let expiring = Lifetime { deadline: NOW, ..Lifetime::default() };
+    writer.put(&lifetime, &expiring.to_bytes());
+    let before = visits();
+    writer.put(&lifetime, &expiring.renewed(NOW, None).to_bytes());
+    let dot = Dot { origin: Incarnation(2), seq: 1 };
+    let stamp = Stamp(NOW.0 << 16);
+    let new = EntryRef { dot, stamp, mark: Mark::default(), expires: None, value: Some(b"") };
+    writer.store.replace(&field(b"key", b"new"), &[], Some(new));
+    assert_eq!(reader.collections().get(b"key", || NOW).unwrap().count(), 1);
+    assert!(visits() - before < 10);
 }
 
 #[test]
