@@ -561,3 +561,18 @@ fn the_tables_of_the_server_cannot_be_dropped() {
     client.ask("tombolo create locks index 7", "+OK|");
     client.refused("tombolo drop tombolo:databases", &["belongs to the server"]);
 }
+
+#[test]
+fn fields_of_both_sides_have_one_order_and_a_position_is_no_conflict() {
+    let mut split = Split::after(&["hset h z 0"]);
+    accepted(&mut split.clients[0], "hset h same 1 y 1 other 1");
+    accepted(&mut split.clients[1], "hset h x 2 other 2 same 1");
+    split.join();
+    let [one, other] = split.clients.each_mut().map(|client| client.call("hkeys h"));
+    assert_eq!((&one, &one[0]), (&other, &json!("z")));
+    let table = split.servers[0].node.raw_table("default").unwrap();
+    until("both conflicts are resolved", || table.ledger().noted == 2);
+    let [conflict] = &table.conflicts()[..] else { panic!("only `other` has lost a value") };
+    assert_eq!(conflict.key_text, "h other");
+    assert!(matches!(conflict.lost[0].value.as_deref(), Some(b"1" | b"2")));
+}

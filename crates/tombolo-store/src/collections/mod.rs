@@ -413,8 +413,8 @@ impl Changing<'_> {
             }
             collection.count(part, before, after);
             if part.role != Role::Cleared {
-                // A new lifetime hides nothing yet. The first reader after its deadline hides the
-                // members.
+                // A new lifetime hides nothing yet. The first reader or new member after its
+                // deadline hides the members.
                 collection.set(part, after);
                 let late = after.iter().find(|event| collection.is_cleared(part, &event.entry()));
                 late.cloned().into_iter().for_each(|event| cleared.push(event));

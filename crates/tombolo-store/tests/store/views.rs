@@ -4,7 +4,10 @@ use std::ops::Bound::Unbounded;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_core::{
+    Consistency, Declaration, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store,
+};
+use tombolo_data::{Rules, Start, Transaction};
 use tombolo_store::{ConcurrentStore, Newest, Order, Reader, Records, Shown, View};
 
 const NOW: Millis = Millis(1_000);
@@ -222,4 +225,35 @@ fn views_and_owners_change_beside_a_reader() {
             assert!(reader.read(b"a", || NOW, |entry| entry.is_some()));
         }
     });
+}
+
+#[test]
+fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
+    struct Count;
+
+    impl View for Count {
+        fn view(&self, _: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+            Shown::Value { value: [siblings.len() as u8].into(), expires: None }
+        }
+    }
+
+    let (mut store, reader) = Records::open(Order::Hashed, 0);
+    reader.set_view(Arc::new(Count));
+    let mut add = |number: u64| {
+        let dot = Dot { origin: Incarnation(number), seq: 1 };
+        let bytes = number.to_be_bytes();
+        let value = Some(&bytes[..]);
+        let entry =
+            EntryRef { dot, stamp: Stamp(number), mark: Mark::default(), expires: None, value };
+        store.replace(b"key", &[], Some(entry));
+    };
+    add(3);
+    add(2);
+    let rules = Rules::of(&Declaration::database(Consistency::Eventual));
+    let mut transaction = Transaction::optimistic(&reader, Start::reading(rules, NOW, 0));
+    assert_eq!(transaction.get(b"key"), Ok(Some(vec![2])));
+    let draft = transaction.finish();
+    assert!(draft.holds(&reader));
+    add(1);
+    assert!(!draft.holds(&reader));
 }
