@@ -24,7 +24,7 @@ pub trait View: Send + Sync {
 pub enum Shown {
     /// One of the siblings, by its index. An invalid index stands for the newest.
     Sibling(usize),
-    /// Another value. It is shown as an outcome with the dot and the timestamp of the newest sibling.
+    /// Another value. It is shown as an outcome with the dot and the stamp of the newest sibling.
     Value {
         /// The value.
         value: Box<[u8]>,

@@ -13,7 +13,7 @@ mod fetch;
 #[allow(dead_code, unused_imports, reason = "records are not allocated here")]
 mod heap;
 #[path = "../src/map/mod.rs"]
-#[allow(dead_code, reason = "what walks and scans need is not all tried")]
+#[allow(dead_code, unused_imports, reason = "what walks and scans need is not all tried")]
 mod map;
 mod sync;
 

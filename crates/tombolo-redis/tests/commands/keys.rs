@@ -45,7 +45,9 @@ fn the_count_follows_the_writes_of_a_script() {
 fn a_scan_passes_stored_and_written_keys_once_and_in_short_pages() {
     let mut database = Database::new();
     each(&mut database, 100, "redis.call('set', 'a' .. i, 5) redis.call('sadd', 'b' .. i, 5)");
-    let script = "for i = 51, 300 do redis.call('set', 'a' .. i, 6) redis.call('sadd', 'b' .. i, 6) end \
+    let script = "for i = 51, 300 do \
+            redis.call('set', 'a' .. i, 6) redis.call('sadd', 'b' .. i, 6) \
+        end \
         redis.call('del', 'a1', 'b1') \
         local all, cursor = {}, '0' \
         repeat \

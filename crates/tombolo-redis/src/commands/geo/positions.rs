@@ -252,9 +252,10 @@ mod tests {
             scale in -6.0..2.5_f64,
         ) {
             let centre = Position { longitude, latitude };
+            let degrees = 10_f64.powf(scale);
             let score = Position {
-                longitude: (longitude + east * 10_f64.powf(scale) + 180.0).rem_euclid(360.0) - 180.0,
-                latitude: (latitude + north * 10_f64.powf(scale)).clamp(-85.0, 85.0),
+                longitude: (longitude + east * degrees + 180.0).rem_euclid(360.0) - 180.0,
+                latitude: (latitude + north * degrees).clamp(-85.0, 85.0),
             }
             .to_score();
             let distance = centre.distance(Position::of_score(score));
