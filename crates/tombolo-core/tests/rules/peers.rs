@@ -204,6 +204,17 @@ fn a_process_that_has_not_joined_fills_nobody() {
     assert!(session(effects, &peer()).is_some());
 }
 
+/// The first script makes a table. A load balancer would drop the clients of all nodes.
+#[test]
+fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
+    let mut node = begun();
+    node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+    receives(&mut node, &peer(), Message::Join(JoinState::Joined));
+    let effects = receives(&mut node, &peer(), declaration());
+    assert!(session(effects, &peer()).is_some(), "the table is being filled");
+    assert_eq!(node.unready(NOW), []);
+}
+
 /// Rule 1: a process serves nobody before it has joined, and goes on when it loses its peers.
 #[test]
 fn a_node_is_ready_as_soon_as_its_tables_are_filled() {

@@ -111,6 +111,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "is_some_and(|up| false && !up.contains(&owner))",
     },
     Mutant {
+        name: "ready: a new table makes a node unready",
+        seeds: 0,
+        file: "node/machine/opening.rs",
+        right: "!known.writable && !cx.join.has_joined()",
+        wrong: "!known.writable",
+    },
+    Mutant {
         name: "12: a leader serves without leases",
         seeds: 0,
         file: "node/leadership.rs",

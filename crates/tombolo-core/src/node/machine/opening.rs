@@ -12,22 +12,19 @@ impl<T: Tables> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
     /// A node that has joined stays ready when it loses its peers, and during the syncs with peers
-    /// that return.
+    /// that return. A new table does not count either: all nodes would be unready at once.
     pub fn unready(&self, now: Millis) -> Vec<Unready> {
         let cx = &self.cx;
         // Obstacles to beginning a cluster only matter without a joined peer that fills this node.
         let searches = !cx.join.has_joined() && !cx.links.any_joined();
         let mut missing = if searches { self.obstacles(now) } else { Vec::new() };
         for (id, known) in cx.catalog.iter().filter(|(_, known)| known.fragment == 0) {
-            // A new table waits for all peers. A peer that hangs must not make the other nodes
-            // unready.
-            let is_new = || cx.join.has_joined() && self.is_silent(now, id);
             if !known.mismatches.is_empty() {
                 missing.push(Unready::Mismatch(id));
             }
             if cx.is_paused(id) {
                 missing.push(Unready::Paused(id));
-            } else if !known.writable && !is_new() {
+            } else if !known.writable && !cx.join.has_joined() {
                 missing.push(Unready::Filling(id));
             }
         }
