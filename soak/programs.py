@@ -2,6 +2,9 @@
 
 A program's output must be the same in both runs. The connections to Redis are broken at the same
 point, because each library handles a lost connection in its own way.
+
+A program "at volume" works on 100,000 items through a node that does not lead, and no node is
+killed. Its steps whose label ends in a parenthesis are timed.
 """
 
 import argparse
@@ -9,6 +12,8 @@ import json
 import os
 import pathlib
 import re
+import select
+import socket
 import subprocess
 import sys
 import tempfile
@@ -29,18 +34,18 @@ NODES = [(host, RESP) for host in HOSTS]
 NAME = "tombolo.test"
 REDIS, BALANCER = ("127.0.0.1", BASE + 40), ("127.0.0.1", BASE + 41)
 LANGUAGES = {
-    "Python": [[sys.executable, "python_caches.py"], [sys.executable, "python_messages.py"]],
+    "Python": [[sys.executable, f"python_{kind}.py"] for kind in ("caches", "messages", "volume")],
     "JavaScript": [["node", "node.js"]],
     "PHP": [["php", "php.php"]],
     "Ruby": [["ruby", "ruby.rb"]],
 }
-# Time limit for one program, in seconds.
-PATIENCE = 30
+# Time limits in seconds: for one program, and for one at volume.
+PATIENCE, PATIENCE_AT_VOLUME = 30, 600
 
 
 def redis_cli(server, *words):
     return subprocess.run(["redis-cli", "-h", server[0], "-p", str(server[1]), *words],
-                          capture_output=True, text=True, timeout=30).stdout
+                          capture_output=True, text=True, timeout=PATIENCE_AT_VOLUME).stdout
 
 
 class Nodes:
@@ -72,11 +77,16 @@ class Nodes:
         path.write_text(recipe)
         return path
 
+    def status(self, node):
+        with urllib.request.urlopen(f"http://{HOSTS[node]}:{HTTP}/api/v1/status", timeout=5) as it:
+            return json.load(it)
+
+    def follower(self):
+        """Returns the address of a node that does not lead."""
+        return NODES[1 if self.status(0)["leader"] == "n3" else 2]
+
     def whole(self):
-        def is_whole(node):
-            status = f"http://{HOSTS[node]}:{HTTP}/api/v1/status"
-            with urllib.request.urlopen(status, timeout=5) as page:
-                return json.load(page)["verdict"] == "whole"
+        is_whole = lambda node: self.status(node)["verdict"] == "whole"
         try:
             return all(map(is_whole, range(3))) and redis_cli(BALANCER, "ping") == "PONG\n"
         except OSError:
@@ -107,27 +117,32 @@ def give_name(folder):
     os.environ.update(LD_PRELOAD="libnss_wrapper.so", NSS_WRAPPER_HOSTS=str(hosts))
 
 
-def run(command, server, nodes, name, in_between):
-    """Runs a program and returns its output lines. Calls `in_between` when the program pauses.
-    `nodes` is for programs that take a list of addresses instead of `server`."""
+def run(command, server, nodes, name, in_between=None):
+    """Runs a program. Returns its output lines, and the seconds of its timed steps by their labels.
+    Calls `in_between` when the program pauses. `nodes` is for programs that take a list of
+    addresses instead of `server`."""
     addresses = {"SERVER": server[0], "NODES": ",".join("%s:%d" % node for node in nodes)}
     process = subprocess.Popen([*command, str(server[1]), name], cwd=PROBES, text=True,
                                env=os.environ | addresses, stdin=subprocess.PIPE,
                                stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    timer = threading.Timer(PATIENCE, process.kill)
+    patience = PATIENCE if in_between else PATIENCE_AT_VOLUME
+    timer = threading.Timer(patience, process.kill)
     timer.start()
-    lines = []
+    lines, seconds, last = [], {}, time.monotonic()
     for line in process.stdout:
         lines.append(line.rstrip("\n"))
+        if label := re.match(r"(\S+\)): ", line):
+            seconds[label[1]] = time.monotonic() - last
+        last = time.monotonic()
         if lines[-1] == "PAUSE":
             in_between()
             process.stdin.write("\n")
             process.stdin.flush()
     process.wait()
     if not timer.is_alive():
-        lines.append(f"(no end within {PATIENCE} s)")
+        lines.append(f"(no end within {patience} s)")
     timer.cancel()
-    return lines
+    return lines, seconds
 
 
 def judge(expected, found):
@@ -159,6 +174,29 @@ def break_connections():
         redis_cli(REDIS, "client", "kill", "type", kind)
 
 
+def try_with_kill(nodes, server, command, name):
+    """Returns a program's output with Redis and with Tombolo, and no remark."""
+    expected, _ = run(command, REDIS, [REDIS], name, break_connections)
+    nodes.killed = None
+    found, _ = run(command, server, NODES, name, nodes.kill_busiest)
+    if nodes.killed is not None:
+        nodes.mend()
+    return expected, found, ""
+
+
+def try_at_volume(nodes, _server, command, name):
+    """Returns a program's output with Redis and with Tombolo, and a remark with its times."""
+    expected, redis = run(command, REDIS, [REDIS], name)
+    with socket.create_connection(BALANCER) as bystander:
+        found, tombolo = run(command, nodes.follower(), NODES, name)
+        if select.select([bystander], [], [], 0)[0]:
+            found.append("HAProxy has closed the connection of another client")
+    expected += [f"keys: {redis_cli(REDIS, 'dbsize').strip()}"] * len(NODES)
+    found += [f"keys: {redis_cli(node, 'dbsize').strip()}" for node in NODES]
+    times = (f"`{step}` {tombolo.get(step, 0):.1f} s ({redis[step]:.1f})" for step in redis)
+    return expected, found, ", ".join(times)
+
+
 def try_all(nodes, server, wanted):
     """A row for each program: language, name, version, result and remark."""
     for language, commands in LANGUAGES.items():
@@ -170,15 +208,13 @@ def try_all(nodes, server, wanted):
                     continue
                 redis_cli(REDIS, "flushall")
                 redis_cli(REDIS, "config", "resetstat")
-                expected = run(command, REDIS, [REDIS], name, break_connections)
                 redis_cli(BALANCER, "flushall")
-                nodes.killed = None
-                found = run(command, server, NODES, name, nodes.kill_busiest)
-                if nodes.killed is not None:
-                    nodes.mend()
-                row = [language, name, version, *judge(expected, found)]
+                attempt = try_at_volume if name.endswith(" at volume") else try_with_kill
+                expected, found, times = attempt(nodes, server, command, name)
+                result, remark = judge(expected, found)
+                row = [language, name, version, result, remark or times]
                 print(" | ".join(row), flush=True)
-                if row[3] != "works" and wanted:
+                if wanted:
                     print("with Redis:", *expected, "with Tombolo:", *found, sep="\n  ")
                 yield row
 

@@ -9,6 +9,8 @@ PORT = int(sys.argv[1])
 HOST = os.environ.get("SERVER")
 URL = f"redis://{HOST}:{PORT}"
 ATTEMPTS = 20
+# Size of the queue or cache of a program "at volume".
+ITEMS = 100_000
 
 programs = {}
 packages = {}

@@ -10,6 +10,7 @@ const port = Number(process.argv[2]);
 const host = process.env.SERVER;
 const url = `redis://${host}:${port}`;
 const attempts = 20;
+const items = 100_000;
 const programs = {};
 let paused = false;
 
@@ -290,6 +291,34 @@ programs.BullMQ = async () => {
   await show("job", () => work(2));
 };
 
+programs["Bull at volume"] = async () => {
+  const Bull = require("bull");
+  // The check for stalled jobs would leave a key in slow runs only.
+  const queue = new Bull("mail", url, { settings: { stalledInterval: 0 } });
+  const jobs = Array.from({ length: items }, (_, number) => ({ data: { number } }));
+  await show("counts", () => queue.getJobCounts());
+  await show("addBulk()", async () => (await queue.addBulk(jobs)).length);
+  await show("clean(wait)", async () => (await queue.clean(0, "wait")).length);
+  // Finished jobs are written directly, because processing each would take minutes.
+  const finish = async (first) => {
+    const finishedOn = Date.now() - 1000;
+    const pipeline = queue.client.pipeline();
+    for (let id = first; id < first + items; id += 1) {
+      pipeline.hset(queue.toKey(id), { data: "{}", opts: "{}", finishedOn });
+      pipeline.zadd(queue.toKey("completed"), finishedOn, id);
+    }
+    await pipeline.exec();
+    await show("counts", () => queue.getJobCounts());
+  };
+  await finish(10 * items);
+  await show("clean(completed)", async () => (await queue.clean(0, "completed")).length);
+  await finish(20 * items);
+  queue.process(async () => "sent");
+  const job = await queue.add({}, { removeOnComplete: 10 });
+  await show("add(removeOnComplete)", () => job.finished());
+  await show("counts", () => queue.getJobCounts());
+};
+
 /** The version of the package that a program is named after. */
 function version(name) {
   const packages = {
@@ -297,6 +326,7 @@ function version(name) {
     "node-redis": "redis",
     "Next.js cache handler": "@fortedigital/nextjs-cache-handler",
     "BullMQ": "bullmq",
+    "Bull at volume": "bull",
   };
   const manifest = `${process.env.NODE_PATH}/${packages[name] ?? name}/package.json`;
   return JSON.parse(readFileSync(manifest, "utf8")).version;

@@ -5,6 +5,7 @@ error_reporting(E_ALL & ~E_DEPRECATED);
 $port = (int) $argv[1];
 define('HOST', getenv('SERVER'));
 $url = 'redis://' . HOST . ":$port";
+const ITEMS = 100_000;
 $paused = false;
 
 /** Prints a result. After a node was killed, failed calls are repeated until one fails for good. */
@@ -50,14 +51,20 @@ function visit(string $id): int
     return $visits;
 }
 
-function laravel(int $port): Illuminate\Cache\Repository
+function laravel_redis(int $port): Illuminate\Redis\RedisManager
 {
     require_once 'Illuminate/Redis/autoload.php';
-    require_once 'Illuminate/Cache/autoload.php';
+    require_once 'Illuminate/Container/autoload.php';
     $server = ['host' => HOST, 'port' => $port, 'database' => 0];
     $options = ['client' => 'phpredis', 'default' => $server, 'options' => []];
     $container = new Illuminate\Container\Container();
-    $redis = new Illuminate\Redis\RedisManager($container, 'phpredis', $options);
+    return new Illuminate\Redis\RedisManager($container, 'phpredis', $options);
+}
+
+function laravel(int $port): Illuminate\Cache\Repository
+{
+    require_once 'Illuminate/Cache/autoload.php';
+    $redis = laravel_redis($port);
     return new Illuminate\Cache\Repository(new Illuminate\Cache\RedisStore($redis, 'shop:'));
 }
 
@@ -137,6 +144,26 @@ $programs = [
         pause();
         show('attempt', $attempt);
         show('attempt', $attempt);
+    },
+    'Laravel queue at volume' => function () use ($port) {
+        require_once 'Illuminate/Queue/autoload.php';
+        // The default of 60 s would make the result depend on the load of the machine.
+        ini_set('default_socket_timeout', '600');
+        $redis = laravel_redis($port);
+        $queue = new Illuminate\Queue\RedisQueue($redis);
+        $queue->setContainer(new Illuminate\Container\Container());
+        $id = $queue->later(-1, 'SendMail', str_repeat('x', 1000));
+        // The other jobs are copies of the first, because a round trip for each would take long.
+        [$job] = $redis->zrange('queues:default:delayed', 0, 0);
+        foreach (array_chunk(range(2, ITEMS), 1000) as $numbers) {
+            $jobs = array_map(fn ($number) => str_replace($id, "job$number", $job), $numbers);
+            $redis->zadd('queues:default:delayed', array_fill_keys($jobs, time() - 1));
+        }
+        show('size', fn () => $queue->size());
+        show('pop()', fn () => $queue->pop()?->getName());
+        show('ready', fn () => $redis->llen('queues:default'));
+        show('delayed', fn () => $redis->zcard('queues:default:delayed'));
+        show('clear()', fn () => $queue->clear('default'));
     },
     'Symfony cache' => function () use ($url) {
         require_once 'Symfony/Component/Cache/autoload.php';

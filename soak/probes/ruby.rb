@@ -2,6 +2,7 @@
 
 PORT = Integer(ARGV[0])
 URL = "redis://#{ENV["SERVER"]}:#{PORT}"
+ITEMS = 100_000
 PROGRAMS = {}
 $stdout.sync = true
 $paused = false
@@ -123,12 +124,26 @@ program "Sidekiq" do
   show("stats") { Sidekiq::Stats.new.enqueued }
 end
 
+program "Sidekiq at volume" do
+  require "sidekiq"
+  require "sidekiq/api"
+  # The default of 5 s would make the result depend on the load of the machine.
+  Sidekiq.configure_client { |config| config.redis = { url: URL, network_timeout: 60 } }
+  jobs = { "class" => "Job", "args" => Array.new(ITEMS) { |number| [number] } }
+  show("size") { Sidekiq::Queue.new.size }
+  show("push_bulk()") { Sidekiq::Client.push_bulk(jobs).size }
+  show("size") { Sidekiq::Queue.new.size }
+  show("Queue#clear()") { Sidekiq::Queue.new.clear }
+  show("size") { Sidekiq::Queue.new.size }
+end
+
 GEMS = { "redis-rb" => "redis", "Rails cache" => "activesupport", "Sidekiq" => "sidekiq" }.freeze
 
 if ARGV[1]
   PROGRAMS.fetch(ARGV[1]).call
 else
   PROGRAMS.each_key do |name|
-    puts "#{name}\t#{Gem::Specification.find_by_name(GEMS.fetch(name, name)).version}"
+    library = name.delete_suffix(" at volume")
+    puts "#{name}\t#{Gem::Specification.find_by_name(GEMS.fetch(library, library)).version}"
   end
 end
