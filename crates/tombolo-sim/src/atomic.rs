@@ -203,8 +203,8 @@ impl World {
         self.sight(Sight::Answered);
     }
 
-    /// Checks rule 12: a request is executed at most once, on whatever island. Of two inserts of the
-    /// same new key in one island, the second sees the first.
+    /// Checks rule 12: a request is executed at most once, on whatever island. Of two inserts of
+    /// the same new key in one island, the second sees the first.
     ///
     /// An island is recognised by its links: if the leader is linked in both directions with every
     /// running process, the leader must know every write that any of them has.

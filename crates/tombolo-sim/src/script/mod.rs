@@ -179,10 +179,6 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
     match words[0] {
         "crash" => world.crash(process),
         "goodbye" => world.say_goodbye(process),
-        "released" => {
-            let is_released = world.procs[process].node.is_released();
-            return require(world, process, is_released, || "a peer needs it".to_string());
-        }
         "alter" | "drop" | "approve" | "choose" | "forget" => {
             return operate(world, process, words);
         }

@@ -8,7 +8,7 @@ use crate::world::World;
 use tombolo_core::{TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const WORDS: [&str; 24] = [
+pub(super) const WORDS: [&str; 25] = [
     "expect",
     "siblings",
     "tombstones",
@@ -21,6 +21,7 @@ pub(super) const WORDS: [&str; 24] = [
     "joined",
     "off",
     "leads",
+    "released",
     "gone",
     "open",
     "shut",
@@ -78,6 +79,8 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
             let is_late = of_table(world, process, |t| t.is_catching_up());
             if is_late { "catching-up".to_string() } else { "caught-up".to_string() }
         }
+        "released" if world.procs[process].node.is_released() => "released".to_string(),
+        "released" => "a peer that needs it".to_string(),
         "links" => world.network.peers(process).len().to_string(),
         "members" => world.procs[process].node.members().others().count().to_string(),
         "tombstones" => of_table(world, process, |t| t.tombstones()).to_string(),
