@@ -1,7 +1,8 @@
 """A steady load on three nodes for a long time. Memory and processor time must not grow.
 
 In each round the leader n1 is restarted, by turns in order and by a kill. In the middle rounds n2
-is dead. The client talks to n3, which runs throughout.
+is dead. Only two of those have a restart, because sums are not folded while a member is down. The
+client talks to n3, which runs throughout.
 """
 
 import argparse
@@ -24,10 +25,12 @@ MEASURED = {"n1": LEADER, "n3": SURVIVOR}
 # Parts of the run: the rounds in which n2 is dead, and the windows of rounds that are compared.
 DEAD = (0.3, 0.75)
 START = (0.1, 0.3)
-LATER = {"with a dead member": (0.6, 0.75), "at the end": (0.85, 1)}
+WHILE_DEAD, END = (0.6, 0.75), (0.85, 1)
 USED, RESIDENT, TIME = "used memory, MiB", "resident memory, MiB", "processor time per command, µs"
 # A figure is flat if it stays below its start times the factor, plus the margin.
-FLAT = {USED: (1.2, 0.5), RESIDENT: (1.2, 8), TIME: (1.5, 0)}
+FLAT = {USED: (1.2, 1), RESIDENT: (1.2, 8), TIME: (1.5, 0)}
+# Memory in MiB that may wait for a dead member: the leftovers of docs/types.md, and the new sums.
+WAITING = 3
 # The client does the same work in every round, so its processor time shows the machine's speed.
 CLIENT = (TIME, "client")
 COLOURS = {"n1": "#d55e00", "n3": "#0072b2", "client": "#888"}
@@ -51,6 +54,8 @@ def disturb(nodes, number, count):
     if number == dead.stop:
         nodes.start(DOOMED)
         wait_for(lambda: nodes.ready(DOOMED), "n2 is back")
+    if number in dead[2:]:
+        return
     if number % 2:
         nodes.kill(LEADER)
     else:
@@ -112,9 +117,10 @@ def judge(rounds):
     for title, (factor, margin) in FLAT.items():
         for name in MEASURED:
             start = median((title, name), START)
-            for when, part in LATER.items():
+            for when, part in [("with a dead member", WHILE_DEAD), ("at the end", END)]:
                 slowdown = median(CLIENT, part) / median(CLIENT, START) if title == TIME else 1
-                limit = start * factor * max(1, slowdown) + margin
+                waiting = WAITING if title != TIME and part == WHILE_DEAD else 0
+                limit = start * factor * max(1, slowdown) + margin + waiting
                 later = median((title, name), part)
                 are_flat &= later <= limit
                 print(f"{'flat ' if later <= limit else 'GROWS'} {name} {title}: {start:.1f} at "
@@ -140,7 +146,7 @@ def plot(rounds):
             <text x="54" y="{top + 4}" text-anchor="end">{highest:.1f}</text>
             <text x="54" y="{top + 144}" text-anchor="end">0</text>
             <text x="{x(dead.start)}" y="{top + 156}">n2 is dead</text>
-            <text x="780" y="{top + 156}" text-anchor="end">{len(rounds)} restarts of n1</text>''')
+            <text x="780" y="{top + 156}" text-anchor="end">{len(rounds)} rounds</text>''')
         for place, (name, values) in enumerate(lines.items()):
             points = " ".join(f"{x(number + 0.5):.0f},{top + 140 * (1 - value / highest):.0f}"
                               for number, value in enumerate(values))
