@@ -1,5 +1,6 @@
 //! Data on disk: snapshots, which outlive the process, and backups.
 
+use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -254,4 +255,29 @@ fn snapshots_and_backups_of_a_node_under_transfers_hold_whole_transactions() {
         assert_eq!(node.call(&["EXISTS", "newer"]), Reply::Integer(0));
         assert_whole(&node);
     }
+}
+
+#[test]
+fn a_client_that_stops_reading_a_backup_loses_it_and_stops_no_writer() {
+    let node = Node::start("one", &["--max-memory", "200MiB"]);
+    node.wait_until_ready();
+    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+    let value = noise(1, 1 << 20);
+    let mut rewrite = || {
+        (0..64).for_each(|key| {
+            assert_eq!(client.call(&["SET", &key.to_string(), &value]).unwrap(), ok())
+        });
+    };
+    rewrite();
+    let mut stalled = std::net::TcpStream::connect(node.http()).unwrap();
+    let request = "GET /api/v1/backup HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
+    stalled.write_all(request.as_bytes()).unwrap();
+    let mut answer = vec![0; 12];
+    stalled.read_exact(&mut answer).unwrap();
+    assert_eq!(answer, b"HTTP/1.1 200");
+    rewrite();
+    // The node may end the connection in either way.
+    let _ = stalled.read_to_end(&mut answer);
+    assert!(!answer.ends_with(b"\r\n0\r\n\r\n"), "the answer must not look complete");
+    node.process.wait_for_output("a backup was given up");
 }
