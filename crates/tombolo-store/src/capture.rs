@@ -134,7 +134,7 @@ impl Iterator for Capture {
 
 impl Capture {
     /// Passes what readers saw of `captured` at the time `now` to `see`: keys with their values.
-    /// With [`Grain::Keys`] that is one key at most. With [`Grain::Records`] all values are strings.
+    /// With [`Grain::Keys`] that is one key at most. With [`Grain::Records`] all are strings.
     pub fn show(&self, captured: Captured, now: Millis, mut see: impl FnMut(&[u8], Value<'_>)) {
         let look = self.records.lens.look(|| now);
         let mut show = |key: &[u8], string: Option<EntryRef<'_>>, found| {

@@ -1,8 +1,8 @@
 //! Snapshots: a table is recorded, and later filled from the recording.
 //!
-//! A recording has the form of a sync response (rule 4) to a peer that has nothing, but all of it is
-//! of one moment. It is replayed by the code of a sync, which advances `seen` last. A value that was
-//! deleted after that moment is removed by the first sync, as on a node that was away.
+//! A recording has the form of a sync response (rule 4) to a peer that has nothing, but all of it
+//! is of one moment. It is replayed by the code of a sync, which advances `seen` last. A value that
+//! was deleted after that moment is removed by the first sync, as on a node that was away.
 
 use super::Table;
 use crate::id::Incarnation;

@@ -36,8 +36,8 @@ const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 29\r\n\
 pub(super) struct Terms {
     /// Time limit for the head of a request. The body has its own limit in `BODY_WITHIN`.
     head_within: Duration,
-    /// Maximum lifetime of the connection, so that idle clients cannot occupy all slots for ever.
-    life: Duration,
+    /// Lifetime of the connection, so that idle clients cannot occupy all slots for ever.
+    pub(super) life: Duration,
 }
 
 const USUAL: Terms = Terms { head_within: Duration::from_secs(10), life: Duration::from_secs(300) };
@@ -80,7 +80,7 @@ pub(super) async fn serve(
             .clone()
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(Peer(peer)))
-            .layer(middleware::from_fn_with_state(connection, idle::keep));
+            .layer(middleware::from_fn_with_state(Arc::clone(&connection), idle::keep));
         let tls = tls.clone();
         let shutdown = shutdown.clone();
         // The task owns the permit, so the slot is freed when the connection ends.
@@ -90,7 +90,10 @@ pub(super) async fn serve(
                 // hyper's time limit starts only after the TLS handshake, so the handshake needs
                 // its own.
                 match timeout(terms.head_within, opened).await {
-                    Ok(Ok(socket)) => converse(socket, terms, router, shutdown).await,
+                    Ok(Ok(socket)) => {
+                        let over = connection.outlive(terms.life);
+                        converse(socket, terms, over, router, shutdown).await;
+                    }
                     Ok(Err(error)) => debug!("an HTTP connection is refused: {error}"),
                     Err(_) => debug!("closed an HTTP connection that sent nothing in time"),
                 }
@@ -127,9 +130,11 @@ async fn next(
     Ok((stream, peer, terms, permit.map_err(io::Error::other)?))
 }
 
+/// Serves one connection until it ends, its life is `over`, or `shutdown`.
 pub(super) async fn converse(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     terms: Terms,
+    over: impl Future<Output = ()>,
     router: Router,
     shutdown: CancellationToken,
 ) {
@@ -149,7 +154,7 @@ pub(super) async fn converse(
             return;
         }
         () = shutdown.cancelled() => {}
-        () = tokio::time::sleep(terms.life) => {}
+        () = over => {}
     }
     connection.as_mut().graceful_shutdown();
     // Shutdown must not wait for a client that does not read its response, so the result is
@@ -170,6 +175,23 @@ mod tests {
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         stream
+    }
+
+    #[tokio::test]
+    async fn a_connection_lives_for_as_long_as_its_transfer_advances() {
+        let connection = Connection::new(&Idle::default(), &CancellationToken::new());
+        let life = Duration::from_millis(2);
+        let mut over = pin!(connection.outlive(life));
+        for _ in 0..10 {
+            connection.advance();
+            tokio::time::sleep(2 * life).await;
+            tokio::select! {
+                biased;
+                () = &mut over => panic!("the transfer has advanced"),
+                () = async {} => {}
+            }
+        }
+        over.await;
     }
 
     #[tokio::test]

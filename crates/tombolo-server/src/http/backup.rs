@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use tombolo::backup::{RestoreError, RestoreOptions, Restored};
 
+use super::idle::Connection;
 use super::params::query_of;
 use super::response::{self, Answer, ApiError, bad};
 use super::state::ApiState;
@@ -18,8 +19,9 @@ use super::view::{RestoreQuery, RestoreView, TableQuery};
 use crate::operate;
 
 /// Streams a backup of all tables, or of one.
-pub(super) async fn backup(State(state): State<Arc<ApiState>>, uri: Uri) -> Answer {
-    let query: TableQuery = query_of(&uri)?;
+pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request) -> Answer {
+    let query: TableQuery = query_of(request.uri())?;
+    let advance = progress_of(&request);
     if let Some(name) = &query.table {
         // Only checks that the table exists: a backup of an unknown table would be an empty file.
         operate::table(&state.node, name)?;
@@ -35,6 +37,7 @@ pub(super) async fn backup(State(state): State<Arc<ApiState>>, uri: Uri) -> Answ
         // Move the permit into the thread, so that it is held until the backup ends.
         let _place = place;
         for piece in backup {
+            advance();
             let piece = piece.inspect_err(|error| tracing::warn!("{error}"));
             if sender.blocking_send(piece).is_err() {
                 return;
@@ -50,9 +53,11 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
     let RestoreQuery { table, dry_run, exact } = query_of(request.uri())?;
     let _place = state.restores.take()?;
     let mut restore = state.node.restore(RestoreOptions { only: table, dry_run, exact });
+    let advance = progress_of(&request);
     let mut body = request.into_body();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|error| bad(format!("the backup did not arrive: {error}")))?;
+        advance();
         // Frames without data are trailers, which a backup does not have.
         if let Ok(bytes) = frame.into_data() {
             restore.feed(&bytes).await.map_err(restore_error)?;
@@ -61,6 +66,12 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
     Ok(response::ok(&RestoreView { dry_run, tables, down }))
+}
+
+/// Returns a function that keeps the request's connection alive, because its transfer advances.
+fn progress_of(request: &Request) -> impl Fn() + use<> {
+    let connection = request.extensions().get::<Arc<Connection>>().cloned();
+    move || connection.iter().for_each(|connection| connection.advance())
 }
 
 fn restore_error(error: RestoreError) -> ApiError {

@@ -41,7 +41,8 @@ pub fn connection(bytes: &[u8]) {
             _ = far.shutdown().await;
             _ = far.read_to_end(&mut replies).await;
         };
-        tokio::join!(ask, converse(near, BRIEF, router.clone(), CancellationToken::new()));
+        let over = tokio::time::sleep(BRIEF.life);
+        tokio::join!(ask, converse(near, BRIEF, over, router.clone(), CancellationToken::new()));
     });
     treasure.check(&replies);
 }

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
@@ -43,13 +44,19 @@ pub(super) struct Connection {
     idle: Idle,
     end: CancellationToken,
     number: AtomicU64,
+    /// True if a backup or a restore has advanced since the last look.
+    has_advanced: AtomicBool,
 }
 
 impl Connection {
     /// Adds an idle connection, which must end when `end` is cancelled.
     pub(super) fn new(idle: &Idle, end: &CancellationToken) -> Arc<Connection> {
-        let connection =
-            Connection { idle: idle.clone(), end: end.clone(), number: AtomicU64::new(0) };
+        let connection = Connection {
+            idle: idle.clone(),
+            end: end.clone(),
+            number: AtomicU64::new(0),
+            has_advanced: AtomicBool::new(false),
+        };
         connection.wait();
         Arc::new(connection)
     }
@@ -63,6 +70,19 @@ impl Connection {
         queue.waiting.insert(number, self.end.clone());
         // `work` needs this number to find the connection in the queue again.
         self.number.store(number, Ordering::Relaxed);
+    }
+
+    /// Notes that a backup or a restore has advanced, which earns the connection another life.
+    pub(super) fn advance(&self) {
+        self.has_advanced.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until a whole `life` has passed in which nothing advanced.
+    pub(super) async fn outlive(&self, life: Duration) {
+        tokio::time::sleep(life).await;
+        while self.has_advanced.swap(false, Ordering::Relaxed) {
+            tokio::time::sleep(life).await;
+        }
     }
 
     fn work(&self) {

@@ -88,6 +88,7 @@ impl Restore {
             }
         }
         for target in &mut targets {
+            target.caught_up().await?;
             target.delete_others().await?;
         }
         let down = if self.options.dry_run { Vec::new() } else { self.confirm(&targets).await? };
@@ -104,6 +105,9 @@ impl Restore {
             let (header, after) = postcard::take_from_bytes(rest).map_err(content)?;
             self.header = Some(header);
             rest = after;
+        }
+        for target in self.targets.iter().flatten() {
+            target.caught_up().await?;
         }
         while !rest.is_empty() {
             let (item, after) = format::read(rest)?;
@@ -164,7 +168,9 @@ impl Restore {
                 table = Some(created.map_err(failed)?);
             }
         }
-        Ok(Some(Target::new(report, table, self.options.dry_run, self.options.exact)))
+        let target = Target::new(report, table, self.options.dry_run, self.options.exact);
+        target.caught_up().await?;
+        Ok(Some(target))
     }
 
     /// Waits until the nodes that are up have all that this node has of the tables. That includes

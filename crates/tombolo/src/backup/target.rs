@@ -9,13 +9,16 @@ use crate::model::receipt::Ack;
 use crate::snapshot::content;
 use crate::table::RawTable;
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tombolo_data::Value;
 use tombolo_data::saved::{Comparison, Found, Piece, Saving};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Time limit for one transaction to find its leader, and to be acknowledged.
 const WAIT: Duration = Duration::from_secs(10);
+
+/// Time limit for this node to catch up with a table.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// Number of writes at which a transaction ends. It holds the table's lock on every node.
 const WRITES: usize = 1_024;
@@ -114,6 +117,20 @@ impl Target {
             for pieces in open.pieces {
                 self.write(piece.key, pieces).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Waits until this node's copy of the table is up to date. An older copy could have a saved
+    /// value that the cluster has replaced, and the key would be skipped.
+    pub(super) async fn caught_up(&self) -> Result<(), RestoreError> {
+        let Some(table) = &self.table else { return Ok(()) };
+        let begun = Instant::now();
+        while !table.is_withdrawn() && (!table.is_writable() || table.is_catching_up()) {
+            if begun.elapsed() >= CAUGHT_UP_WITHIN {
+                return Err(self.failure(WriteError::NotReady.into()));
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }

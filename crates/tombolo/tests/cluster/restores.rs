@@ -1,7 +1,7 @@
 //! Restores work on keys: afterwards each equals the backup's, on every node.
 
 use crate::backups::{counts, file, options, restored, try_restore};
-use crate::common::{PATIENCE, cluster, content, cut_apart, declare, start, until};
+use crate::common::{PATIENCE, cluster, content, cut_apart, declare, heal_all, start, until};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
@@ -253,4 +253,22 @@ async fn a_table_with_other_limits_of_memory_is_restored() {
     let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
     two.create_table("t", evicting).await.unwrap();
     assert_eq!(counts(&restored(&two, &file(&one, None), false).await[0]), [1, 0, 0, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_catching_up_compares_no_key_before_it_has_caught_up() {
+    let (nodes, tables) = cluster(2).await;
+    let write = |value: &[u8]| {
+        let batch = (0..32).fold(tables[0].batch(), |batch, key| batch.put(&[key], value, None));
+        batch.write().unwrap().unwrap()
+    };
+    tables[0].acknowledged(write(b"saved"), Ack::All, PATIENCE).await.unwrap();
+    let file = file(&nodes[1], None);
+    cut_apart(&nodes[..1], &nodes[1..]);
+    write(&vec![0; 1 << 20]);
+    heal_all(&nodes);
+    let is_equal = || tables[0].fingerprint() == tables[1].fingerprint();
+    until("the sync has begun", || tables[1].is_catching_up() || is_equal()).await;
+    assert_eq!(counts(&restored(&nodes[1], &file, false).await[0]), [0, 32, 0, 0]);
+    assert!(content(&tables[0]).iter().all(|(_, value)| value == b"saved"));
 }
