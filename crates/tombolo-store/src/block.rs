@@ -11,7 +11,7 @@
 #![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
 
 use crate::fetch::{LINE, fetch};
-use crate::heap::{self, Compaction};
+use crate::heap;
 use std::alloc::Layout;
 use std::cell::RefCell;
 use std::ptr::NonNull;
@@ -40,8 +40,8 @@ const AHEAD: usize = 4;
 /// The free blocks that a thread caches, by size class.
 struct Blocks([Vec<NonNull<u8>>; SIZES]);
 
-impl Drop for Blocks {
-    fn drop(&mut self) {
+impl Blocks {
+    fn clear(&mut self) {
         for (size, blocks) in self.0.iter_mut().enumerate() {
             for block in blocks.drain(..) {
                 // SAFETY: The block was allocated with a length of this size class, so it has this
@@ -50,6 +50,17 @@ impl Drop for Blocks {
             }
         }
     }
+}
+
+impl Drop for Blocks {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// Frees the blocks that this thread caches.
+pub(crate) fn clear_cache() {
+    BLOCKS.with_borrow_mut(Blocks::clear);
 }
 
 /// The smallest size class for `length` bytes.
@@ -86,18 +97,6 @@ pub(crate) fn take(length: usize) -> NonNull<u8> {
     if layout.size() < LARGE { heap::take(layout) } else { heap::take_large(layout) }
 }
 
-/// Allocates a block as [`take`] does, if `compaction` wants to move the block `old` and finds
-/// room.
-pub(crate) fn take_better(
-    old: NonNull<u8>,
-    length: usize,
-    compaction: &mut Compaction,
-) -> Option<NonNull<u8>> {
-    let layout = layout(bytes(size(length)));
-    // Large records share no pages with other records, so they are never moved.
-    if layout.size() < LARGE { compaction.take(old, layout) } else { None }
-}
-
 /// Frees a block.
 ///
 /// # Safety
@@ -107,6 +106,11 @@ pub(crate) unsafe fn give(block: NonNull<u8>, length: usize) {
     let size = size(length);
     let keep = |blocks: &RefCell<Blocks>| {
         let mut blocks = blocks.borrow_mut();
+        // A cached block may lie in a closed arena, and would bring a new record there.
+        if heap::is_compacting() {
+            blocks.clear();
+            return None;
+        }
         let room = |kept: &&mut Vec<_>| kept.len() < KEPT / bytes(size);
         blocks.0.get_mut(size).filter(room).map(|kept| kept.push(block))
     };

@@ -1,5 +1,6 @@
 //! The write handle of a table.
 
+use crate::block;
 use crate::capture::{Capture, Captures, Grain};
 use crate::collections::{Changing, Cleared, Collections};
 use crate::heap::Compaction;
@@ -128,17 +129,23 @@ impl ConcurrentStore {
         self.captures.begin(&self.records, grain, clock, room)
     }
 
-    /// Does one step of a compaction, starting at `from` (0 at first): moves records to the pages
-    /// that stay in use. Returns the start of the next step, or `None` at the end.
+    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
+    /// closed arenas. Returns the start of the next step, or `None` at the end.
     pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
+        block::clear_cache();
         let (is_page, position) = walk::split(from);
         let map = if is_page { &mut self.pages } else { &mut self.writer };
-        if !compaction.begin_step() {
-            map.free_removed();
-            return None;
-        }
+        let collections = &self.records.collections;
+        map.move_slots(position, |slots| compaction.moves(slots));
         let Step { items, next } = map.step(position);
-        let copies: Vec<Record> = items.filter_map(|(_, old)| old.moved(compaction)).collect();
+        let mut moved = |old: &Record| {
+            // A member with increments is shown as a further record, which is made anew with a sum.
+            let sum = PartKey::parse(old.key()).filter(|part| part.role.is_sum() && !is_page);
+            let shown = sum.and_then(|sum| collections.address_of_total(sum));
+            let is_renewed = shown.is_some_and(|shown| compaction.moves(shown));
+            old.moved(compaction).or_else(|| is_renewed.then(|| old.clone()))
+        };
+        let copies: Vec<Record> = items.filter_map(|(_, old)| moved(&old)).collect();
         copies.iter().for_each(|copy| map.place(copy.key()).put(copy.clone()));
         if next.is_none() {
             map.free_removed();
@@ -148,8 +155,7 @@ impl ConcurrentStore {
         for copy in copies.iter().filter(|copy| !is_page && copy.key().starts_with(&RESERVED)) {
             self.index(&mut records.collections.change(), copy.key(), Some(copy));
         }
-        // A step that ran out of budget may have skipped records, so it is repeated.
-        if compaction.is_tired() { Some(from) } else { walk::after(is_page, next) }
+        walk::after(is_page, next)
     }
 
     /// Updates the index of collections after a change of the record `key`, which was `old`.

@@ -216,6 +216,12 @@ impl Collections {
         })
     }
 
+    /// An address in the record that shows the member to which `sum` is added.
+    pub(crate) fn address_of_total(&self, sum: PartKey<'_>) -> Option<*const u8> {
+        let name = summed::member_of(sum.name);
+        self.read(|state| Some(state.find(sum.key)?.get(name)?.name().as_ptr()))
+    }
+
     /// True if a key has records of a collection, visible or not.
     #[inline]
     pub fn has(&self, key: &[u8]) -> bool {

@@ -1,106 +1,68 @@
-//! Compaction: moving records onto fewer pages, so that the other pages become free.
-//!
-//! A compaction chooses a share of the huge pages, enough for all records. A record on another page
-//! is replaced by a copy on a chosen page. The allocator cannot be asked for a specific address. So
-//! each block that it offers on another page is held until the end, which makes it offer a
-//! different one.
+//! Compaction: a walk over all tables that replaces each record in a closed arena by a copy.
 
-use super::pages::{self, HUGE};
-use super::usage;
-use std::alloc::Layout;
-use std::ptr::NonNull;
+use super::arenas::{HEAP, PARTS};
+use super::pages::HUGE;
+use std::future::poll_fn;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Poll, Waker};
 
-/// Minimum of free bytes between the records for which a compaction is worth its time.
-const WORTH: usize = 16 << 20;
+/// Number of compactions under way. Each node of a process runs its own.
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
 
-/// Bytes by which the heap may grow before a compaction gives up. Growth means that writers need
-/// the blocks that the compaction holds.
-const GROWTH: usize = 8 << 20;
-
-/// Maximum number of blocks that one step may allocate and hold, which takes about 100 µs.
-const TRIES: usize = 4_096;
-
-/// A free block that the compaction holds. Held blocks form a linked list, because a `Vec` of
-/// millions would take memory itself.
-struct Held {
-    next: Option<NonNull<Held>>,
-    size: usize,
+/// Returns true while a compaction is under way.
+#[inline]
+pub(crate) fn is_compacting() -> bool {
+    RUNNING.load(Relaxed) > 0
 }
 
-/// A compaction under way. See [`give_back`](super::give_back).
+/// A compaction under way. Pass it to `ConcurrentStore::compact` of every table, and drop it.
 pub struct Compaction {
-    /// Share of the pages that stay in use, as a fraction of `u64::MAX`.
-    share: u64,
-    /// Size of the heap at which the compaction gives up.
-    limit: usize,
-    held: Option<NonNull<Held>>,
-    /// Number of blocks that the current step may still allocate and hold.
-    tries: usize,
+    round: u64,
+    /// The addresses of the closed arenas, sorted.
+    closed: Vec<Range<usize>>,
+    /// Size of the heap at the beginning, in bytes.
+    touched: usize,
+    /// Number of blocks at the beginning.
+    blocks: usize,
+    /// Number of blocks that were examined.
+    seen: usize,
 }
 
 impl Compaction {
-    /// Begins a compaction if the records fill less than half of the heap's memory. `returned`
-    /// bytes of the heap were already given back to the system.
-    pub(super) fn begin(returned: usize) -> Option<Compaction> {
-        let mapped = pages::mapped();
-        let resident = mapped.saturating_sub(returned);
-        let used = pages::used();
-        if resident < used + used.max(WORTH) {
-            return None;
-        }
-        // Keep a quarter more pages than needed, because not every gap fits a record.
-        let share = (u64::MAX / resident as u64) * (used + used / 4) as u64;
-        Some(Compaction { share, limit: mapped + GROWTH, held: None, tries: 0 })
+    /// Waits until the heap needs a compaction. `round` is 0 at first, and belongs to this
+    /// function.
+    pub async fn next(round: &mut u64) -> Compaction {
+        let closed = |task: &Waker| HEAP.lock().round_after(*round, task);
+        *round = poll_fn(|context| closed(context.waker()).map_or(Poll::Pending, Poll::Ready)).await;
+        RUNNING.fetch_add(1, Relaxed);
+        let heap = HEAP.lock();
+        let closed = heap.closed();
+        Compaction { round: *round, closed, touched: heap.touched(), blocks: heap.blocks(), seen: 0 }
     }
 
-    /// Begins a step. Returns false if the compaction has given up.
-    pub(crate) fn begin_step(&mut self) -> bool {
-        self.tries = TRIES;
-        pages::mapped() <= self.limit
+    /// Returns true if the heap grows faster than the compaction advances. The caller should then
+    /// not give way to writers.
+    pub fn is_behind(&self) -> bool {
+        let grown = HEAP.lock().touched().saturating_sub(self.touched);
+        // One part for the copies, and one for the writers.
+        let allowed = 2 * (self.touched / PARTS).max(HUGE);
+        grown as u128 * self.blocks as u128 > allowed as u128 * self.seen as u128
     }
 
-    /// True if the step has used up its budget, so that it may have skipped records.
-    pub(crate) fn is_tired(&self) -> bool {
-        self.tries == 0
-    }
-
-    fn stays(&self, block: NonNull<u8>) -> bool {
-        // Fibonacci hashing selects pages evenly, however the system has spaced them.
-        ((block.addr().get() / HUGE) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) < self.share
-    }
-
-    /// Allocates a block in place of `old`, as [`take`](super::take) does, on a page that stays.
-    /// `None` if `old` is on such a page, or no room was found.
-    pub(crate) fn take(&mut self, old: NonNull<u8>, layout: Layout) -> Option<NonNull<u8>> {
-        let size = layout.size();
-        assert!(size >= size_of::<Held>() && layout.align() <= pages::ALIGN);
-        if self.stays(old) {
-            return None;
-        }
-        while !self.is_tired() {
-            let block = NonNull::new(pages::alloc_free(size))?;
-            if self.stays(block) {
-                usage::count_taken(layout);
-                return Some(block);
-            }
-            // SAFETY: The block is new, aligned, and long enough.
-            unsafe { block.cast().write(Held { next: self.held, size }) };
-            self.held = Some(block.cast());
-            self.tries -= 1;
-        }
-        None
+    /// Examines a block. Returns true if it must be replaced by a copy.
+    pub(crate) fn moves<T>(&mut self, block: *const T) -> bool {
+        self.seen += 1;
+        let index = self.closed.partition_point(|arena| arena.end <= block.addr());
+        self.closed.get(index).is_some_and(|arena| arena.contains(&block.addr()))
     }
 }
 
 impl Drop for Compaction {
     fn drop(&mut self) {
-        while let Some(block) = self.held {
-            // SAFETY: `take` has written the block, and only this list refers to it.
-            unsafe {
-                let Held { next, size } = block.read();
-                self.held = next;
-                pages::dealloc_free(block.as_ptr().cast(), size);
-            }
-        }
+        RUNNING.fetch_sub(1, Relaxed);
+        let (emptied, waiting) = HEAP.lock().end_round(self.round);
+        drop(emptied);
+        waiting.into_iter().for_each(Waker::wake);
     }
 }

@@ -3,12 +3,11 @@
 //! A page that was never touched takes no memory, so the unused rest of a mapping costs nothing.
 //! The pages of a freed record go back to the system at once. Their addresses stay in the heap.
 
-use super::pages::{Source, discard, unmap};
-use dlmalloc::Dlmalloc;
+use super::pages::{self, PAGE, discard, unmap};
+use dlmalloc::{Allocator, Dlmalloc};
 use parking_lot::Mutex;
 use std::alloc::Layout;
 use std::ptr::null_mut;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// Size of the mappings from which records are cut. The system limits the number of mappings.
 const MAPPING: usize = 64 * 1024 * 1024;
@@ -16,50 +15,67 @@ const MAPPING: usize = 64 * 1024 * 1024;
 /// The part of the heap for large records, shared by all tables.
 static HEAP: Mutex<Dlmalloc<Source>> = Mutex::new(
     const {
-        let mut heap = Dlmalloc::new_with_allocator(Source { take: map, release: unmap });
+        let mut heap = Dlmalloc::new_with_allocator(Source);
         assert!(heap.set_granularity(MAPPING));
         heap
     },
 );
 
-static USED: AtomicUsize = AtomicUsize::new(0);
-
-/// Returns the bytes of the blocks that are in use.
-pub(super) fn used() -> usize {
-    USED.load(Relaxed)
-}
-
 /// Allocates like `std::alloc::alloc`.
 pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
-    USED.fetch_add(layout.size(), Relaxed);
     // SAFETY: The caller keeps the contract of `std::alloc::alloc`.
     unsafe { HEAP.lock().malloc(layout.size(), layout.align()) }
 }
 
 /// Frees like `std::alloc::dealloc`.
 pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
-    USED.fetch_sub(layout.size(), Relaxed);
     // Discard the pages before taking the lock, because the system call can take a while.
     discard(block, layout.size());
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.
     unsafe { HEAP.lock().free(block, layout.size(), layout.align()) }
 }
 
+/// The source of the heap's memory.
+struct Source;
+
+// SAFETY: `map` returns zeroed memory of the stated length that nothing else uses. It is a
+// mapping, so that any part of it that consists of whole pages can be returned.
+unsafe impl Allocator for Source {
+    fn alloc(&self, size: usize) -> (*mut u8, usize, u32) {
+        (map(size), size, 0)
+    }
+
+    fn remap(&self, _: *mut u8, _: usize, _: usize, _: bool) -> *mut u8 {
+        null_mut()
+    }
+
+    fn free_part(&self, start: *mut u8, size: usize, kept: usize) -> bool {
+        unmap(start.wrapping_add(kept), size - kept)
+    }
+
+    fn free(&self, start: *mut u8, size: usize) -> bool {
+        unmap(start, size)
+    }
+
+    fn can_release_part(&self, _: u32) -> bool {
+        true
+    }
+
+    fn allocates_zeros(&self) -> bool {
+        true
+    }
+
+    fn page_size(&self) -> usize {
+        PAGE
+    }
+}
+
 /// Maps new memory of ordinary pages. Returns null if there is none.
 fn map(size: usize) -> *mut u8 {
-    // SAFETY: A new anonymous mapping does not affect existing memory.
-    let start = unsafe {
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        libc::mmap(null_mut(), size, access, kind, -1, 0)
-    };
-    if start == libc::MAP_FAILED {
-        return null_mut();
-    }
-    // SAFETY: The advice concerns this mapping only. Without the advice, a system with transparent
-    // huge pages would touch more than the record needs.
-    unsafe { libc::madvise(start, size, libc::MADV_NOHUGEPAGE) };
-    start.cast()
+    let Some(start) = pages::map(size) else { return null_mut() };
+    // A system with transparent huge pages would touch more than a record needs.
+    pages::refuse_huge(start.as_ptr(), size);
+    start.as_ptr()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! far more than the processor's address cache (TLB) holds. It then has to walk the page table for
 //! each lookup, and in a virtual machine for each level of that walk again. So records and the
 //! arrays that point to them are allocated together on huge pages of 2 MiB, where the system has
-//! them, and separately from the rest of the program's memory.
+//! them, and separately from the rest of the program's memory (`arenas.rs`).
 //!
 //! Large records have their own part of the heap, on ordinary pages (`large.rs`).
 //!
@@ -14,6 +14,10 @@
 #![allow(unsafe_code, reason = "memory of any length is had from an allocator alone")]
 
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
+mod arena;
+#[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
+mod arenas;
+#[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod compaction;
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod large;
@@ -22,14 +26,13 @@ mod pages;
 #[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
 mod plain;
 #[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
-use plain as pages;
-#[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
-use plain as large;
-#[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
-use plain as compaction;
+use {plain as arenas, plain as compaction, plain as large, plain as pages};
 mod usage;
 
+pub use arenas::set_room;
 pub use compaction::Compaction;
+pub(crate) use compaction::is_compacting;
+pub use pages::trim_elsewhere;
 pub use usage::{CountedSystem, allocated_elsewhere, allocated_records};
 
 use std::alloc::{Layout, handle_alloc_error};
@@ -39,7 +42,7 @@ use std::slice;
 
 /// Allocates a block of uninitialised memory. Aborts the process if there is none, like `Box`.
 pub(crate) fn take(layout: Layout) -> NonNull<u8> {
-    counted(layout, pages::alloc)
+    counted(layout, arenas::alloc)
 }
 
 /// Allocates a block for a large record, as [`take`] does for others.
@@ -63,7 +66,7 @@ pub(crate) unsafe fn give(block: NonNull<u8>, layout: Layout) {
     usage::count_given(layout);
     // SAFETY: The caller guarantees that `take` allocated the block with this layout, and that the
     // block is no longer used.
-    unsafe { pages::dealloc(block.as_ptr(), layout) };
+    unsafe { arenas::dealloc(block.as_ptr(), layout) };
 }
 
 /// Frees a block of a large record.
@@ -77,24 +80,6 @@ pub(crate) unsafe fn give_large(block: NonNull<u8>, layout: Layout) {
     // SAFETY: The caller guarantees that `take_large` allocated the block with this layout, and
     // that the block is no longer used.
     unsafe { large::dealloc(block.as_ptr(), layout) };
-}
-
-/// Returns free memory between the records to the system. Call this after many records were
-/// deleted. The call takes about a millisecond for each 10 MB.
-///
-/// If the gaps are too many and too small to return, `compact` is called. That function should walk
-/// all tables with `ConcurrentStore::compact`.
-pub fn give_back(compact: impl FnOnce(&mut Compaction)) {
-    // The blocks that the compaction holds are free again at the end of this statement.
-    let compacted = Compaction::begin(pages::give_back()).map(|mut it| compact(&mut it));
-    if compacted.is_some() {
-        pages::give_back();
-    }
-}
-
-/// Re-enables huge pages if the heap has filled up since [`give_back`]. Call this periodically.
-pub fn note_growth() {
-    pages::note_growth();
 }
 
 /// A boxed slice in this heap.

@@ -10,30 +10,31 @@ pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
     unsafe { System.alloc(layout) }
 }
 
-/// Releases no memory and returns 0: the system's allocator has no such call.
-pub(super) fn give_back() -> usize {
-    0
+/// Does nothing: the records are among the program's own memory.
+pub fn trim_elsewhere() {}
+
+/// Does nothing: the system's allocator does not tell where it has gaps.
+pub fn set_room(_bytes: usize) {}
+
+pub(crate) fn is_compacting() -> bool {
+    false
 }
 
-pub(super) fn note_growth() {}
-
-/// A compaction, which never begins: the system's allocator does not tell where it has room.
+/// A compaction, which never begins.
 pub struct Compaction(std::convert::Infallible);
 
 impl Compaction {
-    pub(super) fn begin(_: usize) -> Option<Compaction> {
-        None
+    /// Waits for ever.
+    pub async fn next(_round: &mut u64) -> Compaction {
+        std::future::pending().await
     }
 
-    pub(crate) fn begin_step(&mut self) -> bool {
+    /// Cannot be called.
+    pub fn is_behind(&self) -> bool {
         match self.0 {}
     }
 
-    pub(crate) fn is_tired(&self) -> bool {
-        match self.0 {}
-    }
-
-    pub(crate) fn take(&mut self, _: NonNull<u8>, _: Layout) -> Option<NonNull<u8>> {
+    pub(crate) fn moves<T>(&mut self, _: *const T) -> bool {
         match self.0 {}
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn count_given(layout: Layout) {
 
 /// Bytes that a block takes in the heap. Both allocators put 8 bytes before a block, and round
 /// blocks up to multiples of 16.
-fn gross(layout: Layout) -> usize {
+pub(super) fn gross(layout: Layout) -> usize {
     (layout.size() + 8).next_multiple_of(16)
 }
 

@@ -51,6 +51,10 @@ impl<P> Array<P> {
         Array { groups: HeapSlice::new(groups.max(1), group) }
     }
 
+    pub(super) fn address(&self) -> *const u8 {
+        self.groups.as_ptr().cast()
+    }
+
     pub(super) fn groups(&self) -> usize {
         self.groups.len()
     }

@@ -446,6 +446,14 @@ impl<T: Keyed> Writer<T> {
         self.array(shard).expect("a shard that was moved to an array has one")
     }
 
+    /// Gives the shard with this position new slots, if `must_move` says so of their address.
+    pub(crate) fn move_slots(&mut self, position: u64, must_move: impl FnOnce(*const u8) -> bool) {
+        let shard = self.map.shard_of(position);
+        if let Some(array) = self.array(shard).filter(|array| must_move(array.address())) {
+            self.move_to(shard, array.groups());
+        }
+    }
+
     /// Moves the items of a shard to a new array with this number of groups.
     fn move_to(&mut self, shard: usize, groups: usize) {
         let new = Array::new(groups);

@@ -14,6 +14,7 @@ use crate::block;
 use crate::heap::Compaction;
 use crate::map::Keyed;
 use std::cell::Cell;
+use std::iter;
 use std::ptr::NonNull;
 use std::slice;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
@@ -160,14 +161,24 @@ impl Record {
         Record(record.cast())
     }
 
-    /// Returns an equal record, if `compaction` has a better place for it.
+    /// Returns an equal record, if `compaction` moves this one or one of its siblings.
     pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
-        // Two records cannot own one box.
-        if self.as_rare().is_some() {
-            return None;
+        let moves = |record: &Record| compaction.moves(record.0.as_ptr());
+        let siblings = self.as_rare().map_or(&[][..], |_| self.events());
+        iter::once(self).chain(siblings).any(moves).then(|| self.copy())
+    }
+
+    /// Returns an equal record that shares no memory with this one.
+    fn copy(&self) -> Record {
+        if let Some(rare) = self.as_rare() {
+            let copy = match rare {
+                Rare::Siblings(all) => Rare::Siblings(all.iter().map(Record::copy).collect()),
+                Rare::Pending(_) => rare.clone(),
+            };
+            return Record::rare(self.key(), copy);
         }
         let length = self.length();
-        let copy = block::take_better(self.0.cast(), length, compaction)?;
+        let copy = block::take(length);
         let header = self.header();
         let count = AtomicU32::new(header.count.load(Ordering::Relaxed) & !REFERENCES | 1);
         // SAFETY: The block is new and has the same length. All that follows the header is plain
@@ -177,7 +188,7 @@ impl Record {
             let rest = self.0.cast::<u8>().add(HEADER);
             copy.add(HEADER).copy_from_nonoverlapping(rest, length - HEADER);
         }
-        Some(Record(copy.cast()))
+        Record(copy.cast())
     }
 
     #[inline]

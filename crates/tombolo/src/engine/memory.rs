@@ -1,14 +1,15 @@
-//! Monitoring of the node's memory: warnings, eviction, and stopping a joining node that has too
-//! little.
+//! Monitoring of the node's memory: warnings, eviction, compaction, and stopping a joining node
+//! that has too little.
 
 use crate::engine::{Engine, rounds};
 use crate::model::error::StopReason;
 use crate::model::memory::MemoryStatus;
 use crate::model::table::ProgressStatus;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tombolo_core::JoinState;
+use tombolo_store::Compaction;
 
 /// Interval at which memory usage is measured.
 const LOOK: Duration = Duration::from_millis(100);
@@ -27,7 +28,10 @@ const APART: u64 = 5;
 const GIVES_UP_AT: u64 = 125;
 
 /// Number of freed bytes above which memory is returned to the system.
-const SLACK: u64 = 16 << 20;
+const SLACK: u64 = 2 << 20;
+
+/// Time for which a compaction works before it yields.
+const TURN: Duration = Duration::from_micros(200);
 
 /// The memory estimate is given only after one in this many expected records has arrived.
 const TELLING: u64 = 20;
@@ -37,7 +41,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let rest = engine.detector.rest();
     let mut alarm = Alarm::default();
     let mut slack = Slack::default();
-    let mut returning = None;
+    let mut trimming = None;
     let mut is_joining = true;
     loop {
         let look = if is_joining { LOOK_WHILE_JOINING } else { LOOK };
@@ -45,13 +49,13 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         rounds::next(look, rest, engine.lists.unkept.filled()).await;
         is_joining = is_joining && engine.node.lock().join_state() != JoinState::Joined;
         let memory = engine.memory_status();
-        if returning.as_ref().is_none_or(JoinHandle::is_finished) {
-            tombolo_store::note_growth();
+        let elsewhere = tombolo_store::allocated_elsewhere();
+        let limit = memory.limit.map_or(usize::MAX, |limit| limit as usize);
+        tombolo_store::set_room(limit.saturating_sub(elsewhere));
+        if trimming.as_ref().is_none_or(JoinHandle::is_finished) {
             // Returning memory can take long, and would hold up the other tasks of this thread.
-            returning = slack.is_due(memory.used).then(|| {
-                let owner = Arc::clone(&engine);
-                engine.runtime.spawn_blocking(move || owner.give_back())
-            });
+            let trim = || engine.runtime.spawn_blocking(tombolo_store::trim_elsewhere);
+            trimming = slack.is_due(elsewhere as u64, memory.used).then(trim);
         }
         let Some(percent) = memory.percent() else { continue };
         if let Some(warning) = memory.warning().filter(|_| alarm.rings(percent)) {
@@ -68,25 +72,42 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     }
 }
 
-/// Memory that was used and is free now, but may still belong to the process.
+/// Moves records whenever the heap has too many gaps, until the node ends.
+pub(crate) async fn compact(engine: Arc<Engine>) {
+    let mut round = 0;
+    loop {
+        let mut compaction = Compaction::next(&mut round).await;
+        let mut turn = Instant::now();
+        for table in engine.registry.all() {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                next = table.peek(|machine| machine.store_mut().compact(from, &mut compaction));
+                if turn.elapsed() >= TURN && !compaction.is_behind() {
+                    rounds::give_way().await;
+                    turn = Instant::now();
+                }
+            }
+        }
+        drop(compaction);
+        rounds::give_way().await;
+    }
+}
+
+/// Memory outside of the records that was used and is free, but may still belong to the process.
+/// Tombstones and the indexes of collections take such memory.
 #[derive(Default)]
 struct Slack {
     /// Peak usage in bytes since free memory was last returned to the system.
     most: u64,
-    /// Bytes in use at the last measurement.
-    last: u64,
 }
 
 impl Slack {
-    /// Returns true if much memory was freed and no more is being freed.
-    fn is_due(&mut self, used: u64) -> bool {
-        // Wait until usage stops falling: returning memory holds a lock that the deletes need.
-        let is_falling = used + SLACK / 8 < self.last;
-        self.last = used;
-        self.most = self.most.max(used);
-        let is_due = !is_falling && self.most - used > SLACK.max(used / 4);
+    /// Returns true if the bytes `elsewhere` have fallen by a noticeable part of all `used` ones.
+    fn is_due(&mut self, elsewhere: u64, used: u64) -> bool {
+        self.most = self.most.max(elsewhere);
+        let is_due = self.most - elsewhere > SLACK.max(used / 64);
         if is_due {
-            self.most = used;
+            self.most = elsewhere;
         }
         is_due
     }
@@ -118,20 +139,6 @@ impl Engine {
             limit: self.memory.limit(),
             evicted: self.memory.evicted(),
         }
-    }
-
-    /// Returns free memory to the system. Fragmented records are compacted first.
-    fn give_back(&self) {
-        tombolo_store::give_back(|compaction| {
-            for table in self.registry.all() {
-                let mut next = Some(0);
-                while let Some(from) = next.filter(|_| !self.running.is_cancelled()) {
-                    next = table.peek(|machine| machine.store_mut().compact(from, compaction));
-                    // Yield, so that a writer that waits for the table's lock can take it.
-                    std::thread::yield_now();
-                }
-            }
-        });
     }
 
     /// Evicts a little from every table that allows it. Writes make room for themselves, but tables
@@ -176,10 +183,10 @@ mod tests {
     #[test]
     fn memory_is_returned_once_after_each_fall_in_usage() {
         let mut slack = Slack::default();
-        let used = [10, 200, 190, 150, 20, 20, 20, 30, 10, 200, 199, 100, 100];
-        let due: Vec<bool> = used.into_iter().map(|mib| slack.is_due(mib << 20)).collect();
+        let used = [10, 200, 198, 190, 190, 20, 20, 21, 20, 200, 199];
+        let due: Vec<bool> = used.into_iter().map(|mib| slack.is_due(mib << 20, 256 << 20)).collect();
         let at: Vec<usize> = (0..due.len()).filter(|at| due[*at]).collect();
-        assert_eq!(at, [5, 12]);
+        assert_eq!(at, [3, 5]);
     }
 
     #[test]

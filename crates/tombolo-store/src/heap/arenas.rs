@@ -1,0 +1,337 @@
+//! The heap of huge pages: a list of arenas, of which the sparsest are emptied.
+//!
+//! Deleted records leave gaps between the others, which larger records cannot use. Once the gaps
+//! are too many, the heap *closes* its sparsest arenas: they get no more blocks. A compaction
+//! moves their records to the open ones, mostly into gaps (`compaction.rs`). An arena goes back to
+//! the system with its last block.
+
+use super::arena::Arena;
+use super::pages::{self, HUGE};
+use super::usage::allocated_records;
+use parking_lot::Mutex;
+use std::alloc::Layout;
+use std::ops::Range;
+use std::ptr::{NonNull, null_mut};
+use std::task::Waker;
+
+/// The heap grows, and is compacted, in parts of this fraction of its size.
+pub(super) const PARTS: usize = 32;
+
+/// Bytes of gaps that are not worth a compaction.
+const FEW: usize = 3 << 20;
+
+/// The fraction of the heap that may be gaps while memory is short. It is above the sixteenth that
+/// can be left at the end of a full arena, or compactions would never end.
+const TIGHT: usize = 15;
+
+/// The fraction of the heap that may be gaps at other times.
+const LOOSE: usize = 3;
+
+/// Number of size classes, one for each doubling of a block's size.
+const CLASSES: usize = 20;
+
+/// The heap, shared by all tables. Most allocations never reach it, because each thread keeps
+/// blocks of its own (`block.rs`).
+pub(super) static HEAP: Mutex<Heap> = Mutex::new(Heap::new());
+
+pub(super) struct Heap {
+    /// The arenas that take blocks, oldest first. A block goes to the first that has room, so gaps
+    /// are filled before new memory is touched.
+    open: Vec<Arena>,
+    /// The start of each open arena with its index, sorted.
+    by_address: Vec<(usize, usize)>,
+    /// By size class, the index of the first open arena that may have room.
+    first_fit: [usize; CLASSES],
+    /// The arenas that are being emptied, sorted by address.
+    closed: Vec<Arena>,
+    /// The arena that is opened next. Its first page is touched in advance.
+    spare: Option<Arena>,
+    /// Sum of [`Arena::touched`] over the open arenas.
+    touched: usize,
+    /// Sum of [`Arena::used`] over the open arenas.
+    used: usize,
+    /// Number of blocks in all arenas.
+    blocks: usize,
+    /// Bytes of records and gaps from which on memory is short.
+    room: usize,
+    /// Number of times that arenas were closed.
+    round: u64,
+    /// True from the closing of arenas until a compaction has walked the tables.
+    is_due: bool,
+    /// Tasks that wait for the next round.
+    waiting: Vec<Waker>,
+}
+
+/// Allocates like `std::alloc::alloc`.
+pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
+    HEAP.lock().alloc(layout).map_or(null_mut(), NonNull::as_ptr)
+}
+
+/// Frees like `std::alloc::dealloc`.
+pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
+    let mut heap = HEAP.lock();
+    // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.
+    let emptied = unsafe { heap.dealloc(block, layout) };
+    let waiting = heap.review();
+    // Unmap without the lock, because the system call can take a while.
+    drop(heap);
+    drop(emptied);
+    waiting.into_iter().for_each(Waker::wake);
+}
+
+/// Sets the bytes of records and gaps from which on the heap tolerates few gaps.
+pub fn set_room(bytes: usize) {
+    let mut heap = HEAP.lock();
+    heap.room = bytes;
+    let waiting = heap.review();
+    drop(heap);
+    waiting.into_iter().for_each(Waker::wake);
+}
+
+impl Heap {
+    const fn new() -> Heap {
+        Heap {
+            open: Vec::new(),
+            by_address: Vec::new(),
+            first_fit: [0; CLASSES],
+            closed: Vec::new(),
+            spare: None,
+            touched: 0,
+            used: 0,
+            blocks: 0,
+            room: usize::MAX,
+            round: 0,
+            is_due: false,
+            waiting: Vec::new(),
+        }
+    }
+
+    fn alloc(&mut self, layout: Layout) -> Option<NonNull<u8>> {
+        let class = (layout.size().ilog2() as usize).min(CLASSES - 1);
+        loop {
+            let index = self.first_fit[class];
+            if index == self.open.len() {
+                // Twice the size leaves room for the allocator's headers and for the alignment.
+                let size = 2 * layout.size();
+                let spare = self.spare.take_if(|spare| spare.addresses().len() >= size);
+                self.open.push(spare.or_else(|| Arena::new(size.max(self.part())))?);
+                self.index();
+            }
+            if let Some(block) = self.alloc_in(index, layout) {
+                return Some(block);
+            }
+            self.first_fit[class] += 1;
+        }
+    }
+
+    fn alloc_in(&mut self, index: usize, layout: Layout) -> Option<NonNull<u8>> {
+        let arena = &mut self.open[index];
+        let touched = arena.touched();
+        let block = arena.alloc(layout)?;
+        self.blocks += 1;
+        self.used += super::usage::gross(layout);
+        self.touched += arena.touched() - touched;
+        if arena.touched().div_ceil(HUGE) > touched.div_ceil(HUGE) {
+            self.touch_ahead(index);
+        }
+        Some(block)
+    }
+
+    /// Has the page touched that follows those in use of an arena.
+    fn touch_ahead(&mut self, index: usize) {
+        let addresses = self.open[index].addresses();
+        let next = addresses.start + self.open[index].touched().next_multiple_of(HUGE);
+        if addresses.contains(&next) {
+            pages::touch_ahead(next);
+        } else if self.spare.is_none() {
+            self.spare = Arena::new(self.part());
+            self.spare.iter().for_each(|spare| pages::touch_ahead(spare.addresses().start));
+        }
+    }
+
+    /// Frees a block. Returns its arena if that is closed and has no block left.
+    unsafe fn dealloc(&mut self, block: *mut u8, layout: Layout) -> Option<Arena> {
+        self.blocks -= 1;
+        let below = self.by_address.partition_point(|(start, _)| *start <= block.addr());
+        let open = self.by_address[..below].last().map(|(_, index)| *index);
+        if let Some(index) = open.filter(|at| self.open[*at].addresses().contains(&block.addr())) {
+            // SAFETY: The block lies in this arena. The caller guarantees the rest.
+            unsafe { self.open[index].dealloc(block, layout) };
+            self.used -= super::usage::gross(layout);
+            self.first_fit.iter_mut().for_each(|first| *first = index.min(*first));
+            return None;
+        }
+        let index = self.closed.partition_point(|arena| arena.addresses().end <= block.addr());
+        // SAFETY: A block that is in no open arena lies in this closed one.
+        unsafe { self.closed[index].dealloc(block, layout) };
+        (self.closed[index].used() == 0).then(|| self.closed.remove(index))
+    }
+
+    /// Returns the size of a new arena.
+    fn part(&self) -> usize {
+        (self.touched / PARTS / HUGE).max(1) * HUGE
+    }
+
+    fn index(&mut self) {
+        self.by_address = self.open.iter().map(|arena| arena.addresses().start).zip(0..).collect();
+        self.by_address.sort_unstable();
+    }
+
+    /// Closes the sparsest arenas if the gaps are too many. Returns the tasks to wake then.
+    #[inline]
+    fn review(&mut self) -> Vec<Waker> {
+        let gaps = self.touched - self.used;
+        let is_short = || allocated_records() + gaps > self.room;
+        let is_sparse = gaps > self.touched / LOOSE || gaps > self.touched / TIGHT && is_short();
+        if gaps <= FEW || !is_sparse || self.is_due {
+            return Vec::new();
+        }
+        self.close_sparsest();
+        self.round += 1;
+        self.is_due = true;
+        std::mem::take(&mut self.waiting)
+    }
+
+    /// Closes at least one arena, and others while their records are less than a part of the heap.
+    /// The records take their memory twice until the compaction ends.
+    #[cold]
+    fn close_sparsest(&mut self) {
+        let mut sparsest: Vec<&Arena> = self.open.iter().collect();
+        sparsest.retain(|arena| arena.touched() - arena.used() >= arena.touched() / TIGHT);
+        sparsest.sort_by_key(|arena| arena.used() / (arena.touched() / 1_024).max(1));
+        let mut moved = 0;
+        let mut chosen = Vec::new();
+        for arena in sparsest {
+            moved += arena.used();
+            if moved > self.touched / PARTS && !chosen.is_empty() {
+                break;
+            }
+            chosen.push(arena.addresses());
+        }
+        for arena in self.open.extract_if(.., |arena| chosen.contains(&arena.addresses())) {
+            self.touched -= arena.touched();
+            self.used -= arena.used();
+            self.closed.push(arena);
+        }
+        self.closed.sort_unstable_by_key(|arena| arena.addresses().start);
+        self.first_fit = [0; CLASSES];
+        self.index();
+    }
+
+    /// Returns the number of the round if it is later than `seen`. Otherwise wakes `task` at the
+    /// next one.
+    pub(super) fn round_after(&mut self, seen: u64, task: &Waker) -> Option<u64> {
+        if self.round == seen && !self.waiting.iter().any(|known| known.will_wake(task)) {
+            self.waiting.push(task.clone());
+        }
+        Some(self.round).filter(|round| *round > seen)
+    }
+
+    /// Ends a round, after a compaction has walked the tables. Returns the empty arenas, and the
+    /// tasks to wake if another round follows.
+    pub(super) fn end_round(&mut self, round: u64) -> (Vec<Arena>, Vec<Waker>) {
+        // Each node of a process walks its own tables, and another was faster.
+        if round != self.round {
+            return Default::default();
+        }
+        let emptied = self.closed.extract_if(.., |arena| arena.used() == 0).collect();
+        // Readers, and the caches of other threads, may hold a few blocks for long.
+        self.closed.iter_mut().for_each(Arena::discard_gaps);
+        self.is_due = false;
+        (emptied, self.review())
+    }
+
+    /// Returns the addresses of the closed arenas, sorted.
+    pub(super) fn closed(&self) -> Vec<Range<usize>> {
+        self.closed.iter().map(Arena::addresses).collect()
+    }
+
+    /// Returns the bytes that the open arenas take.
+    pub(super) fn touched(&self) -> usize {
+        self.touched
+    }
+
+    pub(super) fn blocks(&self) -> usize {
+        self.blocks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::heap::pages::tests::{MEASURING, MIB, flags, resident};
+
+    const BLOCK: Layout = Layout::new::<[u64; 125]>();
+
+    fn fill(heap: &mut Heap, bytes: usize) -> Vec<NonNull<u8>> {
+        let take = |_| {
+            let block = heap.alloc(BLOCK).expect("the system has memory");
+            // SAFETY: The block has so many bytes.
+            unsafe { block.write_bytes(7, BLOCK.size()) };
+            block
+        };
+        (0..bytes / BLOCK.size()).map(take).collect()
+    }
+
+    /// Frees the blocks whose index `is_freed`, and returns the others.
+    fn free(
+        heap: &mut Heap,
+        blocks: Vec<NonNull<u8>>,
+        is_freed: impl Fn(usize) -> bool,
+    ) -> Vec<NonNull<u8>> {
+        let (freed, kept): (Vec<_>, Vec<_>) = (0..).zip(blocks).partition(|(at, _)| is_freed(*at));
+        for (_, block) in freed {
+            // SAFETY: Each block was allocated so, and is freed once.
+            drop(unsafe { heap.dealloc(block.as_ptr(), BLOCK) });
+        }
+        kept.into_iter().map(|(_, block)| block).collect()
+    }
+
+    #[test]
+    fn gaps_are_filled_before_the_heap_grows() {
+        let _alone = MEASURING.lock();
+        let mut heap = Heap::new();
+        let blocks = fill(&mut heap, 9 * MIB);
+        assert!(flags(blocks[0].addr().get()).contains(" hg"), "it may use huge pages");
+        let touched = heap.touched;
+        free(&mut heap, blocks, |at| at % 3 == 0);
+        fill(&mut heap, 3 * MIB);
+        assert_eq!(heap.touched, touched);
+    }
+
+    #[test]
+    fn few_gaps_are_tolerated_only_while_memory_is_short() {
+        let _alone = MEASURING.lock();
+        let mut heap = Heap::new();
+        let blocks = fill(&mut heap, 40 * MIB);
+        let sparse = blocks[20_000].addr().get();
+        free(&mut heap, blocks, |at| at % 10 == 0 || (19_900..20_000).contains(&at));
+        heap.review();
+        assert!(heap.closed().is_empty());
+        heap.room = 0;
+        heap.review();
+        assert!(matches!(&heap.closed()[..], [only] if only.contains(&sparse)));
+        let is_closed = |heap: &Heap, at: usize| heap.closed()[0].contains(&at);
+        assert!(fill(&mut heap, 8 * MIB).iter().all(|it| !is_closed(&heap, it.addr().get())));
+    }
+
+    #[test]
+    fn memory_goes_back_although_a_block_of_each_arena_cannot_move() {
+        let _alone = MEASURING.lock();
+        let before = resident();
+        let mut heap = Heap::new();
+        let blocks = fill(&mut heap, 64 * MIB);
+        assert!(resident() > before + 60 * MIB);
+        let kept = free(&mut heap, blocks, |at| at % 1_000 > 0);
+        heap.review();
+        heap.end_round(1);
+        let after = resident();
+        assert!(after < before + 12 * MIB, "{before} {after}");
+        let allows_huge_pages = flags(kept[9].addr().get()).contains(" hg");
+        assert!(!allows_huge_pages, "the system would fill the gaps again");
+        // SAFETY: The blocks are in use.
+        assert!(kept.iter().all(|block| unsafe { block.add(999).read() } == 7));
+        free(&mut heap, kept, |_| true);
+        assert!(heap.closed().is_empty());
+    }
+}
