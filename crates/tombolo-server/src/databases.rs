@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{Consistency, CreateError, Declaration, Kind, Node};
+use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Node};
 use tombolo_redis::DATABASES;
 
 use crate::declare::declare;
@@ -28,9 +28,11 @@ pub(crate) async fn open(
     node: &Node,
     name: &str,
     consistency: Consistency,
+    evict: Evict,
     patience: Duration,
 ) -> Result<RawTable, CreateError> {
-    match declare(node, name, Declaration::database(consistency), patience).await {
+    let declaration = Declaration { evict, ..Declaration::database(consistency) };
+    match declare(node, name, declaration, patience).await {
         // The database already exists with another declaration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {
             node.raw_table(name).ok_or(CreateError::Mismatch(mismatch))

@@ -88,7 +88,8 @@ impl DeclarationChanges {
     }
 }
 
-fn in_any_case<T: FromStr>(word: &str) -> Result<T, T::Err> {
+/// Parses a word in upper or lower case.
+pub(crate) fn in_any_case<T: FromStr>(word: &str) -> Result<T, T::Err> {
     // The first attempt's error is returned, because it quotes the word as the client wrote it.
     word.parse().or_else(|error| word.to_ascii_lowercase().parse().map_err(|_| error))
 }

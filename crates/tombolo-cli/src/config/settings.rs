@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency};
+use tombolo::{Ack, Consistency, Evict};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{
-    ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, FILE, FILTER, FOLDER, HOST_PORT,
+    ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, EVICTION, FILE, FILTER, FOLDER, HOST_PORT,
     MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS, SIZE, SOCKET,
     TRUTH,
 };
@@ -183,6 +183,10 @@ settings! {
     /// Memory from which on writes that grow are refused: a share of what the container or the
     /// machine has, a number of bytes, or unlimited. Use the same on every node.
     "max-memory" max_memory: MaxMemory = MEMORY, default "70%";
+
+    /// Keys that all numbered databases delete when the memory is full, as in Redis: allkeys-lru,
+    /// volatile-ttl, ... [default: as the cluster has it, at first noeviction].
+    "maxmemory-policy" maxmemory_policy: Option<Evict> = EVICTION;
 
     /// Size of the conflict ledger of each table.
     "ledger-bytes" ledger_bytes: usize = SIZE, default "1MiB";

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency};
+use tombolo::{Ack, Consistency, Evict};
 use tracing_subscriber::filter::Targets;
 
 use super::setting::{Parse, Value};
@@ -85,6 +85,13 @@ pub(super) const SECRETS: Value<Vec<String>> = Value {
     placeholder: "SECRET",
     accepted: PASSWORD.accepted,
     parse: Parse::Each(|texts| texts.iter().map(|text| password(text)).collect()),
+};
+
+pub(super) const EVICTION: Value<Evict> = Value {
+    placeholder: "POLICY",
+    accepted: "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
+               volatile-random or volatile-ttl",
+    parse: Parse::One(|text| text.parse().ok()),
 };
 
 pub(super) const CONSISTENCY: Value<Consistency> = Value {

@@ -241,6 +241,7 @@ fn spawn_servers(
         open: config.insecure,
         tls,
         consistency: config.consistency,
+        maxmemory_policy: config.maxmemory_policy,
         ack: config.ack,
         ack_timeout: config.ack_timeout,
         max_connections: connections.redis,

@@ -12,6 +12,7 @@ pub(crate) mod commands;
 mod connection;
 mod data;
 mod dispatch;
+mod eviction;
 mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
@@ -27,6 +28,7 @@ mod tuning;
 
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -87,12 +89,14 @@ pub async fn run(
     node.set_procedure(PROCEDURE, |transaction, call| serve_call(transaction, &TABLE, call));
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
+    let evict = settings.maxmemory_policy.unwrap_or_default();
     // Do not wait for the table's first sync: clients get LOADING until it completes.
-    let table = open(&node, DEFAULT_TABLE, settings.consistency, Duration::ZERO).await?;
+    let table = open(&node, DEFAULT_TABLE, settings.consistency, evict, Duration::ZERO).await?;
     let port = listener.local_addr().map_or(0, |address| address.port());
     let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port));
 
     let mut connections = JoinSet::new();
+    let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut commands = 0;
@@ -110,6 +114,7 @@ pub async fn run(
                     shared.enforce_rights(None);
                 }
             }
+            () = &mut keeping_policy => unreachable!("it never returns"),
             () = shutdown.cancelled() => break,
             // Reap finished tasks, whose results would otherwise accumulate in the set.
             Some(_) = connections.join_next() => {}

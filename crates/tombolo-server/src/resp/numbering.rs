@@ -24,7 +24,7 @@ impl Shared {
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         self.numbers_known().await?;
         let name = self.table_name(number);
-        open(&self.node, &name, self.settings.consistency, PATIENCE)
+        open(&self.node, &name, self.settings.consistency, self.eviction_policy(), PATIENCE)
             .await
             .map_err(failure::of_create)
     }

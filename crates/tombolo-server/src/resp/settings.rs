@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tombolo::status::Latencies;
-use tombolo::{Ack, Consistency};
+use tombolo::{Ack, Consistency, Evict};
 use tombolo_tls::Tls;
 
 use super::acl::{AclFile, Log};
@@ -38,6 +38,9 @@ pub struct Settings {
     /// Consistency of the numbered databases that this node creates. An existing database keeps
     /// its own.
     pub consistency: Consistency,
+    /// Eviction policy of all numbered databases of the cluster. It applies once, and again only
+    /// after a node was started with another.
+    pub maxmemory_policy: Option<Evict>,
     /// Nodes that must have acknowledged a write before its reply is sent.
     pub ack: Ack,
     /// Time limit for these acknowledgements. After it the reply is a NOACK error.
@@ -70,6 +73,7 @@ impl Default for Settings {
             max_reply: 256 << 20,
             max_unread: 32 << 20,
             consistency: Consistency::Ordered,
+            maxmemory_policy: None,
             ack: Ack::All,
             ack_timeout: Duration::from_secs(5),
             idle_timeout: None,

@@ -4,15 +4,17 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use tombolo::{Declaration, Evict};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Done, FAST, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, glob};
 
 use super::acl::apply_rules;
 use super::row::{Row, boxed, help, later, now};
-use crate::declare::{DeclarationChanges, Field};
-use crate::operate;
+use crate::declare::in_any_case;
+use crate::operate::OperationError;
 use crate::resp::acl::DEFAULT_USER;
+use crate::resp::eviction::POLICY;
 use crate::resp::notify::{Classes, KEYS, NOTIFY};
 use crate::resp::session::Session;
 use crate::resp::tuning::Tuning;
@@ -53,8 +55,9 @@ struct Setting {
 /// A validated change of a setting.
 enum Change {
     Here(Box<dyn FnOnce(&Session) + Send>),
-    /// Alteration of the selected table on every node. The alteration can still fail.
-    Table(DeclarationChanges),
+    /// Eviction policy of the selected table and of all numbered databases, on every node. The
+    /// change can still fail.
+    Policy(Evict),
     /// Change of the notifications on every node.
     Notices(Classes),
 }
@@ -64,9 +67,6 @@ type Parse = fn(&[u8]) -> Result<Change, String>;
 const fn fixed(name: &'static str, get: fn(&Session) -> String) -> Setting {
     Setting { name, get, parse: None }
 }
-
-/// Name of the only setting that belongs to the selected table, on every node.
-const TABLE_SETTING: &str = "maxmemory-policy";
 
 const SETTINGS: &[Setting] = &[
     fixed("maxclients", |session| session.shared.settings.max_connections.to_string()),
@@ -95,13 +95,11 @@ const SETTINGS: &[Setting] = &[
         }),
     },
     Setting {
-        name: TABLE_SETTING,
+        name: POLICY,
         get: |session| session.table.declaration().evict.to_string(),
         parse: Some(|value| {
-            let mut changes = DeclarationChanges::default();
-            let set = changes.set(Field::Evict, &String::from_utf8_lossy(value));
-            set.map_err(|error| error.to_string())?;
-            Ok(Change::Table(changes))
+            let evict = in_any_case::<Evict>(&String::from_utf8_lossy(value));
+            evict.map(Change::Policy).map_err(|error| error.to_string())
         }),
     },
     fixed("cluster-enabled", |_| "no".to_owned()),
@@ -240,9 +238,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         match change {
             Change::Here(change) => changes_here.push(change),
             Change::Notices(classes) => notices = Some(classes),
-            Change::Table(changes) => {
-                operate::alter(&session.shared.node, session.table.name(), changes)?;
-            }
+            Change::Policy(evict) => set_policy(session, evict).await?,
         }
     }
     // Apply the local changes last, once no value can be refused any more.
@@ -252,6 +248,18 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         session.writes.wrote(&table, receipt);
     }
     reply.ok();
+    Ok(())
+}
+
+/// Sets the eviction policy of the numbered databases, and of a table that was selected by name.
+async fn set_policy(session: &mut Session, evict: Evict) -> Done {
+    if session.number.is_none() {
+        let declaration = Declaration { evict, ..session.table.declaration() };
+        let altered = session.shared.node.admin().alter(session.table.name(), declaration);
+        altered.map_err(OperationError::from)?;
+    }
+    let (table, receipt) = session.shared.set_eviction_policy(evict).await?;
+    session.writes.wrote(&table, receipt);
     Ok(())
 }
 
@@ -331,8 +339,8 @@ pub(crate) fn parse_memory(text: &[u8]) -> Option<u64> {
 /// Returns the tables that a CONFIG SET concerns.
 fn scope_of_set(args: Args<'_>) -> Scope {
     let mut names = args.from(2).step_by(2);
-    let alters = names.any(|name| name.eq_ignore_ascii_case(TABLE_SETTING.as_bytes()));
-    if alters { Scope::Selected } else { Scope::None }
+    let alters = names.any(|name| name.eq_ignore_ascii_case(POLICY.as_bytes()));
+    if alters { Scope::All } else { Scope::None }
 }
 
 /// Returns the position of the first password in a CONFIG SET. `masterauth` is refused, but the

@@ -25,7 +25,7 @@ use self::endings::Endings;
 use self::notices::Name;
 use super::clients::registry::Registry;
 use super::failure;
-use super::own_tables::own_table;
+use super::own_tables::{SETTINGS, own_table};
 use crate::databases::{has_keys, table_names};
 use crate::lock::lock;
 
@@ -36,8 +36,6 @@ pub(crate) use notices::{Classes, Notices};
 const TURN: usize = 256;
 /// Marker for a table that has no database number.
 const UNNUMBERED: u8 = u8::MAX;
-/// Table of the settings that all nodes share, under their names in Redis.
-const SETTINGS: &str = "tombolo:settings";
 /// Name of the setting with the classes of notifications.
 pub(crate) const NOTIFY: &str = "notify-keyspace-events";
 
