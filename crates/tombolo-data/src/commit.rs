@@ -2,7 +2,7 @@
 
 use crate::encoding::{Lifetime, PartKey, RESERVED};
 use crate::error::TransactionError;
-use crate::eviction::OVERHEAD;
+use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
 use crate::records::Records;
 use crate::rules::{Order, Pressure};
@@ -49,6 +49,8 @@ pub struct Writer<'w, 'r, S> {
     pub keyspace: &'w mut Keyspace,
     /// The records that `table` stores.
     pub records: &'r dyn Records,
+    /// The other tables that can make room for a write.
+    pub neighbours: &'w dyn Neighbours,
     /// The receiver of the ops.
     pub outbox: &'w mut dyn Outbox,
     /// The cluster time.
@@ -364,26 +366,56 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.excess(bytes) == 0 && self.pressure <= tolerated
     }
 
-    /// Evicts about `bytes` bytes, if the table allows it and this node may write. The node calls
-    /// this when the table gets too few writes to make room for other tables.
+    /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node calls
+    /// this when its own writes do not make enough room.
     pub fn evict(&mut self, bytes: usize) {
         if self.may_write(Order::Table).is_ok() {
             self.evict_until(bytes, 0, &|_| false);
         }
     }
 
+    /// Evicts the keys that the write to another table has displaced, if this node may write.
+    /// Leftovers go in their place, if there are enough.
+    pub fn evict_victims(&mut self, victims: &[Victim]) {
+        if self.may_write(Order::Table).is_err() {
+            return;
+        }
+        let goal = self.held().saturating_sub(victims.iter().map(|victim| victim.bytes).sum());
+        for _ in 0..ROUNDS {
+            let missing = self.held().saturating_sub(goal);
+            if missing == 0 {
+                return;
+            }
+            if !self.free_leftovers(missing, &|_| false) {
+                break;
+            }
+        }
+        let mut transaction = self.begin();
+        let keys = victims.iter().filter(|it| it.evict(&mut transaction) == Ok(true)).count();
+        let done = self.commit_for(transaction.finish(), None);
+        debug_assert!(done.is_ok(), "an eviction needs no room");
+        self.keyspace.evicted += keys as u64;
+    }
+
+    /// Frees some of the records that readers do not see. Returns false if there are none.
+    fn free_leftovers(&mut self, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.table.free_cleared() || self.free_dead(bytes, spared)
+    }
+
     /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
     /// go before any key. Returns false if there was nothing to free.
     fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        let goal = self.held().saturating_sub(wanted);
+        let before = self.held();
+        let mut displaced = 0;
         let mut evicted = 0;
         let mut has_freed = false;
         // A round may find only spared keys, or keys that are gone. Several in a row end the
         // search.
         let mut fruitless = 0;
         for _ in 0..ROUNDS {
-            let missing = self.held().saturating_sub(goal).max(self.excess(bytes));
-            if missing > 0 && (self.table.free_cleared() || self.free_dead(missing, spared)) {
+            let freed = before.saturating_sub(self.held()) + displaced;
+            let missing = wanted.saturating_sub(freed).max(self.excess(bytes));
+            if missing > 0 && self.free_leftovers(missing, spared) {
                 has_freed = true;
                 continue;
             }
@@ -391,15 +423,19 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
                 break;
             }
             let mut transaction = self.begin();
-            let keys = self.keyspace.evictor.evict(&mut transaction, missing, spared).unwrap_or(0);
+            // Other tables share the node's limit, but not this table's own.
+            let neighbours = (self.excess(bytes) == 0).then_some(self.neighbours);
+            let step = self.keyspace.evictor.evict(&mut transaction, neighbours, missing, spared);
+            let step = step.unwrap_or_default();
             // Deletes and resets always pass, so this commit does not evict in turn.
             let done = self.commit_for(transaction.finish(), None);
             debug_assert!(done.is_ok(), "an eviction needs no room");
-            evicted += keys;
-            fruitless = if keys == 0 { fruitless + 1 } else { 0 };
+            evicted += step.keys;
+            displaced += step.displaced;
+            fruitless = if step.keys == 0 && step.displaced == 0 { fruitless + 1 } else { 0 };
         }
         self.keyspace.evicted += evicted;
-        evicted > 0 || has_freed
+        evicted > 0 || displaced > 0 || has_freed
     }
 
     /// Bytes of the records, without the lifetimes that are about to be deleted.

@@ -1,25 +1,28 @@
-//! Eviction: a table with an eviction policy deletes keys when the memory is nearly full.
+//! Eviction: tables with an eviction policy delete keys when the memory is nearly full.
 //!
 //! An eviction is an ordinary delete, so it reaches every node and merges like any other. The node
-//! that executes a write makes room for it. A key is evicted as a whole.
+//! that executes a write makes room for it, in the written table or in its [`Neighbours`].
 
-use crate::encoding::PartKey;
 use crate::error::TransactionError;
-use crate::records::Records;
+use crate::records::{PLACES, Records, Sampled};
 use crate::transaction::Transaction;
-use crate::writes::Kind;
+use crate::usage::Usage;
 use std::vec::IntoIter;
-use tombolo_core::{EntryRef, Evict, Millis};
+use tombolo_core::{Evict, Millis, TableId};
+use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of keys that are sampled to choose victims. Redis samples 5 for each eviction.
-const SAMPLE: usize = 64;
+/// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
+const SAMPLE: usize = 128;
 
-/// Maximum number of records that a search examines. Eligible ones may be rare if the policy evicts
+/// Maximum number of samples that a search takes. Eligible keys may be rare if the policy evicts
 /// only keys with an expiry.
-const LOOKED_AT: usize = 4_096;
+const SAMPLES: usize = 32;
 
 /// Delay after a fruitless search before the next one, in milliseconds.
 const AGAIN: u64 = 10;
+
+/// Shortest time in which LFU halves the uses of a key, in milliseconds.
+const HALF_LIFE: u64 = 60_000;
 
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
 const MOST: usize = 10_000;
@@ -27,76 +30,119 @@ const MOST: usize = 10_000;
 /// Bytes that a record takes beside its key and value.
 pub(crate) const OVERHEAD: usize = 48;
 
+/// The other tables in which a node may evict. They share the node's memory with the written one.
+pub trait Neighbours {
+    /// Passes each table to `see`, with its policy and its records.
+    fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records));
+}
+
+/// No other tables.
+impl Neighbours for () {
+    fn for_each(&self, _: &mut dyn FnMut(TableId, Evict, &dyn Records)) {}
+}
+
+/// A key that was chosen for eviction.
+#[derive(Debug)]
+pub struct Victim {
+    key: Box<[u8]>,
+    /// The level of use when the key was chosen.
+    usage: Usage,
+    pub(crate) bytes: usize,
+}
+
+impl Victim {
+    /// Deletes the key, unless it was used or has lost its expiry since it was chosen. Returns true
+    /// if it was deleted.
+    pub(crate) fn evict(
+        &self,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<bool, TransactionError> {
+        let policy = transaction.start.rules.evict;
+        let usage = || transaction.records.usage(&self.key);
+        let is_used = policy.goes_by_use() && usage().is_some_and(|usage| usage > self.usage);
+        let is_eligible = policy != Evict::NoEviction
+            && (!policy.only_expiring()
+                || transaction.value(&self.key, |value| value.expires().is_some()));
+        Ok(is_eligible && !is_used && transaction.delete(&self.key)?)
+    }
+}
+
+struct Candidate {
+    /// The neighbour that has the key. `None` for the written table.
+    table: Option<TableId>,
+    policy: Evict,
+    /// Rank among the candidates of one policy: the lowest is evicted first.
+    rank: (Usage, Millis),
+    victim: Victim,
+}
+
 /// The keys that are to be evicted next.
 #[derive(Default)]
 pub(crate) struct Evictor {
     chosen: IntoIter<Candidate>,
-    /// Position in the table at which the next search begins.
+    /// Victims in other tables, which the caller evicts once it has released this table's lock.
+    pub(crate) displaced: Vec<(TableId, Victim)>,
+    /// Place at which the next search begins. It goes round all tables at once.
     hand: u64,
+    /// True if LFU halves the uses in this round of the hand.
+    halves: bool,
+    /// Beginning of the last such round, or of the first round.
+    halved: Option<Millis>,
     /// Time before which no search begins.
     not_before: Millis,
 }
 
-struct Candidate {
-    /// Rank among the candidates: the lowest is evicted first.
-    rank: u64,
-    key: Box<[u8]>,
-    expires: Option<Millis>,
-    size: usize,
-}
-
-impl Candidate {
-    /// Returns the candidate for a record. Only the first record of a collection yields one, so
-    /// that the collection counts once.
-    fn of(records: &dyn Records, key: &[u8], entry: EntryRef<'_>, now: Millis) -> Option<Self> {
-        let size = OVERHEAD + key.len() + entry.value.map_or(0, <[u8]>::len);
-        let Some(part) = PartKey::parse(key) else {
-            return Some(Candidate { rank: 0, key: key.into(), expires: entry.expires, size });
-        };
-        let found = records.collection(part.key, now)?;
-        let (first, _) = found.entries().next()?;
-        (first == part).then(|| Candidate {
-            rank: 0,
-            key: part.key.into(),
-            expires: found.lifetime().and_then(|lifetime| lifetime.expires()),
-            // Estimate the size by assuming that all members are as large as the first.
-            size: found.count() * size,
-        })
-    }
+/// The result of one step of evicting.
+#[derive(Default)]
+pub(crate) struct Evicted {
+    /// Number of keys that the transaction deletes.
+    pub(crate) keys: u64,
+    /// Bytes of the victims in other tables.
+    pub(crate) displaced: usize,
 }
 
 impl Evictor {
-    /// Deletes keys of about `bytes` bytes in `transaction`, none of which `is_spared`. Returns
-    /// their number.
+    /// Evicts keys of about `bytes` bytes, none of which `is_spared`. Without `neighbours`, all are
+    /// of the transaction's table.
     pub(crate) fn evict(
         &mut self,
         transaction: &mut Transaction<'_>,
+        neighbours: Option<&dyn Neighbours>,
         bytes: usize,
         is_spared: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<u64, TransactionError> {
-        let policy = transaction.start.rules.evict;
+    ) -> Result<Evicted, TransactionError> {
+        let mut evicted = Evicted::default();
         let mut freed = 0;
-        let mut evicted = 0;
-        // The table does not change before the commit, so a second search would find the same keys.
-        let mut may_search = policy != Evict::NoEviction;
+        // The table does not change before the commit, so a second search could find the same keys.
+        let mut may_search = true;
         for _ in 0..MOST {
             if self.chosen.len() == 0 && std::mem::take(&mut may_search) {
-                self.search(transaction.records, policy, transaction.start.now);
+                self.search(transaction, neighbours.unwrap_or(&()));
             }
-            let Some(victim) = self.chosen.next() else { break };
-            // The key may have lost its expiry since it was chosen.
-            let is_eligible = !policy.only_expiring()
-                || transaction.value(&victim.key, |value| value.expires().is_some());
-            if is_eligible && !is_spared(&victim.key) && evict_key(transaction, &victim.key)? {
-                debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
-                evicted += 1;
-                freed += victim.size;
+            let Some(Candidate { table, victim, .. }) = self.chosen.next() else { break };
+            match table {
+                None if !is_spared(&victim.key) && victim.evict(transaction)? => {
+                    debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
+                    evicted.keys += 1;
+                    freed += victim.bytes;
+                }
+                Some(table) if neighbours.is_some() && !self.has_displaced(table, &victim) => {
+                    evicted.displaced += victim.bytes;
+                    self.displaced.push((table, victim));
+                }
+                _ => {}
             }
-            if freed >= bytes {
+            if freed + evicted.displaced >= bytes {
                 break;
             }
         }
         Ok(evicted)
+    }
+
+    /// Returns true if a victim was chosen before. That happens once the hand has gone round.
+    fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
+        let mut latest = self.displaced.iter().rev().take(SAMPLE);
+        latest.any(|(other, known)| *other == table && known.key == victim.key)
     }
 
     /// Returns true if there are candidates, or a search at `now` may find some.
@@ -104,67 +150,96 @@ impl Evictor {
         self.chosen.len() > 0 || now >= self.not_before || self.not_before.is_far_after(now)
     }
 
-    /// Samples the next keys, and chooses the quarter that is best to evict. The search cycles
-    /// through the table, and each visit lowers a record's usage level. So "unused" means not used
-    /// since the last cycle.
-    #[deny(clippy::wildcard_enum_match_arm)]
-    fn search(&mut self, records: &dyn Records, policy: Evict, now: Millis) {
-        // For LFU a visit lowers the usage level by one, which halves the count. Otherwise it
-        // clears the level.
-        let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
-        let fade = if goes_by_number { 1 } else { u32::MAX };
+    /// Samples the next keys of all tables, and chooses the quarter that is best to evict. Every
+    /// key is visited once in a round of the hand, so levels of different tables can be compared.
+    fn search(&mut self, transaction: &Transaction<'_>, neighbours: &dyn Neighbours) {
+        let now = transaction.start.now;
+        let tables = |see: &mut dyn FnMut(Option<TableId>, Evict, &dyn Records)| {
+            let policy = transaction.start.rules.evict;
+            if policy != Evict::NoEviction {
+                see(None, policy, transaction.records);
+            }
+            neighbours.for_each(&mut |table, policy, records| see(Some(table), policy, records));
+        };
+        let mut keys = 0;
+        tables(&mut |_, _, records| keys += records.keys() as u64);
+        let width = (PLACES * SAMPLE as u64 / keys.max(1)).max(1);
         let mut found = Vec::new();
-        let mut looked_at = 0;
-        let start = self.hand;
-        let mut has_wrapped = false;
-        while found.len() < SAMPLE && looked_at < LOOKED_AT && !(has_wrapped && self.hand >= start)
-        {
-            self.hand = records.sample(self.hand, now, fade, &mut |key, entry, used| {
-                looked_at += 1;
-                let Some(mut candidate) = Candidate::of(records, key, entry, now) else { return };
-                if policy.only_expiring() && candidate.expires.is_none() {
-                    return;
-                }
-                candidate.rank = match policy {
-                    Evict::NoEviction => return,
-                    Evict::AllKeysLru | Evict::VolatileLru => u64::from(used > 0),
-                    Evict::AllKeysLfu | Evict::VolatileLfu => used.into(),
-                    Evict::AllKeysRandom | Evict::VolatileRandom => 0,
-                    Evict::VolatileTtl => candidate.expires.map_or(u64::MAX, |at| at.0),
-                    _ => unreachable!("clippy refuses an eviction policy without an arm"),
-                };
-                found.push(candidate);
+        let mut left = PLACES;
+        for _ in 0..if keys > 0 { SAMPLES } else { 0 } {
+            let mut places = self.hand..PLACES.min(self.hand + width.min(left));
+            tables(&mut |table, policy, records| {
+                let age = |usage| self.aged(policy, usage);
+                places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
+                    let Some(rank) = rank(policy, &sampled) else { return };
+                    let Sampled { key, usage, bytes, .. } = sampled;
+                    let victim = Victim { key: key.into(), usage: age(usage), bytes };
+                    found.push(Candidate { table, policy, rank, victim });
+                });
             });
-            if self.hand == 0 && std::mem::replace(&mut has_wrapped, true) {
+            left -= places.end - places.start;
+            self.advance(places.end, now);
+            if found.len() >= SAMPLE / 2 || left == 0 {
                 break;
             }
         }
         if found.is_empty() {
             self.not_before = now.plus(AGAIN);
         }
-        found.sort_by_key(|candidate| candidate.rank);
-        found.truncate(found.len().div_ceil(4));
-        self.chosen = found.into_iter();
+        self.chosen = best_quarter(found).into_iter();
+    }
+
+    /// Returns the level of use that a key has after a visit.
+    fn aged(&self, policy: Evict, usage: Usage) -> Usage {
+        let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
+        match goes_by_number {
+            true if self.halves => usage.halved(),
+            true => usage,
+            false => usage.aged(),
+        }
+    }
+
+    /// Moves the hand. LFU forgets by time, so that no flood of writes displaces the popular keys.
+    fn advance(&mut self, place: u64, now: Millis) {
+        self.hand = place % PLACES;
+        let halved = self.halved.get_or_insert(now);
+        if self.hand == 0 {
+            self.halves = now >= halved.plus(HALF_LIFE) || halved.is_far_after(now);
+            if self.halves {
+                *halved = now;
+            }
+        }
     }
 }
 
-/// Deletes whatever a key holds, as [`Transaction::delete`] does, but with as few resets of sums as
-/// possible. A reset takes more room than its sum until every member has it. Returns false if the
-/// key held nothing.
-fn evict_key(transaction: &mut Transaction<'_>, key: &[u8]) -> Result<bool, TransactionError> {
-    let has_string = transaction.record(key, |entry| entry.is_some());
-    if has_string {
-        transaction.write(key, Kind::Delete, &[], None)?;
+/// Returns the rank of a key under a policy. `None` if the policy does not evict the key.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn rank(policy: Evict, key: &Sampled<'_>) -> Option<(Usage, Millis)> {
+    if policy.only_expiring() && key.expires.is_none() {
+        return None;
     }
-    let Some(found) = transaction.collection(key) else { return Ok(has_string) };
-    // A reset is needed only if a concurrent increment could bring back a part of a number.
-    let is_single_record = !has_string && found.entries().nth(1).is_none();
-    for (part, entry) in found.entries() {
-        if is_single_record {
-            transaction.delete_part(part)?;
-        } else {
-            transaction.remove_part(part, entry)?;
+    match policy {
+        Evict::NoEviction => None,
+        Evict::AllKeysLru | Evict::VolatileLru | Evict::AllKeysLfu | Evict::VolatileLfu => {
+            Some((key.usage, key.written))
         }
+        // The hand goes by the hashes of the keys, so the sample is random.
+        Evict::AllKeysRandom | Evict::VolatileRandom => Some((Usage::NEW, Millis(0))),
+        Evict::VolatileTtl => Some((Usage::NEW, key.expires?)),
+        _ => unreachable!("clippy refuses an eviction policy without an arm"),
     }
-    Ok(has_string || found.of().is_some())
+}
+
+/// Returns the lowest quarter of the candidates of each policy. Ranks of different policies cannot
+/// be compared.
+fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
+    let mut chosen = Vec::new();
+    while let Some(policy) = found.first().map(|first| first.policy) {
+        let mut rivals: Vec<_> = found.extract_if(.., |it| it.policy == policy).collect();
+        // Among equals the hash of the key decides, so that no table is preferred.
+        rivals.sort_by_cached_key(|it| (it.rank, xxh3_64(&it.victim.key)));
+        rivals.truncate(rivals.len().div_ceil(4));
+        chosen.append(&mut rivals);
+    }
+    chosen
 }

@@ -1,10 +1,11 @@
 //! The state that the rules of the data types keep for one table.
 
-use crate::eviction::Evictor;
+use crate::eviction::{Evictor, Victim};
 use crate::recent::Recent;
 use crate::rules::Rules;
 use crate::upkeep::Cleaner;
 use crate::writes::Writes;
+use tombolo_core::TableId;
 
 /// The state that the rules of the data types keep for one table on one node. It lives under the
 /// table's lock, and none of it is replicated.
@@ -51,6 +52,13 @@ impl Keyspace {
         self.rules = rules;
         // The candidates were chosen by the old policy.
         self.evictor = Evictor::default();
+    }
+
+    /// Returns the keys of other tables that must make room for the writes since the last call.
+    /// Pass them to [`Writer::evict_victims`](crate::Writer::evict_victims) of their tables.
+    #[inline]
+    pub fn take_displaced(&mut self) -> Vec<(TableId, Victim)> {
+        std::mem::take(&mut self.evictor.displaced)
     }
 
     /// Returns the number of keys that were evicted since the last call.

@@ -2,8 +2,27 @@
 
 use crate::encoding::{CollectionType, Lifetime, PartKey, Tally};
 use crate::time::moment;
+use crate::usage::Usage;
 use std::{ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Millis};
+
+/// Number of places over which [`Records::sample`] spreads the keys.
+pub const PLACES: u64 = 1 << 32;
+
+/// A key, as a search for victims sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Sampled<'a> {
+    /// The key of a string or of a collection.
+    pub key: &'a [u8],
+    /// The level of use before this visit.
+    pub usage: Usage,
+    /// The time of the latest write.
+    pub written: Millis,
+    /// The expiry of the key.
+    pub expires: Option<Millis>,
+    /// Approximate memory of the key, in bytes.
+    pub bytes: usize,
+}
 
 /// The records of one table, as readers see them.
 ///
@@ -20,8 +39,8 @@ pub trait Records {
     /// A collection without records, to apply a transaction's writes to.
     fn new_collection(&self, key: &[u8]) -> Arc<dyn Collection>;
 
-    /// Notes that a client has used a collection, if the table evicts by use. [`Records::read`]
-    /// does that for a string.
+    /// Notes that a client has used a collection. [`Records::read`] does that for a string, if the
+    /// table evicts by use.
     fn note_use(&self, found: &dyn Collection);
 
     /// Passes the keys of about `count` visible records that belong to no collection to `see`.
@@ -48,15 +67,18 @@ pub trait Records {
     /// The keys of at most `most` collections whose deadline is `now` or earlier.
     fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>>;
 
-    /// Passes the next few hundred visible records to `see` with their usage level, and lowers that
-    /// level by `fade`. The level is 0 for an unused record, plus one for each doubling of the
-    /// uses. Of a collection at least the first record is passed. Returns the next cursor.
+    /// The level of use of a key, if it exists.
+    fn usage(&self, key: &[u8]) -> Option<Usage>;
+
+    /// Passes the keys at these `places` to `see`, and changes their levels of use by `age`. The
+    /// keys are spread evenly over the places below [`PLACES`], whatever they hold. Returns the end
+    /// of the places that were visited: an earlier one if they have very many deleted keys.
     fn sample(
         &self,
-        cursor: u64,
+        places: Range<u64>,
         now: Millis,
-        fade: u32,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>, u32),
+        age: &dyn Fn(Usage) -> Usage,
+        see: &mut dyn FnMut(Sampled<'_>),
     ) -> u64;
 
     /// A key that `dice` selects, if there is any. It may be a collection's that has expired.

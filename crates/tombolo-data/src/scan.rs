@@ -1,8 +1,10 @@
 //! Operations on all keys of a table: scans, the count, and a random key.
 
 use crate::error::TransactionError;
+use crate::rules::Rules;
 use crate::transaction::{Start, Transaction};
 use crate::written_keys::{Spot, WrittenKeys};
+use tombolo_core::Evict;
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -163,6 +165,8 @@ impl<'a> Transaction<'a> {
 
     /// A transaction that sees the table at the same time, without the writes of this one.
     fn as_stored(&self) -> Transaction<'a> {
-        Transaction::new(self.records, Start::reading(self.start.rules, self.start.now, 0))
+        // A walk over the keys is no use of them.
+        let rules = Rules { evict: Evict::NoEviction, ..self.start.rules };
+        Transaction::new(self.records, Start::reading(rules, self.start.now, 0))
     }
 }

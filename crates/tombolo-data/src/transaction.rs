@@ -226,7 +226,9 @@ impl<'a> Transaction<'a> {
         let Transaction { records, start, reads, writes, .. } = self;
         let mut stored = || {
             let found = records.collection(key, start.now);
-            found.iter().for_each(|found| records.note_use(&**found));
+            if start.rules.evict.goes_by_use() {
+                found.iter().for_each(|found| records.note_use(&**found));
+            }
             if let Some(reads) = reads {
                 reads.note_collection(key, found.as_deref());
             }

@@ -119,6 +119,7 @@ impl World {
             | Frame::Busy
             | Frame::Relayed { .. }
             | Frame::Taken { .. }
+            | Frame::Used { .. }
             | Frame::DumpAsk(_)
             | Frame::DumpPart(_)
             | Frame::Published { .. }

@@ -183,6 +183,7 @@ impl SimTables {
             table,
             keyspace,
             records: reader,
+            neighbours: &(),
             outbox: &mut outbox,
             now,
             pressure: self.pressure.get(),

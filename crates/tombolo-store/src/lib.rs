@@ -30,6 +30,7 @@ mod resolver;
 mod source;
 mod store;
 mod sync;
+mod uses;
 mod view;
 mod visits;
 mod walk;

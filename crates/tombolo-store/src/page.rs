@@ -149,13 +149,6 @@ impl<'a> Page<'a> {
         record(&part.to_bytes(), self.events_of(part))
     }
 
-    /// The record of the first member that has a value.
-    pub(crate) fn first(self) -> Option<Record> {
-        let (name, entry) = self.members().next()?;
-        let part = PartKey::member(self.members_of()?, self.key, name);
-        Some(Record::new(&part.to_bytes(), entry))
-    }
-
     /// Unpacks all records of the collection from the page.
     pub(crate) fn records(self) -> Vec<Record> {
         let mut records = Vec::new();

@@ -3,7 +3,6 @@
 use crate::collections::Collections;
 use crate::kept::Kept;
 use crate::map::{MEMBERS, UNWALKED_BITS};
-use crate::page::Page;
 use crate::record::Record;
 use crate::records::Records;
 use crate::view::View;
@@ -29,7 +28,7 @@ const UNSEEN: usize = 4_096;
 /// hidden. Clones are cheap, and share the view and the list of owners.
 #[derive(Clone)]
 pub struct Reader {
-    records: Arc<Records>,
+    pub(crate) records: Arc<Records>,
 }
 
 /// The hash of a key, for [`Reader::arrive`].
@@ -91,7 +90,7 @@ impl Reader {
     ) -> R {
         let pin = self.records.map.pin();
         let record = pin.get(key);
-        self.note_use(record.as_deref());
+        self.note_use_of_record(record.as_deref());
         self.records.lens.show(key, record.as_deref(), now, look)
     }
 
@@ -102,7 +101,7 @@ impl Reader {
         }
         let pin = self.records.map.pin();
         let record = pin.get(key);
-        self.note_use(record.as_deref());
+        self.note_use_of_record(record.as_deref());
         self.records.lens.look(now).take(key, &*record?)
     }
 
@@ -110,13 +109,6 @@ impl Reader {
     #[inline]
     fn in_page(&self, key: &[u8]) -> Option<Record> {
         self.records.collections.record_in_page(PartKey::parse(key)?)
-    }
-
-    #[inline]
-    fn note_use(&self, record: Option<&Record>) {
-        if self.notes_use() {
-            record.into_iter().for_each(Record::note_use);
-        }
     }
 
     /// Memory use of all values in bytes, including keys and per-record overhead.
@@ -145,48 +137,6 @@ impl Reader {
     /// Number of keys that hold a value and belong to no collection.
     pub(crate) fn strings(&self) -> usize {
         self.records.strings.load(Relaxed)
-    }
-
-    /// True if reads note which records they use.
-    #[inline]
-    pub(crate) fn notes_use(&self) -> bool {
-        self.records.notes_use.load(Relaxed)
-    }
-
-    /// Turns the tracking of record accesses on or off, for [`Reader::review`].
-    pub fn set_notes_use(&self, notes: bool) {
-        self.records.notes_use.store(notes, Relaxed);
-    }
-
-    /// Examines the next few hundred records for eviction, starting at `place` (0 at first). Passes
-    /// each visible record to `see` with its usage level: 0 for unused, plus one for each doubling
-    /// of the access count. Then lowers that level by `fade`. Returns the next place, 0 at the end.
-    /// For a small collection only the first record is passed.
-    pub fn review(
-        &self,
-        place: u64,
-        now: Millis,
-        fade: u32,
-        mut see: impl FnMut(&[u8], EntryRef<'_>, u32),
-    ) -> u64 {
-        let look = self.records.lens.look(|| now);
-        let (is_page, position) = walk::split(place);
-        let map = if is_page { &self.records.pages } else { &self.records.map };
-        let pin = map.pin();
-        let step = pin.step(position);
-        for (_, record) in step.items {
-            let page = record.shown().first().filter(|_| is_page);
-            // A page is used and evicted as a whole, so its first record stands for it.
-            let in_page = page.and_then(|page| Page::of(page).first());
-            // A page that has only a lifetime left holds nothing to evict.
-            let Some(shown) = in_page.as_ref().or((!is_page).then_some(&*record)) else { continue };
-            look.show(shown.key(), Some(shown), |entry| {
-                if let Some(entry) = entry {
-                    see(shown.key(), entry, record.take_use(fade));
-                }
-            });
-        }
-        walk::after(is_page, step.next).unwrap_or(0)
     }
 
     /// The visible siblings of `key`, newest last. There are several if writes were concurrent and

@@ -4,9 +4,10 @@ use crate::collections::Collections;
 use crate::index::Index;
 use crate::map::Map;
 use crate::record::Record;
+use crate::uses::Uses;
 use crate::view::Lens;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 
 /// The memory of one table, shared by both ends.
 pub struct Records {
@@ -28,8 +29,7 @@ pub struct Records {
     pub(crate) changes: AtomicU64,
     /// Sequence lock of batches: increased before and after each becomes visible.
     pub(crate) commits: AtomicU64,
-    /// True if reads note which records they use.
-    pub(crate) notes_use: AtomicBool,
+    pub(crate) uses: Uses,
 }
 
 impl Records {

@@ -2,9 +2,10 @@
 
 use crate::collections::Collection;
 use crate::reader::Reader;
+use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::{self as data, Collection as _, Subject};
+use tombolo_data::{self as data, Collection as _, Sampled, Subject, Usage};
 
 impl data::Records for Reader {
     #[inline]
@@ -22,9 +23,12 @@ impl data::Records for Reader {
     }
 
     fn note_use(&self, found: &dyn data::Collection) {
-        if self.notes_use() {
-            found.note_use();
-        }
+        found.note_use();
+        self.note_use_of_key(found.key());
+    }
+
+    fn usage(&self, key: &[u8]) -> Option<Usage> {
+        self.change_usage(self.records.map.hash(key), |usage| usage)
     }
 
     fn scan_strings(&self, at: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64 {
@@ -50,12 +54,12 @@ impl data::Records for Reader {
 
     fn sample(
         &self,
-        cursor: u64,
+        places: Range<u64>,
         now: Millis,
-        fade: u32,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>, u32),
+        age: &dyn Fn(Usage) -> Usage,
+        see: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
-        self.review(cursor, now, fade, see)
+        self.sample(places, now, age, see)
     }
 
     fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {

@@ -10,6 +10,7 @@ use crate::page::{self, Page, Unfit};
 use crate::reader::Reader;
 use crate::record::{Rare, Record};
 use crate::records::Records;
+use crate::uses::{self, Uses};
 use crate::view::Lens;
 use crate::walk;
 use foldhash::fast::RandomState;
@@ -17,7 +18,7 @@ use indexmap::IndexMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Dot, EntryRef, Incarnation, Stamp, Store};
 use tombolo_data::Arrivals;
 use tombolo_data::encoding::{PartKey, RESERVED};
@@ -65,6 +66,7 @@ impl Records {
     /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
     /// table down.
     pub fn open(order: Order, seed: u64) -> (ConcurrentStore, Reader) {
+        uses::reset_dice();
         let (writer, map) = Map::open(SHARD_BITS, seed, STEP);
         let (pages_writer, pages) = Map::open(SHARD_BITS, seed, PAGES_STEP);
         let index = (order == Order::Ordered).then(Index::default);
@@ -78,7 +80,7 @@ impl Records {
             index,
             lens: Lens::default(),
             bytes: AtomicUsize::default(),
-            notes_use: AtomicBool::default(),
+            uses: Uses::default(),
         });
         let store = ConcurrentStore {
             records: Arc::clone(&records),

@@ -8,9 +8,11 @@
 mod common;
 
 use common::{NOW, Writer};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::{Context, Poll, Waker};
 use tombolo_data::encoding::{CollectionType, PartKey};
-use tombolo_store::{Order, Reader, allocated_records, give_back};
+use tombolo_store::{Compaction, Order, Reader, allocated_records, set_room};
 
 const RECORDS: usize = 150_000;
 
@@ -45,18 +47,26 @@ fn expect_every_tenth(reader: &Reader) {
     assert_eq!(tombolo_data::Collection::count(&*large), RECORDS / 30);
 }
 
+/// Returns the compaction that the heap asks for, if any.
+fn due(round: &mut u64) -> Option<Compaction> {
+    match pin!(Compaction::next(round)).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(compaction) => Some(compaction),
+        Poll::Pending => None,
+    }
+}
+
 #[test]
 fn memory_goes_back_although_every_tenth_record_stays() {
     let before = resident();
     let (mut writer, reader) = Writer::open(Order::Hashed);
     (0..RECORDS).for_each(|number| writer.put(&key(number), &value(number)));
     (0..RECORDS).filter(|number| number % 10 > 0).for_each(|number| writer.remove(&key(number)));
-    give_back(|_| {});
     let scattered = resident() - before;
     let used = allocated_records();
     assert!(scattered > 6 * used, "{scattered} for {used}");
     let bytes = reader.bytes();
 
+    set_room(0);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -64,18 +74,17 @@ fn memory_goes_back_although_every_tenth_record_stays() {
                 expect_every_tenth(&reader);
             }
         });
-        give_back(|compaction| {
+        let mut round = 0;
+        while let Some(mut compaction) = due(&mut round) {
             let mut next = Some(0);
             while let Some(from) = next {
-                next = writer.store.compact(from, compaction);
+                next = writer.store.compact(from, &mut compaction);
             }
-            is_over.store(true, Relaxed);
-        });
+        }
         is_over.store(true, Relaxed);
     });
-    give_back(|_| {});
     let compact = resident() - before;
-    assert!(compact < scattered / 2, "{scattered} became {compact}, for {used}");
+    assert!(compact < scattered / 4, "{scattered} became {compact}, for {used}");
     assert_eq!(reader.bytes(), bytes);
     expect_every_tenth(&reader);
 }

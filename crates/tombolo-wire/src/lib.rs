@@ -70,4 +70,4 @@ pub use packet::{
     LARGE_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, packet_size, split_packet,
 };
 pub use route::relayed_ops;
-pub use topics::{Subscribers, encode_published, encode_subscribers};
+pub use topics::{Subscribers, encode_published, encode_subscribers, encode_used};

@@ -13,7 +13,7 @@ use crate::parts::{
 use crate::read::{Read, Reader};
 use crate::route::RELAYED;
 use crate::sync::{read_body, write_body};
-use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers};
+use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers, USED};
 use crate::write::Tags;
 use crate::{DecodeError, write};
 use tombolo_core::{
@@ -88,6 +88,13 @@ pub enum Frame<'a> {
         /// Number of bytes since the link came up, including the length of each frame.
         bytes: u64,
     },
+    /// The keys that clients of the peer have used lately, for eviction.
+    Used {
+        /// The table of the keys.
+        table: TableId,
+        /// The hash of each key, with a level of use in place of the lowest four bits.
+        uses: Vec<u64>,
+    },
     /// A request for a part of this node's copy of a table.
     DumpAsk(DumpAsk),
     /// A part of the peer's copy of a table.
@@ -138,6 +145,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
         TAKEN => Frame::Taken { bytes: reader.rename("taken").u64("bytes")? },
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,
+        USED => topics::read_used(&mut reader)?,
         PUBLISHED => topics::read_published(&mut reader)?,
         SUBSCRIBERS => topics::read_subscribers(&mut reader)?,
         _ => Frame::Message(read_message(&mut reader, kind)?),

@@ -1,11 +1,14 @@
-//! Frames of the topics lane: published messages, and subscriber counts.
+//! Frames of the topics lane: published messages, subscriber counts, and uses of keys.
 
 use crate::frame::framed;
+use crate::parts::read_table;
 use crate::read::{Read, Reader};
 use crate::{Frame, write};
+use tombolo_core::TableId;
 
 pub(crate) const PUBLISHED: u8 = 20;
 pub(crate) const SUBSCRIBERS: u8 = 21;
+pub(crate) const USED: u8 = 27;
 
 /// Number of subscribers that a node has for a topic, or for the topics that match a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +36,21 @@ pub fn encode_subscribers(out: &mut Vec<u8>, subscribers: Subscribers<'_>) {
         write::bytes(out, subscribers.name);
         write::varint(out, subscribers.count);
     });
+}
+
+/// Appends a frame with the keys of a table that were used lately.
+pub fn encode_used(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
+    framed(out, USED, |out| {
+        write::u64(out, table.0);
+        write::list(out, uses, |out, used| write::u64(out, *used));
+    });
+}
+
+pub(crate) fn read_used<'a>(reader: &mut Reader<'a>) -> Read<Frame<'a>> {
+    reader.rename("used");
+    let table = read_table(reader)?;
+    let uses = reader.list("uses", 8, |reader| reader.u64("use"))?;
+    Ok(Frame::Used { table, uses })
 }
 
 pub(crate) fn read_published<'a>(reader: &mut Reader<'a>) -> Read<Frame<'a>> {

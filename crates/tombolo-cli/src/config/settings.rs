@@ -12,9 +12,9 @@ use tombolo::{Ack, Consistency, Evict};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{
-    ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, EVICTION, FILE, FILTER, FOLDER, HOST_PORT,
-    MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS, SIZE, SOCKET,
-    TRUTH,
+    ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, EVICTION, FILE, FILTER, FOLDER,
+    HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS,
+    SIZE, SOCKET, TRUTH,
 };
 use super::{Setting, Sources};
 use crate::exit::Misuse;

@@ -7,6 +7,7 @@ mod dashboard;
 mod data;
 mod demo;
 mod discovery;
+mod eviction;
 mod membership;
 mod operate;
 mod serve;

@@ -81,6 +81,7 @@ impl Database {
             table: &mut self.table,
             keyspace: &mut self.keyspace,
             records: &self.reader,
+            neighbours: &(),
             outbox: &mut NoPeers,
             now: self.now,
             pressure: Pressure::None,

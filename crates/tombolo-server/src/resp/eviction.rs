@@ -84,7 +84,7 @@ impl Shared {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
         let tables = (0..DATABASES).filter_map(|number| self.node.raw_table(&usual_name(number)));
         let others = tables.filter(|table| table.declaration().evict != evict);
-        let mut new = others.filter(|table| table.is_writable() && table.info().epoch == 0);
+        let mut new = others.filter(|table| table.is_writable() && !table.was_altered());
         new.try_for_each(|table| self.give_policy(&table, evict))
     }
 }

@@ -9,6 +9,7 @@ mod caching;
 mod catching_up;
 mod clearing;
 mod conflicts;
+mod eviction;
 mod http;
 mod kinds;
 mod limits;

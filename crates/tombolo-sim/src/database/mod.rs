@@ -2,6 +2,7 @@
 
 mod end;
 mod judging;
+mod neighbour;
 mod protocol;
 mod reading;
 mod sending;

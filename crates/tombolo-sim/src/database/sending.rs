@@ -1,6 +1,7 @@
 //! The steps of the database's clients, and the work that the library does for them.
 
 use super::judging::Ending;
+use super::neighbour::displace;
 use super::protocol::serve;
 use crate::clients::{Form, Watch, Work};
 use crate::oracle::Cause;
@@ -144,7 +145,11 @@ impl World {
         }
         let before = self.before_commit(process, None);
         let by = (Cause::Client, None);
-        let done = self.with_writer(process, self.database(), by, |writer| writer.evict(100));
+        let is_displaced = self.rng.below(2) == 0;
+        let done = self.with_writer(process, self.database(), by, |writer| match is_displaced {
+            true => writer.evict_victims(&displace(writer)),
+            false => writer.evict(100),
+        });
         let work = Work { form: Form::Exec, commands: Vec::new(), watch: None, proposed: None };
         let packets = done.map(|((), packets)| packets).unwrap_or_default();
         self.judge_work(process, &work, before, Ending::Nothing, packets);

@@ -4,11 +4,12 @@ use super::member::Members;
 use super::spread::Spread;
 use crate::page::Page;
 use crate::record::Record;
+use crate::uses::used_again;
 use std::sync::Arc;
 use std::{iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role, Tally};
-use tombolo_data::{self as data, Member};
+use tombolo_data::{self as data, Member, Sampled, Usage};
 
 /// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
 /// header.
@@ -109,6 +110,29 @@ impl Collection {
     /// The members of the first type.
     fn members(&self) -> Option<&Members> {
         self.shown().first()
+    }
+
+    /// Changes the level of use, and returns the one before.
+    pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
+        match &self.0 {
+            Form::Packed(packed) => packed.page.change_usage(change),
+            Form::Spread(spread) => spread.usage.change(change),
+        }
+    }
+
+    /// Describes the collection for a search for victims, and changes its level of use by `age`.
+    pub(crate) fn sampled(&self, age: &dyn Fn(Usage) -> Usage) -> Sampled<'_> {
+        let written = match &self.0 {
+            Form::Packed(packed) => packed.entries().map(|(_, entry)| entry.stamp.millis()).max(),
+            Form::Spread(spread) => Some(spread.newest),
+        };
+        Sampled {
+            key: data::Collection::key(self),
+            usage: self.change_usage(age),
+            written: written.unwrap_or_default(),
+            expires: data::Collection::lifetime(self).and_then(Lifetime::expires),
+            bytes: data::Collection::bytes(self),
+        }
     }
 
     pub(super) fn spread(&self) -> Option<&Spread> {
@@ -247,11 +271,7 @@ impl data::Collection for Collection {
     }
 
     fn note_use(&self) {
-        // One record stands for the whole collection.
-        match &self.0 {
-            Form::Packed(packed) => packed.page.note_use(),
-            Form::Spread(spread) => spread.first().into_iter().for_each(Record::note_use),
-        }
+        self.change_usage(used_again);
     }
 
     fn with(

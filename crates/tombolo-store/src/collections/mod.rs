@@ -284,6 +284,36 @@ impl Collections {
         next
     }
 
+    /// The collections that have members at `now`, from the position `first` to `last`.
+    pub(crate) fn between(&self, first: u64, last: u64, now: Millis) -> Vec<Arc<Collection>> {
+        let spread = self.spread_between(first, last);
+        let mut found: Vec<_> = spread.iter().filter_map(|it| self.get(it.key(), || now)).collect();
+        let mut next = (self.packed() > 0).then_some(first);
+        while let Some(from) = next.filter(|from| *from <= last) {
+            let pin = self.pages.pin();
+            let step = pin.step(from);
+            let pages = step.items.filter(|(position, _)| *position <= last);
+            let pages = pages.filter_map(|(_, page)| page.shown().first().cloned());
+            found.extend(pages.filter_map(|page| Collection::of_page(page, || now)).map(Arc::new));
+            next = step.next;
+        }
+        found.retain(|collection| collection.of().is_some());
+        found
+    }
+
+    /// The collections that are not packed into a page, from the position `first` to `last`.
+    pub(crate) fn spread_between(&self, first: u64, last: u64) -> Vec<Arc<Collection>> {
+        if self.spread() == 0 {
+            return Vec::new();
+        }
+        self.read(|state| {
+            let keys = &state.in_order;
+            let later = keys.range(keys.rank((first, &[]))..keys.len());
+            let keys = later.take_while(|placed| placed.position <= last);
+            keys.filter_map(|placed| state.find(&placed.key).cloned()).collect()
+        })
+    }
+
     /// A collection that `dice` selects. For a random one, pass a random number. `None` if there is
     /// no collection, or only leftover records of one.
     pub fn any(&self, dice: u64) -> Option<Arc<Collection>> {

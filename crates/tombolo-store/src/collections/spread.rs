@@ -5,8 +5,10 @@ use super::member::{Listed, Members};
 use super::ranked::Ranked;
 use super::summed;
 use crate::record::Record;
+use crate::uses::Level;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
+use tombolo_data::Usage;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum, Tally};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,13 +20,14 @@ pub(super) struct Spread {
     pub(super) records: usize,
     /// True if the key has a string too, as a counter that was set has.
     pub(super) has_string: bool,
+    pub(super) usage: Level,
     lifetime: Option<Lifetime>,
     /// Members that were written before this time are hidden.
     cutoff: Millis,
     /// The time of the earliest write to any member.
     oldest: Millis,
     /// The time of the latest write to any member.
-    newest: Millis,
+    pub(super) newest: Millis,
     /// The members that readers see, by type. Only the first type is shown.
     shown: Vec<Members>,
     /// The members of earlier collections that expired. They return if it turns out that another
@@ -51,6 +54,7 @@ impl Spread {
             key,
             records: 0,
             has_string: false,
+            usage: Level::new(Usage::NEW),
             lifetime: None,
             cutoff: Millis(0),
             oldest: Millis(u64::MAX),
@@ -90,11 +94,6 @@ impl Spread {
     pub(super) fn entries(&self) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> {
         let records = self.shown.iter().flat_map(Members::records);
         records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry())))
-    }
-
-    /// The record of the first visible member.
-    pub(super) fn first(&self) -> Option<&Record> {
-        self.shown.iter().find_map(|members| members.records().next())
     }
 
     /// The keys of the hidden members, and of the sums that were reset.

@@ -34,11 +34,18 @@ impl Compaction {
     /// function.
     pub async fn next(round: &mut u64) -> Compaction {
         let closed = |task: &Waker| HEAP.lock().round_after(*round, task);
-        *round = poll_fn(|context| closed(context.waker()).map_or(Poll::Pending, Poll::Ready)).await;
+        *round =
+            poll_fn(|context| closed(context.waker()).map_or(Poll::Pending, Poll::Ready)).await;
         RUNNING.fetch_add(1, Relaxed);
         let heap = HEAP.lock();
         let closed = heap.closed();
-        Compaction { round: *round, closed, touched: heap.touched(), blocks: heap.blocks(), seen: 0 }
+        Compaction {
+            round: *round,
+            closed,
+            touched: heap.touched(),
+            blocks: heap.blocks(),
+            seen: 0,
+        }
     }
 
     /// Returns true if the heap grows faster than the compaction advances. The caller should then

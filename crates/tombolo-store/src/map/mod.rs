@@ -164,7 +164,12 @@ impl<T: Keyed> Map<T> {
 
     /// The position of a key in a walk.
     pub(crate) fn position(&self, key: &[u8]) -> u64 {
-        self.order.position(self.hash(key))
+        self.position_of_hash(self.hash(key))
+    }
+
+    /// The position of the key with this hash in a walk.
+    pub(crate) fn position_of_hash(&self, hash: u64) -> u64 {
+        self.order.position(hash)
     }
 
     /// The shard of the keys with this hash.
@@ -266,12 +271,18 @@ impl<T: Keyed> Pin<'_, T> {
     /// The item with this key.
     #[inline]
     pub(crate) fn get(&self, key: &[u8]) -> Option<Ref<'_, T>> {
-        let hash = self.map.hash(key);
+        self.find(self.map.hash(key), |item| item.has_key(key))
+    }
+
+    /// The item with this hash for which `is` returns true. The lowest byte of the hash does not
+    /// matter.
+    #[inline]
+    pub(crate) fn find(&self, hash: u64, is: impl Fn(&T) -> bool) -> Option<Ref<'_, T>> {
         let array = self.array(self.map.shard_of(hash))?;
         let load = |slot: &AtomicPtr<T::Target>| self.guard.protect(slot, Ordering::Acquire);
         // SAFETY: The pointer was in the map while this reader was pinned, so it stays valid until
         // the unpin.
-        let is = |item| unsafe { Ref::<T>::new(item) }.has_key(key);
+        let is = |item| is(&*unsafe { Ref::<T>::new(item) });
         let (_, item) = array.find(self.map.within(hash), load, is)?;
         // SAFETY: As above. The lifetime of the reference is that of the pin.
         Some(unsafe { Ref::new(item) })

@@ -13,12 +13,12 @@ use super::Rare;
 use crate::block;
 use crate::heap::Compaction;
 use crate::map::Keyed;
-use std::cell::Cell;
 use std::iter;
 use std::ptr::NonNull;
 use std::slice;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
+use tombolo_data::Usage;
 
 /// Flag: the event is the outcome of a conflict.
 const OUTCOME: u8 = 1;
@@ -36,10 +36,7 @@ const OWNER: u8 = 32;
 const ORIGINAL: u8 = 64;
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
-const USE: u32 = 28;
-
-/// Highest level of use. Each level stands for twice as many uses as the one below.
-const MOST_USED: u32 = 15;
+const USE: u32 = u32::BITS - Usage::BITS;
 
 /// The bits of `count` that count references.
 const REFERENCES: u32 = (1 << USE) - 1;
@@ -64,7 +61,7 @@ impl Header {
             seq: [0; 8],
             stamp: [0; 8],
             origin: [0; 8],
-            count: AtomicU32::new(1),
+            count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USE),
             value: 0,
             key: 0,
             epoch: 0,
@@ -288,36 +285,28 @@ impl Record {
         }
     }
 
-    /// Notes that the record was used.
+    /// Changes the level of use, and returns the one before.
     #[inline]
-    pub(crate) fn note_use(&self) {
+    pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
         let count = self.header().count.load(Ordering::Relaxed);
-        let level = count >> USE;
-        // The higher the level, the rarer is a write. So the cache line of a record that is read
-        // all the time stays shared between the processors.
-        if level < MOST_USED && dice().trailing_zeros() >= level {
-            let higher = count + (1 << USE);
-            let done = Ordering::Relaxed;
-            let failed = Ordering::Relaxed;
+        let before = Usage::from_bits((count >> USE) as u8);
+        let new = count & REFERENCES | u32::from(change(before).bits()) << USE;
+        // Without a write, the cache line of a record that is read all the time stays shared.
+        if new != count {
+            let order = Ordering::Relaxed;
             // It fails if another thread uses the record at this moment. One use more or less does
             // not matter.
-            let _ = self.header().count.compare_exchange(count, higher, done, failed);
+            let _ = self.header().count.compare_exchange(count, new, order, order);
         }
+        before
     }
 
     /// Takes over the level of use from the record that this one overwrites. Overwriting counts as
     /// a use.
     pub(crate) fn continue_use(&self, old: &Record) {
-        let level = old.header().count.load(Ordering::Relaxed) >> USE;
+        let usage = old.change_usage(|usage| usage).max(Usage::ONCE);
         // Nobody else has this record yet, so that it needs no atomic addition.
-        self.header().count.store(1 | level.max(1) << USE, Ordering::Relaxed);
-    }
-
-    /// Returns the level of use, and lowers it by `fade`.
-    pub(crate) fn take_use(&self, fade: u32) -> u32 {
-        let lower = |count: u32| Some(count - ((count >> USE).min(fade) << USE));
-        let count = self.header().count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
-        count.unwrap_or_else(|count| count) >> USE
+        self.header().count.store(1 | u32::from(usage.bits()) << USE, Ordering::Relaxed);
     }
 
     /// The content of a key that does not hold exactly one event.
@@ -328,20 +317,6 @@ impl Record {
         // lives until the record is dropped.
         is_rare.then(|| unsafe { &*self.at::<*mut Rare>(HEADER) })
     }
-}
-
-/// Returns a random number. Anything regular would miss uses that come in a regular order.
-fn dice() -> u32 {
-    thread_local! {
-        static LAST: Cell<u32> = const { Cell::new(0x9e37_79b9) };
-    }
-    // The generator "xorshift32" of George Marsaglia.
-    let mut next = LAST.get();
-    next ^= next << 13;
-    next ^= next >> 17;
-    next ^= next << 5;
-    LAST.set(next);
-    next
 }
 
 /// The place of the owner, if there is one.
@@ -476,18 +451,13 @@ mod tests {
     #[test]
     fn use_is_noted_beside_the_references() {
         let record = Record::new(b"key", entry(Some(b"value"), None, None));
-        assert_eq!(record.take_use(1), 0);
-        record.note_use();
+        let often = Usage::from_bits(15);
+        assert_eq!(record.change_usage(|_| often), Usage::NEW);
         let clone = record.clone();
         drop(record);
-        assert_eq!((clone.take_use(1), clone.take_use(1)), (1, 0));
-        (0..1_000_000).for_each(|_| clone.note_use());
-        let often = clone.take_use(1);
-        assert!((10..=MOST_USED).contains(&often), "{often}");
         let new = Record::new(b"key", entry(Some(b"new"), None, None));
         new.continue_use(&clone);
-        assert_eq!((new.take_use(MOST_USED), new.take_use(1)), (often - 1, 0));
-        clone.note_use();
+        assert_eq!(new.change_usage(|_| Usage::from_bits(0)), often);
         // Miri finds the leak if the level is taken for references.
         drop(clone);
     }

@@ -5,6 +5,7 @@ mod captures;
 mod collections;
 mod common;
 mod contract;
+mod eviction;
 mod ordered;
 mod reader;
 mod views;

@@ -13,7 +13,7 @@ const DEADLINE: Millis = Millis(START.0 + 10);
 
 type Done = Result<(), TransactionError>;
 
-struct NoPeers;
+pub struct NoPeers;
 
 impl Outbox for NoPeers {
     fn add(&mut self, _: &OpRef<'_>) {}
@@ -38,7 +38,16 @@ impl Database {
 
     fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
         let Database { table, reader: records, keyspace, outbox } = self;
-        Writer { table, keyspace, records, outbox, now, pressure: Pressure::None, room: usize::MAX }
+        Writer {
+            table,
+            keyspace,
+            records,
+            neighbours: &(),
+            outbox,
+            now,
+            pressure: Pressure::None,
+            room: usize::MAX,
+        }
     }
 
     fn write(&mut self, now: Millis, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Done {

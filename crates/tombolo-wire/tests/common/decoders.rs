@@ -45,6 +45,10 @@ pub fn decode_frames(frame: &[u8]) {
         }
         Ok(Frame::Relayed { .. }) => assert!(frame.len() >= 10),
         Ok(Frame::Busy) => assert_eq!(frame.len(), 1),
+        Ok(Frame::Used { table, uses }) => {
+            tombolo_wire::encode_used(&mut again, table, &uses);
+            assert_eq!(&again[4..], frame);
+        }
         Ok(Frame::DumpAsk(ask)) => {
             encode_dump_ask(&mut again, &ask);
             assert_eq!(&again[4..], frame);

@@ -444,6 +444,15 @@ fn busy() {
 }
 
 #[test]
+fn used() {
+    let mut out = Vec::new();
+    tombolo_wire::encode_used(&mut out, TABLE, &[0x0126]);
+    assert_bytes(&out, "12000000 1b a100000000000000 01 2601000000000000");
+    let used = Frame::Used { table: TABLE, uses: vec![0x0126] };
+    assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(used));
+}
+
+#[test]
 fn dumps() {
     let ask = DumpAsk { table: TABLE, call: 300, cursor: 7 };
     let mut out = Vec::new();

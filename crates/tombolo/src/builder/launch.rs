@@ -209,6 +209,7 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, puls
     engine.spawn(driver::run_upkeep(Arc::clone(engine)));
     engine.spawn(cleaning::run(Arc::clone(engine)));
     engine.spawn(memory::run(Arc::clone(engine)));
+    engine.spawn(memory::report_uses(Arc::clone(engine)));
     engine.spawn(memory::compact(Arc::clone(engine)));
     #[cfg(feature = "tls")]
     if let Some(certificate) = engine.local.certificate.clone() {

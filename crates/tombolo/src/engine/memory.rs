@@ -30,6 +30,9 @@ const GIVES_UP_AT: u64 = 125;
 /// Number of freed bytes above which memory is returned to the system.
 const SLACK: u64 = 2 << 20;
 
+/// Time for which uses of keys are collected for one report.
+const REPORT: Duration = Duration::from_millis(20);
+
 /// Time for which a compaction works before it yields.
 const TURN: Duration = Duration::from_micros(200);
 
@@ -63,12 +66,24 @@ pub(crate) async fn run(engine: Arc<Engine>) {
             let warning = if is_joining { memory.warning_while_joining() } else { warning };
             tracing::warn!("{warning}");
         }
-        // Eviction by writes is not keeping up, for example because tables without an eviction
-        // policy grow.
+        // Eviction by writes is not keeping up, for example because the limit was lowered.
         if engine.memory.is_very_short() {
-            engine.evict();
+            // That is the part of the limit that `Memory::is_very_short` requires to be free.
+            engine.caches.evict(limit / 128);
         }
         engine.gives_up();
+    }
+}
+
+/// Tells the peers which keys were used here, until the node ends.
+pub(crate) async fn report_uses(engine: Arc<Engine>) {
+    loop {
+        engine.lists.used.filled().await;
+        tokio::time::sleep(REPORT).await;
+        for table in engine.registry.tables(&engine.lists.used.take()) {
+            table.report_uses();
+            tokio::task::yield_now().await;
+        }
     }
 }
 
@@ -141,20 +156,6 @@ impl Engine {
         }
     }
 
-    /// Evicts a little from every table that allows it. Writes make room for themselves, but tables
-    /// without an eviction policy grow too, and the limit can be lowered.
-    fn evict(&self) {
-        let tables = self.registry.all();
-        // The shares add up to the 1/128 of the limit that `Memory::is_very_short` requires to be
-        // free.
-        let share = self.memory.limit().unwrap_or_default() / 128 / tables.len().max(1) as u64;
-        // A joining node may be the only one that is short of memory, and a delete reaches every
-        // node.
-        for table in tables.iter().filter(|table| table.is_writable()) {
-            table.write(|writer| writer.evict(share as usize));
-        }
-    }
-
     /// Stops the node if it has not joined its cluster and cannot hold the tables. Returns true if
     /// it has stopped.
     pub(crate) fn gives_up(&self) -> bool {
@@ -184,7 +185,8 @@ mod tests {
     fn memory_is_returned_once_after_each_fall_in_usage() {
         let mut slack = Slack::default();
         let used = [10, 200, 198, 190, 190, 20, 20, 21, 20, 200, 199];
-        let due: Vec<bool> = used.into_iter().map(|mib| slack.is_due(mib << 20, 256 << 20)).collect();
+        let due: Vec<bool> =
+            used.into_iter().map(|mib| slack.is_due(mib << 20, 256 << 20)).collect();
         let at: Vec<usize> = (0..due.len()).filter(|at| due[*at]).collect();
         assert_eq!(at, [3, 5]);
     }

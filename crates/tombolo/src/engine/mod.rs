@@ -44,6 +44,7 @@ use crate::model::error::StopReason;
 use crate::model::latencies::Latencies;
 use crate::model::node::Refusal;
 use crate::shared::callers::Callers;
+use crate::shared::eviction::Caches;
 use crate::shared::lists::Lists;
 use crate::shared::memory::Memory;
 use crate::shared::{Common, SharedTable};
@@ -71,6 +72,7 @@ pub(crate) struct Engine {
     pub(crate) me: NodeId,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) memory: Arc<Memory>,
+    caches: Arc<Caches>,
     pub(crate) registry: Arc<Registry>,
     /// Work lists of the tables that need attention.
     pub(crate) lists: Lists,
@@ -151,6 +153,7 @@ impl Engine {
             topics: Arc::new(Topics::new(Arc::clone(&parts.common.mesh))),
             mesh: parts.common.mesh,
             memory: parts.common.memory,
+            caches: parts.common.caches,
             registry: parts.registry,
             lists: parts.common.lists,
             node: Mutex::new(parts.node),

@@ -243,8 +243,8 @@ fn on_frame(
         // The data lane handles ops and batches earlier, and no node sends them on the control
         // lane.
         Frame::Op { .. } | Frame::Batch { .. } | Frame::Relayed { .. } => {}
-        // Publish/subscribe frames belong on the lane for topics.
-        Frame::Published { .. } | Frame::Subscribers(_) => {}
+        // These frames belong on the lane for topics.
+        Frame::Published { .. } | Frame::Subscribers(_) | Frame::Used { .. } => {}
         Frame::Ping { sent } => link.pong(sent),
         Frame::Pong { sent } => link.on_pong(sent),
         Frame::Busy => excuse(engine, link),
@@ -317,6 +317,10 @@ pub(crate) async fn run_topics(
     let on_frame = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
         Frame::Published { topic, message } => {
             engine.topics.publish_here(topic, message);
+            Ok(())
+        }
+        Frame::Used { table, uses } => {
+            engine.table(table).iter().for_each(|table| table.records.add_uses(&uses));
             Ok(())
         }
         other if peer.on_frame(&other) => Ok(()),

@@ -67,7 +67,7 @@ impl Tables for Host {
         let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
         let common = self.common.clone();
         let name = (name, generation, fragment);
-        let shared = Arc::new(SharedTable::new(id, name, declaration, table, records, common));
+        let shared = SharedTable::new(id, name, declaration, table, records, common);
         self.registry.by_id.pin().insert(id, Arc::clone(&shared));
         if fragment == 0 {
             self.registry.by_name.pin().insert(shared.name.clone(), shared);

@@ -1,9 +1,10 @@
 //! The fragments of a table as one set of records, for transactions, which know no fragments.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, fragment_of};
-use tombolo_data::{Collection, Records};
+use tombolo_data::{Collection, Records, Sampled, Usage};
 use tombolo_store::Reader;
 
 /// Number of bits in a scan's cursor that hold the position in a fragment. The bits above them hold
@@ -74,6 +75,10 @@ impl Records for Fragments<'_> {
 
     fn note_use(&self, _: &dyn Collection) {}
 
+    fn usage(&self, key: &[u8]) -> Option<Usage> {
+        self.of_key(key)?.usage(key)
+    }
+
     fn scan_strings(&self, at: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64 {
         let number = at >> POSITION_BITS;
         let Some(reader) = self.whole().get(number as usize) else { return 0 };
@@ -98,12 +103,12 @@ impl Records for Fragments<'_> {
 
     fn sample(
         &self,
-        cursor: u64,
+        places: Range<u64>,
         now: Millis,
-        fade: u32,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>, u32),
+        age: &dyn Fn(Usage) -> Usage,
+        see: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
-        self.readers[0].sample(cursor, now, fade, see)
+        Records::sample(&self.readers[0], places, now, age, see)
     }
 
     fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {

@@ -16,6 +16,8 @@ pub(crate) struct Lists {
     pub(crate) unkept: List,
     /// Tables that have collections, for the next round of their upkeep.
     pub(crate) collected: List,
+    /// Tables whose keys were used, for the next report to the peers.
+    pub(crate) used: List,
     /// Tables with writers that wait and may need a timer.
     pub(crate) awaited: List,
 }

@@ -3,6 +3,7 @@
 pub(crate) mod acknowledged;
 pub(crate) mod callers;
 pub(crate) mod capture;
+pub(crate) mod eviction;
 pub(crate) mod fragment;
 pub(crate) mod hub;
 mod lines;
@@ -25,6 +26,7 @@ use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use crate::model::table::SyncStatus;
 use crate::shared::callers::Callers;
+use crate::shared::eviction::Caches;
 use crate::shared::hub::Hub;
 use crate::shared::lines::Lines;
 use crate::shared::lists::{Entrance, Lists};
@@ -37,8 +39,8 @@ use crate::shared::waiters::Waiters;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -55,6 +57,7 @@ pub(crate) struct Common {
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) functions: Arc<Functions>,
     pub(crate) memory: Arc<Memory>,
+    pub(crate) caches: Arc<Caches>,
     /// Callers that wait for the replies of leaders.
     pub(crate) callers: Arc<Callers>,
     pub(crate) lists: Lists,
@@ -68,6 +71,7 @@ impl Common {
             mesh: Arc::default(),
             functions,
             memory: Arc::new(Memory::new(max_memory)),
+            caches: Arc::default(),
             callers: Arc::default(),
             lists: Lists::default(),
             running: CancellationToken::new(),
@@ -135,6 +139,8 @@ pub(crate) struct SharedTable {
     pub(crate) turnstile: Turnstile,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) memory: Arc<Memory>,
+    caches: Arc<Caches>,
+    itself: Weak<SharedTable>,
     /// True if writes are accepted also while the node is short of memory.
     pub(crate) writes_when_full: AtomicBool,
     /// Cancelled when the node ends, or the table was dropped.
@@ -152,6 +158,8 @@ struct Machine {
     /// unlocking.
     outgoing: Ops,
     keyspace: Keyspace,
+    /// True while the table is among the [`Caches`].
+    is_cache: bool,
     lines: Lines,
     collected: Entrance,
     records: Reader,
@@ -190,8 +198,8 @@ impl SharedTable {
         table: Table<ConcurrentStore>,
         records: Reader,
         common: Common,
-    ) -> SharedTable {
-        let Common { mesh, functions, memory, callers, lists, running } = common;
+    ) -> Arc<SharedTable> {
+        let Common { mesh, functions, memory, caches, callers, lists, running } = common;
         let judge = Arc::new(Judge::new(name, declaration, &functions));
         records.set_view(Arc::clone(&judge) as _);
         let table_of = table.me();
@@ -201,6 +209,7 @@ impl SharedTable {
             names: Arc::default(),
             outgoing: Ops::default(),
             keyspace: Keyspace::new(rules(declaration)),
+            is_cache: false,
             lines: Lines::default(),
             collected: lists.collected.entrance(id),
             records: records.clone(),
@@ -208,10 +217,12 @@ impl SharedTable {
             unkept: lists.unkept.entrance(id),
         };
         records.set_notes_use(declaration.evict.goes_by_use());
+        let used = lists.used.entrance(id);
+        records.on_use(move || used.enter());
         // Schedule a first round of upkeep. It gives the table the time base for remembering atomic
         // operations.
         machine.unkept.enter();
-        SharedTable {
+        Arc::new_cyclic(|itself| SharedTable {
             me: table_of,
             id,
             name: name.to_owned(),
@@ -243,9 +254,11 @@ impl SharedTable {
             turnstile: Turnstile::default(),
             mesh,
             memory,
+            caches,
+            itself: Weak::clone(itself),
             writes_when_full: AtomicBool::new(false),
             running: running.child_token(),
-        }
+        })
     }
 
     /// Returns the receipt of a write of this node.
@@ -286,6 +299,7 @@ impl SharedTable {
         self.declaration.store(Arc::new(declaration.clone()));
         self.records.set_view(Arc::clone(&judge) as _);
         self.judge.store(judge);
+        self.note_if_cache(&mut machine);
     }
 
     /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
@@ -304,6 +318,7 @@ impl SharedTable {
         if self.is_writable() {
             self.write_to(&mut machine, &self.records, |writer| writer.delete_overtaken());
         }
+        self.note_if_cache(&mut machine);
         let moved = self.note_acked(&machine);
         drop(machine);
         if moved {
@@ -447,6 +462,7 @@ impl SharedTable {
 
     pub(crate) fn open(&self) {
         self.writable.store(true, Ordering::Release);
+        self.note_if_cache(&mut self.machine.lock());
         self.became_writable.notify_waiters();
     }
 

@@ -47,7 +47,24 @@ impl SharedTable {
     /// Calls `step` under the table's lock. Every write of this node is made here.
     #[inline]
     pub(crate) fn write<R>(&self, step: impl FnOnce(&mut Writer<'_, '_>) -> R) -> R {
-        self.write_to(&mut self.machine.lock(), &self.records, step)
+        self.write_over(&self.records, step)
+    }
+
+    /// Does the same as [`SharedTable::write`], for a transaction that reads `records`.
+    #[inline]
+    fn write_over<'r, R>(
+        &self,
+        records: &'r dyn Records,
+        step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
+    ) -> R {
+        let mut machine = self.machine.lock();
+        let result = self.write_to(&mut machine, records, step);
+        let displaced = machine.keyspace.take_displaced();
+        drop(machine);
+        if !displaced.is_empty() {
+            self.caches.evict_displaced(displaced);
+        }
+        result
     }
 
     #[inline]
@@ -66,6 +83,7 @@ impl SharedTable {
             table,
             keyspace,
             records,
+            neighbours: self,
             outbox: &mut outbox,
             now,
             pressure,
@@ -247,7 +265,7 @@ impl SharedTable {
             }
         }
         let locked = || {
-            self.write_to(&mut self.machine.lock(), records, |writer| {
+            self.write_over(records, |writer| {
                 admit(writer).unwrap_or_else(|| {
                     let mut transaction = writer.begin();
                     let result = run(&mut transaction);

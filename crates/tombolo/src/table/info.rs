@@ -33,6 +33,11 @@ pub struct TableInfo {
 }
 
 impl RawTable {
+    /// Returns true if the declaration has changed since the table was created.
+    pub fn was_altered(&self) -> bool {
+        self.engine().node.lock().views_of(self.name()).iter().any(|view| view.epoch > 0)
+    }
+
     /// Returns the declaration, size and peers of the table.
     pub fn info(&self) -> TableInfo {
         let (views, leader) = {

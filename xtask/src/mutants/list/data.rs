@@ -225,17 +225,25 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: eviction leaves the members under a string",
         seeds: 4000,
         file: "eviction.rs",
-        right: "transaction.collection(key)",
-        wrong: "transaction.collection(key).filter(|_| !has_string)",
+        right: "transaction.delete(&self.key)?",
+        wrong: "if transaction.record(&self.key, |entry| entry.is_some()) { \
+                transaction.write(&self.key, crate::writes::Kind::Delete, &[], None).is_ok() \
+                } else { transaction.delete(&self.key)? }",
     },
     Mutant {
         name: "data: a volatile policy evicts keys without an expiry",
         seeds: 4000,
-        file: "eviction.rs",
-        right: "let policy = transaction.start.rules.evict;",
-        wrong: "let policy = match transaction.start.rules.evict { Evict::VolatileLru | \
-                Evict::VolatileLfu | Evict::VolatileRandom => Evict::AllKeysRandom, other => \
-                other };",
+        file: "rules.rs",
+        right: "evict: declaration.evict,",
+        wrong: "evict: if declaration.evict.only_expiring() { Evict::AllKeysRandom } else { \
+                declaration.evict },",
+    },
+    Mutant {
+        name: "data: a follower evicts the keys that another table has displaced",
+        seeds: 4000,
+        file: "commit.rs",
+        right: "if self.may_write(Order::Table).is_err() {\n            return;\n        }\n        let goal",
+        wrong: "let goal",
     },
     Mutant {
         name: "data: a reset takes away the increments that it has not seen",

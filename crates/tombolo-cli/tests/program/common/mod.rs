@@ -80,6 +80,10 @@ impl Process {
         Process { child: command.spawn().unwrap(), log, _folder: folder }
     }
 
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn output(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap()).into_owned()
     }

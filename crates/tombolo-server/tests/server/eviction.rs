@@ -1,0 +1,84 @@
+//! `maxmemory-policy` in a cluster.
+
+use crate::support::{Client, Server, cut, heal, pair, trio, until, whole};
+use tombolo::Evict;
+use tombolo_server::resp::Settings;
+
+fn policy(server: &Server, database: &str) -> String {
+    let mut client = server.connect();
+    client.ask(&format!("select {database}"), "+OK|");
+    let answer = client.call("config get maxmemory-policy");
+    answer[1].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn the_policy_covers_every_numbered_database_on_every_node() {
+    let [one, two] = pair();
+    let mut client = one.connect();
+    client.ask("tombolo create named\r\ntombolo create five index 5", "+OK|+OK|");
+    client.ask("select 1\r\nconfig set maxmemory-policy allkeys-lfu", "+OK|+OK|");
+    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let servers = [one, two, three];
+    whole(&servers);
+    for (server, unused) in servers.iter().zip(["7", "8", "9"]) {
+        for database in ["0", "1", "5", unused] {
+            assert_eq!(policy(server, database), "allkeys-lfu", "{database}");
+        }
+        assert_eq!(policy(server, "named"), "noeviction");
+        assert!(server.connect().info("memory").contains("maxmemory_policy:allkeys-lfu"));
+    }
+}
+
+#[test]
+fn a_database_that_was_first_used_during_a_split_gets_the_policy() {
+    let servers = pair();
+    let mut client = servers[0].connect();
+    client.ask("config set maxmemory-policy volatile-ttl", "+OK|");
+    cut(&servers);
+    client.ask("config set maxmemory-policy allkeys-lru", "+OK|");
+    client.ask("select 2\r\ntombolo alter db2 evict noeviction", "+OK|+OK|");
+    assert_eq!(policy(&servers[1], "3"), "volatile-ttl");
+    heal(&servers);
+    until("it evicts", || servers.iter().all(|server| policy(server, "3") == "allkeys-lru"));
+    assert_eq!(policy(&servers[1], "2"), "noeviction", "its own policy stays");
+}
+
+#[test]
+fn a_policy_at_the_start_applies_once() {
+    let with = |evict| Settings { maxmemory_policy: Some(evict), ..Settings::default() };
+    let one = Server::named("n1", &[], Settings::default(), false);
+    assert_eq!(policy(&one, "1"), "noeviction");
+    let two = Server::named("n2", &[&one], with(Evict::AllKeysLru), false);
+    let has_it = || one.node.raw_table("tombolo:settings").is_some_and(|table| table.len() == 2);
+    until("the policy is set", has_it);
+    assert_eq!([policy(&one, "1"), policy(&one, "2")], ["allkeys-lru"; 2]);
+    two.connect().ask("config set maxmemory-policy volatile-lru", "+OK|");
+    let servers = [Server::named("n3", &[&one], with(Evict::AllKeysLru), false), one, two];
+    whole(&servers);
+    assert_eq!([policy(&servers[0], "1"), policy(&servers[0], "4")], ["volatile-lru"; 2]);
+}
+
+fn fill(client: &mut Client, prefix: &str, count: usize) {
+    let value = "x".repeat(1_000);
+    (0..count).for_each(|number| client.ask(&format!("set {prefix}{number} {value}"), "+OK|"));
+}
+
+#[test]
+fn keys_that_are_read_on_a_follower_survive_a_flood() {
+    let servers = trio();
+    let leads = |server: &&Server| server.node.leader() == server.node.name();
+    let mut writer = servers.iter().find(leads).unwrap().connect();
+    let follower = servers.iter().find(|server| !leads(server)).unwrap();
+    let mut reader = follower.connect();
+    writer.ask("tombolo alter default max_memory 800000 evict allkeys-lru", "+OK|");
+    fill(&mut writer, "hot", 100);
+    let keys: Vec<String> = (0..100).map(|number| format!("hot{number}")).collect();
+    for turn in 0..40 {
+        reader.call(&format!("mget {}", keys.join(" ")));
+        // The flood must not depend on the speed of the machine: leave time for the report.
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        fill(&mut writer, &format!("cold{turn}:"), 50);
+    }
+    writer.ask("exists cold0:0", ":0|");
+    writer.ask(&format!("exists {}", keys.join(" ")), ":100|");
+}

@@ -1,0 +1,46 @@
+//! Another table on a node of the database, whose writes displace keys of the database.
+
+use crate::store::SimStore;
+use crate::tables::SimWriter;
+use tombolo_core::{Declaration, Epochs, Evict, OpRef, Table, TableId};
+use tombolo_data::{Keyspace, Neighbours, Outbox, Records, Refusal, Rules, Victim, Writer};
+
+/// The database, as the other table sees it.
+struct Database<'a>(Evict, &'a dyn Records);
+
+impl Neighbours for Database<'_> {
+    fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
+        see(TableId(0), self.0, self.1);
+    }
+}
+
+/// The outbox of a table that no peer has.
+struct NoPeers;
+
+impl Outbox for NoPeers {
+    fn add(&mut self, _: &OpRef<'_>) {}
+
+    fn send(&mut self, _: u64, _: bool) {}
+}
+
+/// Writes to a new table under the same shortage. Returns the keys of `database` that must go.
+pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
+    let declaration = Declaration::default();
+    let (store, reader) = SimStore::open(true);
+    let limits = database.table.limits().to_owned();
+    let mut table = Table::new(database.table.me(), store, limits, &declaration, Epochs::default());
+    let mut keyspace = Keyspace::new(Rules::of(&declaration));
+    let mut other = Writer {
+        table: &mut table,
+        keyspace: &mut keyspace,
+        records: &reader,
+        neighbours: &Database(database.keyspace.rules().evict, database.records),
+        outbox: &mut NoPeers,
+        now: database.now,
+        pressure: database.pressure,
+        room: database.room,
+    };
+    let put = other.put([(&b"key"[..], Some(&b"value"[..]))].into_iter(), None);
+    assert!(matches!(put, Ok(Ok(_) | Err(Refusal::MemoryFull))), "{put:?}");
+    keyspace.take_displaced().into_iter().map(|(_, victim)| victim).collect()
+}

@@ -1,0 +1,249 @@
+//! The eviction of `tombolo-data` on this store, with a clock and a shortage that the test sets.
+
+use crate::writes::NoPeers;
+use std::ops::Range;
+use tombolo_core::{
+    Consistency, Declaration, Epochs, Evict, Incarnation, Limits, Millis, Table, TableId,
+};
+use tombolo_data::{
+    End, Keyspace, Neighbours, Order, Pressure, Refusal, Rules, Start, Transaction,
+    TransactionError, Writer,
+};
+use tombolo_store::{ConcurrentStore, Reader, Records};
+
+const VALUE: &[u8] = &[7; 100];
+
+/// Bytes of a string with [`VALUE`] and a key of [`key`].
+const RECORD: u64 = 36 + 5 + 100;
+
+type Done = Result<(), TransactionError>;
+
+struct Cache {
+    table: Table<ConcurrentStore>,
+    reader: Reader,
+    keyspace: Keyspace,
+    now: Millis,
+}
+
+impl Neighbours for Cache {
+    fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn tombolo_data::Records)) {
+        see(TableId(1), self.keyspace.rules().evict, &self.reader);
+    }
+}
+
+fn key(kind: u8, number: u32) -> Vec<u8> {
+    [&[kind][..], &number.to_be_bytes()].concat()
+}
+
+impl Cache {
+    fn new(evict: Evict, max_memory: Option<u64>) -> Cache {
+        let declaration =
+            Declaration { evict, max_memory, ..Declaration::database(Consistency::Eventual) };
+        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        reader.set_notes_use(evict.goes_by_use());
+        let limits = Limits::default();
+        let table = Table::new(Incarnation(1), store, limits, &declaration, Epochs::default());
+        let keyspace = Keyspace::new(Rules::of(&declaration));
+        Cache { table, reader, keyspace, now: Millis(1_800_000_000_000) }
+    }
+
+    /// Calls `step` a millisecond after the last one.
+    fn with<R>(
+        &mut self,
+        pressure: Pressure,
+        neighbours: &dyn Neighbours,
+        step: impl FnOnce(&mut Writer<'_, '_, ConcurrentStore>) -> R,
+    ) -> R {
+        self.now = self.now.plus(1);
+        let Cache { table, reader: records, keyspace, now } = self;
+        let outbox = &mut NoPeers;
+        let room = usize::MAX;
+        step(&mut Writer {
+            table,
+            keyspace,
+            records,
+            neighbours,
+            outbox,
+            now: *now,
+            pressure,
+            room,
+        })
+    }
+
+    fn write(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> Done) {
+        self.with(Pressure::None, &(), |writer| {
+            let mut transaction = writer.begin();
+            run(&mut transaction).unwrap();
+            writer.commit(transaction.finish(), Order::Table).unwrap();
+        });
+    }
+
+    fn fill(&mut self, kind: u8, numbers: Range<u32>) {
+        numbers.for_each(|number| self.write(|at| at.put(&key(kind, number), VALUE, None)));
+    }
+
+    /// Writes a string while the node's memory is full, and evicts what it displaces.
+    fn put_beside(&mut self, other: &mut Cache, key: &[u8]) -> Result<(), Refusal> {
+        let string = [(key, Some(VALUE))].into_iter();
+        let put = self.with(Pressure::Full, other, |writer| writer.put(string, None).unwrap());
+        let victims: Vec<_> = self.keyspace.take_displaced().into_iter().map(|it| it.1).collect();
+        other.with(Pressure::Full, &(), |writer| writer.evict_victims(&victims));
+        put.map(drop)
+    }
+
+    /// Reads keys as a client does. Returns the number of those that exist.
+    fn read(&self, kind: u8, numbers: Range<u32>) -> usize {
+        let start = Start::reading(self.keyspace.rules(), self.now, 0);
+        let mut transaction = Transaction::new(&self.reader, start);
+        numbers.filter(|number| transaction.exists(&key(kind, *number))).count()
+    }
+
+    /// Writes 100 keys of the kind `h`, of all types and of both forms in memory.
+    fn fill_hot(&mut self) {
+        for number in 0..100 {
+            let key = key(b'h', number);
+            self.write(|at| match number % 5 {
+                0 => at.put(&key, VALUE, None),
+                1 => at.set_mut(&key)?.insert(VALUE).map(drop),
+                2 => at.list_mut(&key)?.push(End::Right, [VALUE].into_iter()).map(drop),
+                3 => at.hash_mut(&key)?.insert(b"large", &[7; 2_100], None).map(drop),
+                _ => at.add(&key, 1).map(drop),
+            });
+        }
+    }
+}
+
+#[test]
+fn lru_evicts_the_keys_that_were_written_first() {
+    let mut cache = Cache::new(Evict::AllKeysLru, Some(2_000 * RECORD));
+    cache.fill(b'c', 0..6_000);
+    assert_eq!(cache.read(b'c', 0..3_000), 0);
+    assert_eq!(cache.read(b'c', 5_000..6_000), 1_000);
+}
+
+#[test]
+fn keys_of_every_type_that_are_read_on_another_node_survive_a_flood() {
+    for evict in [Evict::AllKeysLru, Evict::AllKeysLfu] {
+        for is_reported in [true, false] {
+            let mut leader = Cache::new(evict, Some(2_000 * RECORD));
+            let mut follower = Cache::new(evict, None);
+            leader.fill_hot();
+            follower.fill_hot();
+            for turn in 0..12 {
+                follower.read(b'h', 0..100);
+                if is_reported {
+                    leader.reader.add_uses(&follower.reader.take_uses());
+                }
+                leader.fill(b'c', turn * 500..(turn + 1) * 500);
+            }
+            assert_eq!(leader.read(b'h', 0..100), if is_reported { 100 } else { 0 }, "{evict}");
+        }
+    }
+}
+
+#[test]
+fn lfu_keeps_popular_keys_through_a_flood_and_forgets_them_with_time() {
+    let mut cache = Cache::new(Evict::AllKeysLfu, Some(1_000 * RECORD));
+    let mut follower = Cache::new(Evict::AllKeysLfu, None);
+    for each in [&mut cache, &mut follower] {
+        each.fill(b'h', 0..100);
+    }
+    (0..200).for_each(|_| _ = follower.read(b'h', 0..100));
+    cache.reader.add_uses(&follower.reader.take_uses());
+    for turn in 0..50 {
+        cache.fill(b'c', turn * 100..(turn + 1) * 100);
+        cache.read(b'c', turn * 100..(turn + 1) * 100);
+    }
+    assert_eq!(cache.read(b'h', 0..100), 100);
+    for minute in 0..16 {
+        cache.now = cache.now.plus(60_000);
+        cache.fill(b'd', minute * 500..(minute + 1) * 500);
+    }
+    assert_eq!(cache.read(b'h', 0..100), 0);
+}
+
+#[test]
+fn a_key_that_is_read_after_it_was_chosen_stays() {
+    let mut cache = Cache::new(Evict::AllKeysLru, Some(40 * RECORD));
+    cache.fill(b'c', 0..41);
+    assert_eq!(cache.read(b'c', 0..10), 9);
+    cache.fill(b'c', 41..50);
+    assert_eq!(cache.read(b'c', 0..10), 9);
+}
+
+#[test]
+fn a_walk_over_the_keys_is_no_use_of_them() {
+    let mut cache = Cache::new(Evict::AllKeysLru, None);
+    cache.fill_hot();
+    cache.reader.take_uses();
+    let start = Start::reading(cache.keyspace.rules(), cache.now, 0);
+    Transaction::new(&cache.reader, start).for_each_key(|_| {});
+    assert_eq!(cache.reader.take_uses(), []);
+}
+
+#[test]
+fn a_report_of_uses_is_bounded_and_empty_under_other_policies() {
+    for (evict, expected) in [(Evict::AllKeysLru, 8_000..8_193), (Evict::AllKeysRandom, 0..1)] {
+        let mut cache = Cache::new(evict, None);
+        cache.fill_hot();
+        cache.fill(b'c', 0..20_000);
+        cache.read(b'h', 0..100);
+        cache.read(b'c', 0..20_000);
+        let uses = cache.reader.take_uses().len();
+        assert!(expected.contains(&uses), "{uses}");
+        assert_eq!(cache.reader.take_uses(), []);
+    }
+}
+
+#[test]
+fn a_write_displaces_the_old_keys_of_another_table() {
+    for evict in [Evict::AllKeysLru, Evict::NoEviction] {
+        let mut old = Cache::new(Evict::AllKeysLru, None);
+        old.fill(b'c', 0..4_000);
+        let mut new = Cache { now: old.now, ..Cache::new(evict, None) };
+        (0..500).for_each(|number| new.put_beside(&mut old, &key(b'n', number)).unwrap());
+        assert_eq!(new.read(b'n', 0..500), 500);
+        let left = old.read(b'c', 0..4_000);
+        assert!((2_000..=3_000).contains(&left), "{left}");
+    }
+}
+
+#[test]
+fn a_flood_of_one_table_spares_the_keys_that_are_read_in_another() {
+    let mut small = Cache::new(Evict::AllKeysLru, None);
+    small.fill_hot();
+    small.fill(b'c', 0..100);
+    let mut flooded = Cache { now: small.now, ..Cache::new(Evict::AllKeysLru, None) };
+    flooded.fill(b'n', 0..4_000);
+    for number in 4_000..5_500 {
+        if number % 100 == 0 {
+            small.read(b'h', 0..100);
+        }
+        flooded.put_beside(&mut small, &key(b'n', number)).unwrap();
+    }
+    assert_eq!([small.read(b'h', 0..100), small.read(b'c', 0..100)], [100, 0]);
+}
+
+#[test]
+fn the_limit_of_a_table_costs_other_tables_nothing() {
+    let mut other = Cache::new(Evict::AllKeysLru, None);
+    other.fill(b'c', 0..100);
+    let mut full = Cache::new(Evict::NoEviction, Some(10 * RECORD));
+    full.fill(b'c', 0..10);
+    assert_eq!(full.put_beside(&mut other, &key(b'c', 10)), Err(Refusal::MemoryFull));
+    assert_eq!(other.read(b'c', 0..100), 100);
+}
+
+#[test]
+fn a_table_of_huge_collections_evicts_the_unused_one() {
+    let mut cache = Cache::new(Evict::AllKeysLru, Some(3 << 20));
+    for number in 0..6 {
+        cache.write(|at| {
+            let key = key(b's', number);
+            let mut set = at.set_mut(&key)?;
+            (0..15_000_u32).try_for_each(|name| set.insert(&name.to_be_bytes()).map(drop))
+        });
+        assert_eq!(cache.read(b's', 0..1), 1);
+    }
+    assert_eq!([cache.read(b's', 1..2), cache.read(b's', 5..6)], [0, 1]);
+}

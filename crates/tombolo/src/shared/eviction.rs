@@ -1,0 +1,77 @@
+//! Eviction across the tables of a node, and the uses of keys across the nodes.
+
+use super::{Machine, SharedTable};
+use parking_lot::RwLock;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tombolo_core::{Evict, TableId};
+use tombolo_data::{Neighbours, Records, Victim};
+
+/// Longest wait for the lock of a table that has victims. This thread may hold that lock itself, if
+/// a program writes to one table during a transaction of another.
+const PATIENCE: Duration = Duration::from_millis(20);
+
+/// The tables in which this node may evict: they have a policy, and it may write them. The lock is
+/// taken after that of a table.
+#[derive(Default)]
+pub(crate) struct Caches(RwLock<BTreeMap<TableId, Weak<SharedTable>>>);
+
+impl Caches {
+    /// Evicts about `bytes` bytes, from any of the tables.
+    pub(crate) fn evict(&self, bytes: usize) {
+        let first = self.0.read().values().find_map(Weak::upgrade);
+        first.into_iter().for_each(|table| table.write(|writer| writer.evict(bytes)));
+    }
+
+    /// Evicts the keys that the write to another table has displaced.
+    #[cold]
+    pub(super) fn evict_displaced(&self, displaced: Vec<(TableId, Victim)>) {
+        let mut victims: BTreeMap<TableId, Vec<Victim>> = BTreeMap::new();
+        displaced.into_iter().for_each(|(id, victim)| victims.entry(id).or_default().push(victim));
+        for (id, victims) in victims {
+            let Some(table) = self.0.read().get(&id).and_then(Weak::upgrade) else { continue };
+            let Some(mut machine) = table.machine.try_lock_for(PATIENCE) else { continue };
+            table.write_to(&mut machine, &table.records, |writer| writer.evict_victims(&victims));
+        }
+    }
+}
+
+impl Neighbours for SharedTable {
+    fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
+        let caches = self.caches.0.read();
+        for table in caches.values().filter_map(Weak::upgrade).filter(|it| it.id != self.id) {
+            see(table.id, table.rules().evict, &table.records);
+        }
+    }
+}
+
+impl SharedTable {
+    /// Enters the table among the [`Caches`], or removes it, if its state has changed so.
+    pub(super) fn note_if_cache(&self, machine: &mut Machine) {
+        let rules = machine.keyspace.rules();
+        // A joining node may be the only one that is short of memory, and a delete reaches every
+        // node.
+        let is_cache = rules.evict != Evict::NoEviction
+            && self.is_writable()
+            && if rules.is_ordered { machine.table.leads() } else { !machine.table.is_paused() };
+        if std::mem::replace(&mut machine.is_cache, is_cache) == is_cache {
+            return;
+        }
+        match is_cache {
+            true => self.caches.0.write().insert(self.id, Weak::clone(&self.itself)),
+            false => self.caches.0.write().remove(&self.id),
+        };
+    }
+
+    /// Tells the peers which keys were used since the last call. Every node counts them, because
+    /// any may become the leader. A peer whose lane is busy misses them.
+    pub(crate) fn report_uses(&self) {
+        let uses = self.records.take_uses();
+        let links: Vec<Arc<_>> = self.machine.lock().links.clone();
+        for link in links.iter().filter(|link| !uses.is_empty() && link.topics.waiting() == 0) {
+            link.topics.push_message(|out| tombolo_wire::encode_used(out, self.id, &uses));
+            link.flush_topics();
+        }
+    }
+}
