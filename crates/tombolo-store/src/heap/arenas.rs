@@ -15,7 +15,7 @@ use std::ptr::{NonNull, null_mut};
 use std::task::Waker;
 
 /// The heap grows, and is compacted, in parts of this fraction of its size.
-pub(super) const PARTS: usize = 32;
+const PARTS: usize = 32;
 
 /// Bytes of gaps that are not worth a compaction.
 const FEW: usize = 3 << 20;
@@ -23,6 +23,9 @@ const FEW: usize = 3 << 20;
 /// The fraction of the heap that may be gaps while memory is short. It is above the sixteenth that
 /// can be left at the end of a full arena, or compactions would never end.
 const TIGHT: usize = 15;
+
+/// The fraction by which gaps may exceed the room before writers must wait for a compaction.
+const OVERFLOW: usize = 14;
 
 /// The fraction of the heap that may be gaps at other times.
 const LOOSE: usize = 3;
@@ -168,7 +171,7 @@ impl Heap {
     }
 
     /// Returns the size of a new arena.
-    fn part(&self) -> usize {
+    pub(super) fn part(&self) -> usize {
         (self.touched / PARTS / HUGE).max(1) * HUGE
     }
 
@@ -181,7 +184,7 @@ impl Heap {
     #[inline]
     fn review(&mut self) -> Vec<Waker> {
         let gaps = self.touched - self.used;
-        let is_short = || allocated_records() + gaps > self.room;
+        let is_short = || self.footprint() > self.room;
         let is_sparse = gaps > self.touched / LOOSE || gaps > self.touched / TIGHT && is_short();
         if gaps <= FEW || !is_sparse || self.is_due {
             return Vec::new();
@@ -246,9 +249,15 @@ impl Heap {
         self.closed.iter().map(Arena::addresses).collect()
     }
 
-    /// Returns the bytes that the open arenas take.
-    pub(super) fn touched(&self) -> usize {
-        self.touched
+    /// Returns the bytes of all records, large ones included, and of the gaps in the open arenas.
+    pub(super) fn footprint(&self) -> usize {
+        allocated_records() + self.touched - self.used
+    }
+
+    /// Returns true if gaps make the heap exceed its room by much.
+    pub(super) fn overflows(&self) -> bool {
+        let excess = self.footprint().saturating_sub(self.room);
+        excess > self.room / OVERFLOW && self.touched - self.used > allocated_records() / OVERFLOW
     }
 
     pub(super) fn blocks(&self) -> usize {

@@ -1,7 +1,6 @@
 //! Compaction: a walk over all tables that replaces each record in a closed arena by a copy.
 
-use super::arenas::{HEAP, PARTS};
-use super::pages::HUGE;
+use super::arenas::HEAP;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -22,7 +21,7 @@ pub struct Compaction {
     /// The addresses of the closed arenas, sorted.
     closed: Vec<Range<usize>>,
     /// Size of the heap at the beginning, in bytes.
-    touched: usize,
+    footprint: usize,
     /// Number of blocks at the beginning.
     blocks: usize,
     /// Number of blocks that were examined.
@@ -42,7 +41,7 @@ impl Compaction {
         Compaction {
             round: *round,
             closed,
-            touched: heap.touched(),
+            footprint: heap.footprint(),
             blocks: heap.blocks(),
             seen: 0,
         }
@@ -51,10 +50,12 @@ impl Compaction {
     /// Returns true if the heap grows faster than the compaction advances. The caller should then
     /// not give way to writers.
     pub fn is_behind(&self) -> bool {
-        let grown = HEAP.lock().touched().saturating_sub(self.touched);
-        // One part for the copies, and one for the writers.
-        let allowed = 2 * (self.touched / PARTS).max(HUGE);
-        grown as u128 * self.blocks as u128 > allowed as u128 * self.seen as u128
+        let heap = HEAP.lock();
+        let grown = heap.footprint().saturating_sub(self.footprint);
+        // A compaction gains about a part, so writers may add half of one meanwhile.
+        let allowed = heap.part() / 2;
+        heap.overflows()
+            || grown as u128 * self.blocks as u128 > allowed as u128 * self.seen as u128
     }
 
     /// Examines a block. Returns true if it must be replaced by a copy.

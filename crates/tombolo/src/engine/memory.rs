@@ -90,9 +90,9 @@ pub(crate) async fn report_uses(engine: Arc<Engine>) {
 /// Moves records whenever the heap has too many gaps, until the node ends.
 pub(crate) async fn compact(engine: Arc<Engine>) {
     let mut round = 0;
+    let mut turn = Instant::now();
     loop {
         let mut compaction = Compaction::next(&mut round).await;
-        let mut turn = Instant::now();
         for table in engine.registry.all() {
             let mut next = Some(0);
             while let Some(from) = next {
@@ -103,8 +103,6 @@ pub(crate) async fn compact(engine: Arc<Engine>) {
                 }
             }
         }
-        drop(compaction);
-        rounds::give_way().await;
     }
 }
 
