@@ -366,8 +366,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.excess(bytes) == 0 && self.pressure <= tolerated
     }
 
-    /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node calls
-    /// this when its own writes do not make enough room.
+    /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node
+    /// calls this when its own writes do not make enough room.
     pub fn evict(&mut self, bytes: usize) {
         if self.may_write(Order::Table).is_ok() {
             self.evict_until(bytes, 0, &|_| false);

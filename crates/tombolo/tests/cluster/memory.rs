@@ -162,9 +162,9 @@ async fn a_large_collection_is_evicted_in_one_step() {
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).unwrap();
-    // A search for victims looks at a limited number of records.
-    until("there is room", || table.put(b"string", b"1", None).is_ok()).await;
-    assert_eq!(table.len(), 1);
+    table.put(b"string", b"1", None).unwrap();
+    assert!(!table.look(|at| at.exists(b"set")));
+    until("the members are freed", || table.len() == 1).await;
     assert_eq!(node.memory().evicted, 1);
 }
 

@@ -242,7 +242,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: a follower evicts the keys that another table has displaced",
         seeds: 4000,
         file: "commit.rs",
-        right: "if self.may_write(Order::Table).is_err() {\n            return;\n        }\n        let goal",
+        right: "if self.may_write(Order::Table).is_err() {\n            return;\n        }\n\
+                \x20       let goal",
         wrong: "let goal",
     },
     Mutant {
