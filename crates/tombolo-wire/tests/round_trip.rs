@@ -162,6 +162,7 @@ fn empty_values_and_missing_ones_differ_and_so_do_expiry_times() {
                 value: value.clone(),
             };
             let op = Op {
+                after: Vec::new(),
                 request: None,
                 table: TableId(1),
                 key: b"k".to_vec(),

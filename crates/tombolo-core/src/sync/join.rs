@@ -149,9 +149,9 @@ impl Join {
     /// they take more than `room` bytes.
     pub(super) fn release<S: Store>(&mut self, content: &mut Content<S>, room: usize) {
         let is_large = self.bytes > room;
-        while let Some(Waiting { piece, horizon, bytes }) = self
-            .waiting
-            .pop_front_if(|next| is_large || content.replica().origins().covers_all(&next.horizon))
+        while let Some(next) = self.waiting.front()
+            && (is_large || content.replica().origins().covers_all(&next.horizon))
+            && let Some(Waiting { piece, horizon, bytes }) = self.waiting.pop_front()
         {
             self.bytes -= bytes;
             content.replica_mut().run_ahead(horizon.iter());
