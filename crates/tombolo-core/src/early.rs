@@ -76,8 +76,8 @@ impl Early {
         true
     }
 
-    /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions of
-    /// their frames, in that order.
+    /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions
+    /// of their frames, in that order.
     pub fn follow(&self, seen: &mut VersionVector) -> Vec<usize> {
         let mut order = Vec::new();
         let mut left: Vec<usize> = (0..self.frames.len()).collect();

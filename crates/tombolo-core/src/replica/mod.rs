@@ -189,6 +189,38 @@ impl<S: Store> Replica<S> {
         self.advance(origin, seq);
     }
 
+    /// Notes that the records reflect some of `writes`: of each origin, those up to the sequence
+    /// number. The table is catching up, unless `seen` covers them (rule 16).
+    pub fn run_ahead(&mut self, writes: impl IntoIterator<Item = (Incarnation, u64)>) {
+        for (origin, seq) in writes {
+            // Only a faulty peer names writes that this process has not made.
+            if origin != self.me && seq > self.origins.seen(origin) {
+                self.horizon.raise(Dot { origin, seq });
+                self.stirred = true;
+            }
+        }
+    }
+
+    /// Returns true if the records reflect exactly the writes that `seen` covers.
+    pub fn is_whole(&self) -> bool {
+        self.horizon.is_covered(&self.origins)
+    }
+
+    /// The components of the horizon that `seen` does not cover.
+    pub fn ahead(&self) -> VersionVector {
+        self.horizon.beyond(&self.origins)
+    }
+
+    /// The writes that the records may reflect beyond `seen`.
+    pub fn horizon(&self) -> &Horizon {
+        &self.horizon
+    }
+
+    /// Mutable access to the horizon, to drop it.
+    pub fn horizon_mut(&mut self) -> &mut Horizon {
+        &mut self.horizon
+    }
+
     /// Number of times that [`Replica::claim`] has advanced `seen`.
     pub fn claims(&self) -> u64 {
         self.claims

@@ -137,7 +137,9 @@ impl<S: Store> Table<S> {
     /// Notes that clients use the table from now on. Before, no op and no sync waits.
     pub fn open(&mut self) {
         self.is_open = true;
-        self.content.replica_mut().skip_calm();
+        if self.is_whole() {
+            self.content.replica_mut().horizon_mut().clear();
+        }
     }
 
     /// Applies the ops that need not wait any more. Returns the peers whose ops have stopped
@@ -185,7 +187,7 @@ impl<S: Store> Table<S> {
 
     /// Returns true while the table is not whole, and for a moment afterwards.
     pub fn is_catching_up(&self) -> bool {
-        self.content.replica().is_catching_up()
+        self.content.replica().horizon().is_catching_up()
     }
 
     /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
@@ -202,6 +204,10 @@ impl<S: Store> Table<S> {
         let ahead = self.content.replica().ahead();
         let first = |origin| Dot { origin, seq: self.seen_of(origin) + 1 };
         let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
-        self.content.replica_mut().end_catching_up(expects_more, now, calm).then_some(ahead)
+        self.content
+            .replica_mut()
+            .horizon_mut()
+            .clear_when_calm(expects_more, now, calm)
+            .then_some(ahead)
     }
 }
