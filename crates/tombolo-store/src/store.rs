@@ -230,13 +230,17 @@ impl ConcurrentStore {
         self.count_bytes(before, after);
     }
 
-    /// Updates the byte count for a changed key, and frees removed records once enough have
-    /// accumulated.
+    /// Updates the byte count for a changed key.
     fn count_bytes(&mut self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
         self.records.count_change();
-        self.removed += before;
+        self.note_removed(before);
+    }
+
+    /// Frees the removed records once enough bytes of them have accumulated.
+    fn note_removed(&mut self, bytes: usize) {
+        self.removed += bytes;
         if self.removed >= REMOVED {
             self.removed = 0;
             self.writer.free_removed();
@@ -437,7 +441,9 @@ impl Store for ConcurrentStore {
             return;
         }
         let committed = Arc::default();
-        let pending = |key: &[u8], before: Option<&Record>, after: Option<Record>| {
+        let mut replaced = 0;
+        let mut pending = |key: &[u8], before: Option<&Record>, after: Option<Record>| {
+            replaced += before.map_or(0, Record::size);
             let is_there = before.is_some() || after.is_some();
             is_there.then(|| Record::rare(key, Rare::pending(before.cloned(), after, &committed)))
         };
@@ -470,6 +476,8 @@ impl Store for ConcurrentStore {
         for key in page_keys {
             self.change_page(&key, |page| page.and_then(Record::settled));
         }
+        // The pending records have held the old ones until here.
+        self.note_removed(replaced);
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {

@@ -39,7 +39,7 @@ fn resident(node: &Node) -> usize {
 fn a_cache_whose_values_change_size_stays_near_its_limit_and_gives_memory_back() {
     let nodes = caches();
     let mut client = Client::connect(&nodes[0].resp(), PATIENCE).unwrap();
-    for size in [2_000, 10_000, 200_000, 4_000] {
+    for size in [2_000, 10_000, 200_000, 4_000, 1_000_000] {
         flood(&mut client, size);
         for node in &nodes {
             let resident = resident(node);
