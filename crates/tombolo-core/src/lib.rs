@@ -58,7 +58,7 @@ pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};
 pub use members::{
-    DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members,
+    DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members, Roster,
     latest_believed_start,
 };
 pub use message::{

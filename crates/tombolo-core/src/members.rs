@@ -7,6 +7,7 @@
 
 mod former;
 mod known;
+mod roster;
 
 use crate::id::{Incarnation, NodeId};
 use crate::time::Millis;
@@ -16,6 +17,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use former::{Former, Judged};
 pub use known::Known;
+pub use roster::Roster;
 
 /// Number of departed members that are still listed; the most recent ones are kept.
 const LEFT_SHOWN: usize = 16;

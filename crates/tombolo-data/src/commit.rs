@@ -99,6 +99,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             now: stamp.millis(),
             stamp,
             writer,
+            members: self.table.roster().members,
             unique,
             room: Some(self.room),
             few,
@@ -181,8 +182,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if writes.collections().next().is_none() || !self.table.lacks_members() {
             return;
         }
-        let puts = writes.iter().filter(|(_, write)| matches!(write.kind, Kind::Put(_)));
-        let grown = puts.filter_map(|(record, write)| member_of(record, write.change(None)));
+        let grown =
+            writes.iter().filter_map(|(record, write)| member_of(record, write.change(None)));
         let grown: BTreeSet<&[u8]> = grown.collect();
         let records = grown.into_iter().map(|key| PartKey::lifetime(key).to_bytes());
         for record in records.filter(|it| writes.get(it).is_none()).collect::<Vec<_>>() {
@@ -341,8 +342,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Ok(());
         }
         let grows = |(record, value): &(&[u8], &[u8])| {
-            let is_free = PartKey::parse(record)
-                .is_some_and(|part| part.role.of().is_none() || part.is_reset(value));
+            let is_free = PartKey::parse(record).is_some_and(|part| {
+                part.role.of().is_none() || part.is_reset(value) || part.is_sealed(value)
+            });
             !is_free && self.table.largest_value(record).is_none_or(|held| held < value.len())
         };
         let bytes = values.filter(grows).map(size).sum();
@@ -491,7 +493,7 @@ fn changes_of<'c>(
 /// Returns the key of the collection to which a change adds a member or an increment.
 fn member_of<'k>(record: &'k [u8], change: Change<'_>) -> Option<&'k [u8]> {
     let part = PartKey::parse(record).filter(|part| part.role.of().is_some())?;
-    (!part.is_reset(change.value()?)).then_some(part.key)
+    matches!(change, Change::Put { value, .. } if !part.is_reset(value)).then_some(part.key)
 }
 
 /// Returns the part of a request that travels with its op. A small answer travels too, so that

@@ -5,7 +5,7 @@ use crate::encoding::{CollectionType, PartKey, Sum, Total};
 use crate::error::TransactionError;
 use crate::members::{Members, ORDERED};
 use crate::records::{Collection, Member};
-use crate::transaction::Transaction;
+use crate::transaction::{Start, Transaction};
 use crate::value::{members_of, show};
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
@@ -243,15 +243,15 @@ impl Transaction<'_> {
         by: Total,
         expires: Option<Millis>,
     ) -> Done<Total> {
-        let writer = self.start.writer;
+        let Start { writer, members, .. } = self.start;
         let mut total = Total::default();
         let mut own = None;
         if let Some(found) = found {
             found.sums(number.name, &mut |name, entry| {
                 let mut sum = entry.value.and_then(Sum::parse).unwrap_or_default();
                 debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
-                if own.is_none() && Sum::is_of(writer, name) {
-                    sum = sum.increased(by, self.unique_above(sum.version()));
+                if own.is_none() && Sum::writer(name) == writer {
+                    sum = sum.increased(by, self.unique_above(sum.version()), members);
                     own = Some((name, sum));
                 }
                 total = total + sum.total().unwrap_or_default();
@@ -263,7 +263,7 @@ impl Transaction<'_> {
         }
         let version = self.unique_above(0);
         let name = Sum::name(number.name, position, writer, version);
-        let sum = Sum::default().increased(by, version);
+        let sum = Sum::default().increased(by, version, members);
         self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)?;
         Ok(total + by)
     }

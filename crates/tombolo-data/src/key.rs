@@ -73,7 +73,10 @@ impl Transaction<'_> {
     /// Removes what this node has seen of a collection's record, which shows `entry`. Increments
     /// that its writer has added to a sum meanwhile stay.
     pub(crate) fn remove_part(&mut self, part: PartKey<'_>, entry: EntryRef<'_>) -> Done {
-        let is_shared = part.role.is_sum() && Sum::needs_reset(self.start.writer, part.name, entry);
+        // Without a clear marker, only a reset surely cancels a concurrent fold.
+        let is_shared = part.role.is_sum()
+            && (Sum::needs_reset(self.start.writer, part.name, entry)
+                || entry.value.is_some_and(Sum::is_sealed));
         match entry.value.filter(|_| is_shared).and_then(Sum::parse) {
             Some(sum) => self.put_part(part, &sum.reset().to_bytes(), None),
             None => self.delete_part(part),

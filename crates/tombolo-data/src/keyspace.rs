@@ -1,6 +1,7 @@
 //! The state that the rules of the data types keep for one table.
 
 use crate::eviction::{Evictor, Victim};
+use crate::folding::Folder;
 use crate::recent::Recent;
 use crate::rules::Rules;
 use crate::upkeep::Cleaner;
@@ -20,6 +21,7 @@ pub struct Keyspace {
     pub(crate) recent: Recent,
     pub(crate) evictor: Evictor,
     pub(crate) evicted: u64,
+    pub(crate) folder: Folder,
     pub(crate) cleaner: Cleaner,
     /// The keys for the next [`Upkeep::conflicts`](crate::Upkeep::conflicts).
     pub(crate) conflicts: Vec<Box<[u8]>>,
@@ -36,6 +38,7 @@ impl Keyspace {
             recent: Recent::default(),
             evictor: Evictor::default(),
             evicted: 0,
+            folder: Folder::default(),
             cleaner: Cleaner::default(),
             conflicts: Vec::new(),
         }

@@ -88,8 +88,9 @@ impl<S: Store> Writer<'_, '_, S> {
         }
     }
 
-    /// Does one short step of removing what readers do not see any more. Call this at least once a
-    /// second while the table has collections, and again at once while there is more.
+    /// Does one short step of removing what readers do not see any more, and of folding sums. Call
+    /// this at least once a second while the table has collections, and again at once while
+    /// there is more.
     pub fn upkeep(&mut self) -> Upkeep {
         if !self.keyspace.rules.has_collections || self.table.is_paused() {
             return Upkeep::default();
@@ -105,7 +106,29 @@ impl<S: Store> Writer<'_, '_, S> {
         if has_more {
             self.clean(limits, &|_| false);
         }
-        Upkeep { has_more, needs_leader, conflicts: mem::take(&mut self.keyspace.conflicts) }
+        let folding = self.fold();
+        Upkeep {
+            has_more: has_more || folding.has_more,
+            needs_leader: needs_leader || folding.needs_leader,
+            conflicts: mem::take(&mut self.keyspace.conflicts),
+        }
+    }
+
+    /// Does one step of folding sums, if there are any to look at.
+    fn fold(&mut self) -> Upkeep {
+        if !self.keyspace.folder.plan(self.table.roster(), self.table.claims()) {
+            return Upkeep::default();
+        }
+        let leads = self.table.leads();
+        let mut transaction = self.begin();
+        let knowledge = Knowledge::of(self.table, self.table.limits());
+        let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);
+        let needs_leader = !leads && transaction.written() > 0;
+        if leads && has_more.is_ok() {
+            let done = self.commit(transaction.finish(), Order::Leader);
+            debug_assert!(done.is_ok(), "a fold needs no room, and the node leads");
+        }
+        Upkeep { has_more: has_more == Ok(true), needs_leader, ..Upkeep::default() }
     }
 
     /// Deletes about `bytes` bytes of leftovers without waiting for any member, but none under a

@@ -19,6 +19,7 @@ mod editor;
 pub mod encoding;
 mod error;
 mod eviction;
+mod folding;
 mod hash;
 mod key;
 mod keyspace;

@@ -139,8 +139,11 @@ pub trait Collection: Send + Sync {
     /// The value that a member was set to, without its increments.
     fn base(&self, name: &[u8]) -> Option<&[u8]>;
 
-    /// Passes the name and the entry of each sum of a member to `see`, except those that were
-    /// reset. The sums of a counter belong to the empty name.
+    /// Returns true if a member has increments.
+    fn has_sums(&self) -> bool;
+
+    /// Passes the name and the entry of each sum of a member to `see`, the oldest first, except
+    /// those that were reset. The sums of a counter belong to the empty name.
     fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>));
 
     /// The records of the members of all types.

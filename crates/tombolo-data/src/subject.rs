@@ -49,11 +49,18 @@ impl<'a> Subject<'a> {
     }
 
     /// Returns the key that gains something when `record` gets `value`: a string, a member, an
-    /// increment or an expiry. `None` for values that stand for a removal, which upkeep writes too.
+    /// increment or an expiry. `None` for removals and folds, which the upkeep writes.
     #[inline]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
         let subject = Subject::of(record);
-        (!subject.is_removal(value)).then_some(subject.key)
+        (!subject.is_removal(value) && !subject.is_fold(value)).then_some(subject.key)
+    }
+
+    /// Returns true if the record holds increments of an ended process, which the upkeep moves
+    /// between records without changing the number.
+    #[inline]
+    pub fn is_fold(self, value: &[u8]) -> bool {
+        matches!(self.aspect, Aspect::Increments(..)) && crate::encoding::Sum::is_sealed(value)
     }
 
     /// Returns true if this value of the record stands for a removal: increments that were taken

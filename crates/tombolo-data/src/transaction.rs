@@ -22,6 +22,8 @@ pub struct Start {
     pub(crate) stamp: Stamp,
     /// The id under which increments are summed and elements are placed.
     pub(crate) writer: Incarnation,
+    /// Number of members of the cluster, which sums record.
+    pub(crate) members: u16,
     /// The last number that `writer` has used for a sum or a place in this table.
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
@@ -38,7 +40,17 @@ impl Start {
     #[inline]
     pub fn reading(rules: Rules, now: Millis, seed: u64) -> Start {
         let writer = Incarnation(0);
-        Start { rules, now, stamp: Stamp(0), writer, unique: 0, room: None, few: 0, seed }
+        Start {
+            rules,
+            now,
+            stamp: Stamp(0),
+            writer,
+            members: 0,
+            unique: 0,
+            room: None,
+            few: 0,
+            seed,
+        }
     }
 
     /// The same conditions for a transaction whose writes the leader will make. It gets sums of its

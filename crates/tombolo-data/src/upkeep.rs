@@ -68,6 +68,13 @@ impl<'k> Knowledge<'k> {
         all
     }
 
+    /// Returns true if a record holds concurrent values.
+    pub(crate) fn has_siblings(&self, record: &[u8]) -> bool {
+        let mut values = 0;
+        self.store.entries(record, &mut |entry| values += usize::from(entry.value.is_some()));
+        values > 1
+    }
+
     /// Returns the bytes of a record's key and values.
     pub(crate) fn size(&self, part: PartKey<'_>) -> usize {
         let record = part.to_bytes();

@@ -181,6 +181,16 @@ impl World {
         }
     }
 
+    /// Crashes a process, and starts its node again at once unless a twin runs there.
+    pub(crate) fn replace(&mut self, process: usize) {
+        let slot = self.procs[process].slot;
+        if self.current[slot] == Some(process) {
+            self.fault(Fault::Crash, &[slot]);
+            self.crash(process);
+            self.restart(slot);
+        }
+    }
+
     /// Crashes every process at once, and starts some nodes again. Only the data on their disks
     /// survives.
     fn stop_all(&mut self) {

@@ -130,6 +130,8 @@ listed! {
     MemoryFull,
     /// The upkeep of collections wrote something.
     Cleaned,
+    /// The upkeep folded the sums of ended processes.
+    Folded,
     /// The upkeep dropped members, because their key had another type.
     TypeLost,
 }

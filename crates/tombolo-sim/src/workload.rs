@@ -42,7 +42,7 @@ impl Workload {
             strays: [0, 5, 30][rng.below(3)],
             has_expiry,
             has_bulk: rng.chance(20),
-            counting: [0, 0, 50][rng.below(3)],
+            counting: [0, 0, 0, 50, 95][rng.below(5)],
             ..Workload::default()
         }
     }
@@ -50,6 +50,11 @@ impl Workload {
     /// Returns all keys that commands name.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
         self.keys.iter().map(|(key, _)| key.as_str())
+    }
+
+    /// Tests if many commands are increments.
+    pub(crate) fn counts(&self) -> bool {
+        self.counting > 0
     }
 
     /// Draws any key.

@@ -1,7 +1,7 @@
 //! Former members: processes that said goodbye, or were forgotten.
 
 use super::Member;
-use crate::id::NodeId;
+use crate::id::{Incarnation, NodeId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
@@ -40,6 +40,18 @@ impl Former {
     /// Returns true if there is no former member.
     pub(super) fn is_empty(&self) -> bool {
         self.ends.is_empty()
+    }
+
+    /// Number of former members.
+    pub(super) fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// The former members that did not say goodbye.
+    pub(super) fn forgotten(&self) -> impl Iterator<Item = Incarnation> {
+        let forgotten = self.ends.iter().filter(|(_, end)| !end.left);
+        forgotten
+            .map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
     }
 
     /// The newest process of that name, if it is a former member.

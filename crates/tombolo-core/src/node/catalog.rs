@@ -5,7 +5,7 @@ use crate::declaration::{Declaration, Epochs, OwnerDown};
 use crate::error::{AlterError, DeclarationMismatch, DropError};
 use crate::fragment;
 use crate::id::{Incarnation, TableId};
-use crate::members::Members;
+use crate::members::{Members, Roster};
 use crate::message::{Dropped, Message};
 use crate::table::Table;
 use crate::time::Millis;
@@ -86,6 +86,7 @@ pub(super) struct Catalog<T> {
     dropped: BTreeMap<String, u32>,
     /// The members that the tables were last told to wait for.
     awaited: BTreeSet<Incarnation>,
+    roster: Arc<Roster>,
 }
 
 impl<T> Index<TableId> for Catalog<T> {
@@ -103,6 +104,7 @@ impl<T: Tables> Catalog<T> {
             tables: BTreeMap::new(),
             dropped: BTreeMap::new(),
             awaited: BTreeSet::new(),
+            roster: Arc::default(),
         }
     }
 
@@ -185,7 +187,10 @@ impl<T: Tables> Catalog<T> {
         // Created in reverse order, so that fragment 0 exists only when all others do.
         for (fragment, id) in (0..declaration.fragments).zip(fragments.iter().copied()).rev() {
             self.host.create(NewTable { id, name, generation, fragment, declaration, epochs });
-            self.host.with(id, |table| table.set_members(self.awaited.clone()));
+            self.host.with(id, |table| {
+                table.set_members(self.awaited.clone());
+                table.set_roster(Arc::clone(&self.roster));
+            });
             let declared = Declared {
                 name: name.into(),
                 generation,
@@ -257,6 +262,14 @@ impl<T: Tables> Catalog<T> {
         self.awaited.clone_from(awaited);
         self.ids().for_each(|id| self.with(id, |table| table.set_members(awaited.clone())));
         true
+    }
+
+    /// Gives the tables the roster of the cluster, if it has changed.
+    pub(super) fn set_roster(&mut self, roster: Roster) {
+        if roster != *self.roster {
+            self.roster = Arc::new(roster);
+            self.ids().for_each(|id| self.with(id, |it| it.set_roster(Arc::clone(&self.roster))));
+        }
     }
 
     /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.

@@ -195,6 +195,7 @@ impl Membership {
         cx.wake_all();
         let awaited = cx.members.awaited();
         cx.clocks.keep(&awaited);
+        cx.catalog.set_roster(cx.members.roster());
         if cx.catalog.set_members(&awaited) {
             replication.keep_members(&awaited);
         }

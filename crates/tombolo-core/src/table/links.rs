@@ -3,10 +3,12 @@
 use super::{Arrival, Table};
 use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
+use crate::members::Roster;
 use crate::progress::Progress;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
 
 impl<S: Store> Table<S> {
     /// Starts sending our ops to `peer`. Returns the number for the `Attach` message: our last op
@@ -109,6 +111,16 @@ impl<S: Store> Table<S> {
     /// Sets the other members of the cluster. Only stability depends on them.
     pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
         self.stability.set_members(others);
+    }
+
+    /// Sets the roster of the cluster, which the table only keeps for its writers.
+    pub fn set_roster(&mut self, roster: Arc<Roster>) {
+        self.roster = roster;
+    }
+
+    /// The roster of the cluster.
+    pub fn roster(&self) -> &Arc<Roster> {
+        &self.roster
     }
 
     /// Returns true if a member of the cluster has no link to this node.

@@ -22,12 +22,14 @@ use crate::entry::Change;
 use crate::feed::Feed;
 use crate::id::Incarnation;
 use crate::lease::Duty;
+use crate::members::Roster;
 use crate::progress::Peers;
 use crate::replica::{Replica, Written};
 use crate::stability::Stability;
 use crate::store::Store;
 use crate::sync::{Responses, Syncs};
 use crate::time::Millis;
+use alloc::sync::Arc;
 use upkeep::Upkeep;
 
 /// Limits of a table's work and memory.
@@ -75,6 +77,7 @@ pub struct Table<S> {
     peers: Peers,
     early: Early,
     stability: Stability,
+    roster: Arc<Roster>,
     duty: Duty,
     syncs: Syncs,
     responses: Responses,
@@ -100,6 +103,7 @@ impl<S: Store> Table<S> {
             peers: Peers::default(),
             early: Early::default(),
             stability: Stability::default(),
+            roster: Arc::default(),
             duty: Duty::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),

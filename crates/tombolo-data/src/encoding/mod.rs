@@ -166,6 +166,11 @@ impl<'a> PartKey<'a> {
         self.role.is_sum() && Sum::is_reset(value)
     }
 
+    /// Returns true if this record with `value` is a sum that the upkeep has sealed or folded.
+    pub fn is_sealed(self, value: &[u8]) -> bool {
+        self.role.is_sum() && Sum::is_sealed(value)
+    }
+
     /// Parses the key of a record. Returns `None` if the record belongs to no collection.
     #[inline]
     pub fn parse(record: &'a [u8]) -> Option<PartKey<'a>> {
@@ -227,9 +232,9 @@ mod tests {
     #[test]
     fn concurrent_sums_count_together() {
         let one = Total { whole: 1, part: 0.0 };
-        let seen = Sum::default().increased(one, 1);
+        let seen = Sum::default().increased(one, 1, 3);
         // One node counts on while another sets the number.
-        let counted = seen.increased(one, 2);
+        let counted = seen.increased(one, 2, 3);
         for values in [[counted, seen.reset()], [seen.reset(), counted]] {
             let values = values.map(Sum::to_bytes);
             let merged = Role::Member(CollectionType::Counter).merge(values.iter().map(|v| &v[..]));

@@ -124,11 +124,12 @@ impl Tally {
     fn count(&mut self, part: PartKey<'_>, event: &EntryRef<'_>, by: i32) {
         let step = |count: u32| count.checked_add_signed(by).expect("a lost event was counted");
         if part.role.is_sum() {
-            let sums = match Sum::needs_reset(event.dot.origin, part.name, *event) {
-                true => &mut self.shared_sums,
-                false => &mut self.of(event.dot.origin).sums,
-            };
-            *sums = step(*sums);
+            if Sum::needs_reset(event.dot.origin, part.name, *event) {
+                self.shared_sums = step(self.shared_sums);
+            } else if !event.value.is_some_and(Sum::is_sealed) {
+                let counted = self.of(event.dot.origin);
+                counted.sums = step(counted.sums);
+            }
         }
         if !is_member(part, event) {
             return;

@@ -4,6 +4,8 @@
 //! leader. Only its own writer extends a sum. Setting or deleting the counter writes a reset into
 //! each visible sum of another writer, and only later increments of that sum still count. After a
 //! reset the writer starts a new sum. So a reset can be dropped once every member has it.
+//!
+//! The sums of processes that have ended are [sealed and folded](crate::folding) into one.
 
 use super::CollectionType;
 use std::ops::{Add, Sub};
@@ -90,6 +92,12 @@ pub struct Sum {
     latest: Versioned,
     /// The sum as the latest reset saw it.
     reset: Versioned,
+    /// The total of the sums that were folded into this one, with the version that was sealed.
+    folded: Versioned,
+    /// Number of folds into this sum. Of two seals of one version, that with more folds counts.
+    folds: u32,
+    /// Number of members that the cluster had at the latest increment or seal.
+    members: u16,
 }
 
 /// A total with a version that grows with each change. Version 0 means no total yet.
@@ -108,12 +116,22 @@ impl Versioned {
 impl Sum {
     /// Parses the value of a record. Returns `None` if the value is not a sum.
     pub fn parse(value: &[u8]) -> Option<Sum> {
-        let (latest, reset) = value.split_first_chunk()?;
-        let reset = match reset {
-            [] => Versioned::default(),
-            reset => read(reset.try_into().ok()?),
+        let (members, rest) = value.split_first_chunk()?;
+        let members = u16::from_be_bytes(*members);
+        let (parts, folds) = rest.as_chunks();
+        let (parts, folded, folds) = match folds {
+            [] => (parts, Versioned::default(), 0),
+            folds => {
+                let (folded, parts) = parts.split_last()?;
+                (parts, read(*folded), u32::from_be_bytes(folds.try_into().ok()?))
+            }
         };
-        Some(Sum { latest: read(*latest), reset })
+        let (latest, reset) = match parts {
+            [latest] => (read(*latest), Versioned::default()),
+            [latest, reset] => (read(*latest), read(*reset)),
+            _ => return None,
+        };
+        Some(Sum { latest, reset, folded, folds, members })
     }
 
     /// Returns the increments in the value of a sum's record that no reset has seen.
@@ -124,6 +142,16 @@ impl Sum {
     /// Returns true if the value of a sum's record has no increments left, and stands for a delete.
     pub fn is_reset(value: &[u8]) -> bool {
         Sum::parse(value).is_some_and(|sum| sum.total().is_none())
+    }
+
+    /// Returns true if the value of a sum's record was sealed, and not increased since.
+    pub fn is_sealed(value: &[u8]) -> bool {
+        Sum::parse(value).is_some_and(|sum| sum.folded.version == sum.latest.version)
+    }
+
+    /// Number of members that the cluster had at the latest increment or seal.
+    pub fn members(self) -> u16 {
+        self.members
     }
 
     /// The version of the latest increment.
@@ -145,10 +173,15 @@ impl Sum {
 
     /// Encodes the sum as the value of its record.
     pub fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(64);
+        let mut bytes = Vec::with_capacity(70);
+        bytes.extend_from_slice(&self.members.to_be_bytes());
         write(self.latest, &mut bytes);
         if self.reset.version > 0 {
             write(self.reset, &mut bytes);
+        }
+        if self.folded.version > 0 {
+            write(self.folded, &mut bytes);
+            bytes.extend_from_slice(&self.folds.to_be_bytes());
         }
         bytes
     }
@@ -157,42 +190,66 @@ impl Sum {
     #[must_use]
     pub fn join(self, other: Sum) -> Sum {
         let latest = self.latest.later(other.latest);
-        Sum { latest, reset: self.reset.later(other.reset) }
+        let reset = self.reset.later(other.reset);
+        let (_, members) = (self.version(), self.members).max((other.version(), other.members));
+        let open = Sum { latest, reset, members, ..Sum::default() };
+        // A fold waits until every member has its sums. So a reset of its target had seen them too.
+        let seals = [self, other].into_iter().filter(|sum| sum.folded.version > reset.version);
+        let seal = seals.max_by_key(|sum| (sum.folds, sum.folded.version));
+        seal.map_or(open, |Sum { folded, folds, .. }| Sum { folded, folds, ..open })
     }
 
     /// Returns the sum of the increments that no reset has seen. `None` if there are none.
     pub fn total(self) -> Option<Total> {
         let is_open = self.latest.version > self.reset.version;
-        is_open.then(|| self.latest.total - self.reset.total)
+        is_open.then(|| self.folded.total + (self.latest.total - self.reset.total))
     }
 
-    /// The sum after another increment by its own writer. `version` is higher than any before.
+    /// The sum after another increment by its own writer, in a cluster of `members` members.
+    /// `version` is higher than any before.
     #[must_use]
-    pub fn increased(self, by: Total, version: u64) -> Sum {
+    pub fn increased(self, by: Total, version: u64, members: u16) -> Sum {
         debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
         let total = self.latest.total + by;
-        Sum { latest: Versioned { version, total }, ..self }
+        Sum { latest: Versioned { version, total }, members, ..self }
     }
 
-    /// Returns true if the sum with this name belongs to `writer`.
-    pub fn is_of(writer: Incarnation, name: &[u8]) -> bool {
-        name[..name.len().saturating_sub(8)].ends_with(&writer.0.to_be_bytes())
+    /// The sum once its writer is known to have ended, in a cluster of `members` members.
+    #[must_use]
+    pub fn sealed(self, members: u16) -> Sum {
+        Sum { folded: Versioned { version: self.version(), ..self.folded }, members, ..self }
+    }
+
+    /// The sealed sum after it took over `total` from sums that are deleted.
+    #[must_use]
+    pub fn folded(self, total: Total) -> Sum {
+        debug_assert_eq!(self.folded.version, self.version(), "only sealed sums are folded");
+        let folded = Versioned { total: total + self.folded.total, ..self.folded };
+        Sum { folded, folds: self.folds.saturating_add(1), ..self }
+    }
+
+    /// The writer of the sum with this name.
+    pub fn writer(name: &[u8]) -> Incarnation {
+        let writer = name[..name.len().saturating_sub(8)].last_chunk();
+        Incarnation(writer.map_or(0, |writer| u64::from_be_bytes(*writer)))
     }
 
     /// Returns true if `remover` must reset the sum in `entry`, because another process may write
     /// it meanwhile. Otherwise a plain delete does, which leaves nothing behind.
     pub fn needs_reset(remover: Incarnation, name: &[u8], entry: EntryRef<'_>) -> bool {
         // The sum of a proposal is written by a leader, so its origin is never the remover.
-        let is_own = Sum::is_of(remover, name) && entry.dot.origin == remover;
+        let is_own = Sum::writer(name) == remover && entry.dot.origin == remover;
+        // Only renewals follow a seal, and a clear marker removes those with their original.
+        let is_final = is_own || entry.value.is_some_and(Sum::is_sealed);
         // A sum that has met a reset may have siblings, which another node replaces by an outcome.
-        !is_own || entry.value.and_then(Sum::parse).is_some_and(|sum| sum.reset.version > 0)
+        !is_final || entry.value.and_then(Sum::parse).is_some_and(|sum| sum.reset.version > 0)
     }
 
     /// The sum after a client set or deleted the counter.
     #[must_use]
     pub fn reset(self) -> Sum {
         let seen = self.latest.later(self.reset);
-        Sum { latest: seen, reset: seen }
+        Sum { latest: seen, reset: seen, members: self.members, ..Sum::default() }
     }
 }
 
@@ -223,8 +280,9 @@ mod tests {
 
     #[test]
     fn values_are_read_as_they_are_written() {
-        let sum = Sum::default().increased(Total { whole: -5, part: 0.5 }, 3);
-        for sum in [Sum::default(), sum, sum.reset(), sum.reset().increased(ONE, 4)] {
+        let sum = Sum::default().increased(Total { whole: -5, part: 0.5 }, 3, 3);
+        let reopened = sum.reset().increased(ONE, 4, 3);
+        for sum in [sum, sum.reset(), reopened, sum.sealed(2), reopened.sealed(2).folded(ONE)] {
             assert_eq!(Sum::parse(&sum.to_bytes()), Some(sum));
         }
         assert_eq!(Sum::parse(&[0; 31]), None);
@@ -232,19 +290,32 @@ mod tests {
 
     #[test]
     fn a_reset_takes_away_what_it_saw() {
-        let seen = Sum::default().increased(ONE, 1).increased(ONE, 2);
+        let seen = Sum::default().increased(ONE, 1, 3).increased(ONE, 2, 3);
         assert_eq!((whole(seen), whole(seen.reset())), (Some(2), None));
-        let unseen = seen.increased(ONE, 3);
+        let unseen = seen.increased(ONE, 3, 3);
         for joined in [unseen.join(seen.reset()), seen.reset().join(unseen)] {
             assert_eq!(whole(joined), Some(1));
-            assert_eq!(whole(joined.increased(ONE, 4)), Some(2));
+            assert_eq!(whole(joined.increased(ONE, 4, 3)), Some(2));
         }
         assert_eq!(whole(unseen.reset().join(seen.reset())), None);
     }
 
     #[test]
+    fn a_fold_beats_a_seal_loses_to_a_reset_and_survives_a_late_increment() {
+        let sum = Sum::default().increased(ONE, 1, 3);
+        let fold = sum.sealed(3).folded(Total::from(10));
+        let cases =
+            [(sum.sealed(3), Some(11)), (sum.reset(), None), (sum.increased(ONE, 2, 3), Some(12))];
+        for (other, total) in cases {
+            assert_eq!(whole(fold.join(other)), total);
+            assert_eq!(fold.join(other), other.join(fold));
+        }
+        assert_eq!(whole(fold.join(sum.reset()).join(sum.increased(ONE, 2, 3))), Some(1));
+    }
+
+    #[test]
     fn the_name_of_a_sum_tells_its_writer() {
         let name = Sum::name(b"field", 6, Incarnation(7), 8);
-        assert!(Sum::is_of(Incarnation(7), &name) && !Sum::is_of(Incarnation(8), &name));
+        assert_eq!(Sum::writer(&name), Incarnation(7));
     }
 }

@@ -10,6 +10,7 @@ mod catching_up;
 mod clearing;
 mod conflicts;
 mod eviction;
+mod history;
 mod http;
 mod kinds;
 mod limits;

@@ -16,8 +16,10 @@ impl World {
     /// left.
     pub(crate) fn check_database_at_end(&mut self) -> Checked {
         let time = self.clients.latest;
-        let alive = self.alive();
-        let first = self.shown_at(alive[0], time).content;
+        let mut alive = self.alive();
+        alive.retain(|process| self.procs[*process].look(self.database(), |_| ()).is_some());
+        let Some(one) = alive.first() else { return Ok(()) };
+        let first = self.shown_at(*one, time).content;
         for process in alive {
             let shown = self.shown_at(process, time).content;
             if shown != first {
@@ -50,8 +52,12 @@ impl World {
     /// Checks that every record is a part of what readers see. While writes cannot become stable,
     /// the others must fit the memory for leftovers.
     pub(crate) fn check_leftovers(&self) -> Checked {
-        let is_due = self.is_upkeep_due();
         let process = self.alive()[0];
+        // The only process that is left may never have heard of the database.
+        if self.procs[process].look(self.database(), |_| ()).is_none() {
+            return Ok(());
+        }
+        let is_due = self.is_upkeep_due();
         let time = self.clients.latest;
         let shown = self.shown_at(process, time).content;
         let mut left = Vec::new();
@@ -77,7 +83,7 @@ impl World {
         // Each node lets the leftovers of its own writes wait.
         let may_wait = self.config.waiting_bytes / LEFTOVER * self.config.nodes;
         if left.len() <= if is_due { 0 } else { may_wait } {
-            return Ok(());
+            return if is_due { self.check_folded(process) } else { Ok(()) };
         }
         let text = format!("{left:?} is left beside {shown:?}");
         Err(self.broken(process, "nothing hidden is left", text))

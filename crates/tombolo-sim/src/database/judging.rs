@@ -88,7 +88,7 @@ impl World {
         let (freed, evictions): (Vec<_>, Vec<_>) =
             packets.into_iter().partition(|dots| self.frees_only(&before, dots));
         self.note_freed(&freed.concat());
-        self.note_lost_markers(&freed.concat());
+        self.note_freed_early(process, &freed.concat());
         let evictions = evictions.concat();
         let time = work.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
         let mut model = before.shown.content.clone();
@@ -211,7 +211,11 @@ impl World {
     }
 
     /// Records that the writes `dots` have not waited for stability.
-    pub(super) fn note_lost_markers(&mut self, dots: &[Dot]) {
+    pub(super) fn note_freed_early(&mut self, process: usize, dots: &[Dot]) {
+        let knows = self.knowledge(process);
+        self.keys_written(dots)
+            .iter()
+            .for_each(|key| self.clients.history.freed_early(key, &knows));
         let is_marker = |op: &Op| {
             let subject = Subject::of(&op.key);
             let is_reset = |dot: &Dot| self.op(*dot).value.iter().any(|it| subject.is_removal(it));
@@ -259,7 +263,7 @@ impl World {
         past.iter().filter_map(|dot| self.clients.by_dot.get(dot).copied()).collect()
     }
 
-    fn op(&self, dot: Dot) -> &Op {
+    pub(super) fn op(&self, dot: Dot) -> &Op {
         self.oracle.logs[&self.database()].find(dot).expect("every write is recorded")
     }
 

@@ -1,6 +1,7 @@
 //! A numbered database, on which clients of all nodes run the shipping commands of Redis.
 
 mod end;
+mod folds;
 mod judging;
 mod neighbour;
 mod protocol;

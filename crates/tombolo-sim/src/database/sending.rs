@@ -31,6 +31,13 @@ impl World {
             15 => Form::Script,
             16..20 => Form::Proposal,
             20 if self.config.short_of_memory => return self.some_pressure(process),
+            // Only sums of processes that have ended are folded.
+            21 if self.config.crashes
+                && self.clients.workload.counts()
+                && self.alive().len() > 1 =>
+            {
+                return self.replace(process);
+            }
             _ => Form::Pipeline,
         };
         let count = match form {
@@ -166,8 +173,9 @@ impl World {
             let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
             let (upkeep, packets) = done.expect("the process has the database");
             packets.iter().for_each(|_| self.sight(Sight::Cleaned));
+            packets.iter().for_each(|dots| self.note_folds(process, dots));
             if self.config.frees_early() {
-                self.note_lost_markers(&packets.concat());
+                self.note_freed_early(process, &packets.concat());
             }
             upkeep.conflicts.iter().for_each(|_| self.sight(Sight::TypeLost));
             if let Err(violation) = self.check_losers(process, &packets.concat()) {

@@ -78,6 +78,13 @@ impl History {
         key.is_open |= key.facts.has_forked;
     }
 
+    /// Records that a process which `knows` these transactions has freed expired members of a key
+    /// without waiting. A renewal that it lacks may lose.
+    pub(crate) fn freed_early(&mut self, key: &str, knows: &[Known]) {
+        let key = self.keys.entry(key.to_string()).or_default();
+        key.facts.has_forked |= key.states.iter().any(|(by, _)| knows[*by] != Known::Wholly);
+    }
+
     /// Ends all checks of a key.
     pub(crate) fn give_up(&mut self, key: &str) {
         self.keys.entry(key.to_string()).or_default().is_open = true;

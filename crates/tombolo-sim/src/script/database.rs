@@ -8,7 +8,8 @@ use crate::world::World;
 use tombolo_core::Declaration;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 6] = ["database", "send", "exec", "eval", "propose", "read"];
+pub(super) const WORDS: [&str; 7] =
+    ["database", "sealed", "send", "exec", "eval", "propose", "read"];
 
 pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     if words[0] == "database" {
@@ -17,6 +18,9 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         return Ok(());
     }
     let process = running(world, words[1].parse().expect("a node"));
+    if words[0] == "sealed" {
+        return world.wait_for_seals(process);
+    }
     let now = world.local(process).0;
     let word = |word: &&str| match word.strip_prefix('+') {
         Some(span) => (now + span.parse::<u64>().expect("a number")).to_string(),

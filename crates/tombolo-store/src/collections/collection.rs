@@ -227,6 +227,10 @@ impl data::Collection for Collection {
         self.members()?.set_value(name)
     }
 
+    fn has_sums(&self) -> bool {
+        self.members().is_some_and(Members::has_sums)
+    }
+
     fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>)) {
         self.members().into_iter().for_each(|members| members.sums(name, see));
     }

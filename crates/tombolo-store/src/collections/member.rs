@@ -6,9 +6,9 @@ use crate::map::UNWALKED_BITS;
 use crate::page::Page;
 use crate::record::Record;
 use std::ops::Range;
-use tombolo_core::{EntryRef, Millis, fingerprint_of};
+use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
 use tombolo_data::Member;
-use tombolo_data::encoding::{CollectionType, PartKey, Role};
+use tombolo_data::encoding::{CollectionType, PartKey, Role, Sum, Total};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The record of a member, as an item of a sorted sequence.
@@ -216,11 +216,22 @@ impl Members {
         members
     }
 
+    /// True if a member has increments.
+    pub(super) fn has_sums(&self) -> bool {
+        self.of == CollectionType::Counter || !self.summed.is_empty()
+    }
+
     /// Passes the name and the entry of each sum of a member to `see`. In a counter all are its
     /// sums.
     pub(crate) fn sums<'m>(&'m self, name: &[u8], see: &mut dyn FnMut(&'m [u8], EntryRef<'m>)) {
         if self.of == CollectionType::Counter {
-            self.by_name.iter().for_each(|sum| see(sum.name(), sum.record.entry()));
+            let sums = self.by_name.iter().map(|sum| (sum.name(), sum.record.entry()));
+            if self.len() == 1 {
+                return sums.for_each(|(name, entry)| see(name, entry));
+            }
+            let mut sums: Vec<_> = sums.collect();
+            sums.sort_by_key(|(_, entry)| entry.original());
+            sums.into_iter().for_each(|(name, entry)| see(name, entry));
         } else if !self.summed.is_empty() {
             let summed = self.summed.find((order_of_name(self.of, name), name));
             let sums = summed.into_iter().flat_map(Summed::live_sums);
@@ -228,8 +239,20 @@ impl Members {
         }
     }
 
-    /// A hash of the members, which is the same whether or not they are in a page.
+    /// A hash of the members, which is the same whether or not they are in a page. A fold of sums
+    /// leaves it as it is.
     pub(super) fn fingerprint(&self) -> u64 {
+        if self.of == CollectionType::Counter {
+            let mut total = Total::default();
+            let mut newest = None;
+            self.sums(&[], &mut |_, entry| {
+                total = total + Sum::total_in(entry.value);
+                newest = Some(entry);
+            });
+            let value = [&total.whole.to_be_bytes()[..], &total.part.to_be_bytes()].concat();
+            let whole = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
+            return whole.map_or(0, |whole| share(self.of, &[], &whole));
+        }
         let packed = self.page().into_iter().flat_map(Page::members);
         let shares = packed.map(|(name, entry)| share(self.of, name, &entry));
         shares.fold(self.fingerprint, u64::wrapping_add)
@@ -321,7 +344,10 @@ impl Members {
 
 /// The share of a member in the fingerprint of its collection.
 fn share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
-    fingerprint_of(name, entry).unwrap_or(0).rotate_left(of as u32)
+    // The original stands for the dot, which a seal or a fold changes.
+    let Original { stamp, origin } = entry.original();
+    let dot = Dot { origin, seq: stamp.0 };
+    fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)
 }
 
 /// The sort key of a member in score order.

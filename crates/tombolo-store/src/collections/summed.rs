@@ -12,7 +12,8 @@ pub(super) struct Summed {
     name: Box<[u8]>,
     /// The value that was set last, if any.
     pub(super) base: Option<Record>,
-    /// One record for each writer of increments.
+    /// One record for each writer of increments, the oldest first. The last digit of a float
+    /// depends on this order, which is the same on every node, and which a fold keeps.
     pub(super) sums: Vec<Record>,
 }
 
@@ -34,7 +35,10 @@ impl Summed {
     /// Replaces the sum called `name` with `record`; `None` removes the sum.
     pub(super) fn set(&mut self, name: &[u8], record: Option<Record>) {
         self.sums.retain(|sum| name_of(sum) != name);
+        // Exactly, because a `Vec` would reserve room for four.
+        self.sums.reserve_exact(usize::from(record.is_some()));
         self.sums.extend(record);
+        self.sums.sort_by_key(|sum| sum.entry().original());
     }
 
     /// The record that was written last.

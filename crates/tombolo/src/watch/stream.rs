@@ -217,10 +217,21 @@ impl Watch {
                 }
                 continue;
             }
-            if let Some((index, change)) = self.changes.pop_front() {
+            if let Some((index, mut change)) = self.changes.pop_front() {
+                let mut last = change.number;
+                // A write of a number deletes its sums too, and is still one event.
+                while let Some((_, next)) = self
+                    .changes
+                    .pop_front_if(|(at, next)| *at == index && is_one_write(&change, next))
+                {
+                    last = next.number;
+                    if counted_key(&next.key).is_none() {
+                        change = next;
+                    }
+                }
                 let place = &mut self.places[index];
-                place.told = change.number;
-                if ends_spent_sum(&change) {
+                place.told = last;
+                if is_silent(&place.table, &change) {
                     continue;
                 }
                 let event = shown(&place.table, &change, self.shape);
@@ -380,12 +391,27 @@ fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     })
 }
 
-/// Returns true for the delete of a record whose increments were all taken away before. Readers of
-/// the number see no change.
-fn ends_spent_sum(change: &KeyChange) -> bool {
-    change.kind == ChangeKind::Delete
-        && counted_key(&change.key).is_some()
-        && Subject::of(&change.key).is_removal(&change.value)
+/// Returns true if one of two changes in a row deletes a sum of the number that the other has set
+/// or deleted.
+fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
+    let deletes_sum_of = |change: &KeyChange, key: &[u8]| {
+        change.kind == ChangeKind::Delete && counted_key(&change.key) == Some(key)
+    };
+    deletes_sum_of(next, &first.key)
+        || next.kind == ChangeKind::Delete && deletes_sum_of(first, &next.key)
+}
+
+/// Returns true for changes that readers of a number do not see: a fold of its sums, and the delete
+/// of a sum whose increments were all taken away before.
+fn is_silent(table: &SharedTable, change: &KeyChange) -> bool {
+    let Some(key) = counted_key(&change.key) else { return false };
+    let subject = Subject::of(&change.key);
+    let is_delete = change.kind == ChangeKind::Delete;
+    if subject.is_fold(&change.value) {
+        // A sealed sum is also deleted when its number has expired, and may be new to this node.
+        return change.kind == ChangeKind::Update || is_delete && table.get(key).is_some();
+    }
+    is_delete && subject.is_removal(&change.value)
 }
 
 /// Returns the key of the number whose increments a record holds. `None` for other records.

@@ -281,6 +281,9 @@ impl Followed {
         if is_freed {
             return;
         }
+        if notices::is_fold(&self.table, subject, event) {
+            return;
+        }
         // Clients know a collection only by its key, not by the record keys of its members.
         let key = if is_member { subject.key.into() } else { Arc::clone(key) };
         let database = self.database.load(Ordering::Relaxed);

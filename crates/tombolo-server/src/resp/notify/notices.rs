@@ -99,6 +99,17 @@ pub(super) fn is_spent(subject: Subject<'_>, event: &WatchEvent) -> bool {
     matches!(subject.aspect, Aspect::Increments(..) | Aspect::Cleared) && subject.is_removal(value)
 }
 
+/// True if the event only moves increments of a member from one record to another.
+pub(super) fn is_fold(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
+    let Aspect::Increments(_, name) = subject.aspect else { return false };
+    let is_left = || members(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    match event {
+        WatchEvent::Update { value, .. } => subject.is_fold(value),
+        WatchEvent::Delete { value, .. } => subject.is_fold(value) && is_left(),
+        _ => false,
+    }
+}
+
 /// Returns the Redis event names for a change of a collection.
 pub(super) fn names_of_member(
     table: &RawTable,

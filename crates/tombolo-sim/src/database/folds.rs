@@ -1,0 +1,99 @@
+//! The checks of folding: the sums of ended processes become one, and no number changes.
+
+use crate::oracle::{Cause, Op};
+use crate::sight::Sight;
+use crate::violation::Checked;
+use crate::world::World;
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::{Dot, Incarnation};
+use tombolo_data::encoding::{PartKey, Sum};
+use tombolo_data::{Aspect, Subject};
+
+impl World {
+    /// Notes the folds among the writes `dots` of the upkeep of `process`. The merge rules hold for
+    /// a folded number, unless stability was wrong about its sums (`docs/types.md`).
+    pub(super) fn note_folds(&mut self, process: usize, dots: &[Dot]) {
+        let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_fold(value));
+        let ops = || dots.iter().map(|dot| self.op(*dot));
+        let deletes = ops().filter(|op| op.value.is_none());
+        let mut sources = deletes.filter(|op| op.replaces.iter().any(|it| is_fold(self.op(*it))));
+        let Some(target) = ops().find(|op| is_fold(op)).filter(|_| sources.clone().count() > 0)
+        else {
+            return;
+        };
+        let key = self.clients.workload.key_in(&target.key);
+        let awaits_all =
+            self.procs[process].node.members().awaited().len() + 1 == self.config.nodes;
+        if !awaits_all || sources.any(|op| self.may_grow(process, &op.key)) {
+            self.clients.history.give_up(&key);
+        }
+        self.sight(Sight::Folded);
+    }
+
+    /// Tests if the sum `record` may have a later version that no report can tell `process` of: its
+    /// writer runs beside its successor, or no running process has that version without a gap.
+    fn may_grow(&self, process: usize, record: &[u8]) -> bool {
+        let table = self.database();
+        let is_hidden = |op: &Op| {
+            let is_seen = |it: &usize| self.procs[*it].seen_of(table, op.dot.origin) >= op.dot.seq;
+            op.cause == Cause::Client
+                && !self.procs[process].has(table, op.dot)
+                && !self.alive().iter().any(is_seen)
+        };
+        self.runs(record) || self.oracle.logs[&table].newest_first(record).any(is_hidden)
+    }
+
+    /// Tests if the writer of the sum `record` runs.
+    fn runs(&self, record: &[u8]) -> bool {
+        let writer = Sum::writer(PartKey::parse(record).expect("a sum").name);
+        let is_it = |process: &usize| {
+            [writer, Incarnation(!writer.0)].contains(&self.procs[*process].incarnation)
+        };
+        self.alive().iter().any(is_it)
+    }
+
+    /// Lets time pass until the sums of `process` are sealed. Then all nodes report that, while no
+    /// upkeep runs.
+    pub(crate) fn wait_for_seals(&mut self, process: usize) -> Checked {
+        let is_sealed = |world: &World| {
+            let mut all = true;
+            world.procs[process].look(world.database(), |t| {
+                t.store().each(&mut |record, entry| {
+                    all &= entry.value.is_some_and(|value| Subject::of(record).is_fold(value));
+                });
+            });
+            all
+        };
+        for _ in 0..100 {
+            if !is_sealed(self) {
+                self.round()?;
+            }
+        }
+        self.now += 20;
+        self.alive().into_iter().for_each(|process| self.tick(process, None));
+        self.drain()
+    }
+
+    /// Checks that no number has two sums of ended processes. Those of a field must have the same
+    /// expiry to be folded.
+    pub(super) fn check_folded(&self, process: usize) -> Checked {
+        let mut sums: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        self.procs[process].look(self.database(), |t| {
+            t.store().each(&mut |record, entry| {
+                let subject = Subject::of(record);
+                if matches!(subject.aspect, Aspect::Increments(..)) && !self.runs(record) {
+                    let of_number = sums.entry(format!("{subject:?}")).or_default();
+                    of_number.push((record.to_vec(), entry.expires));
+                }
+            });
+        });
+        for (number, sums) in sums {
+            let (records, expiries): (BTreeSet<_>, BTreeSet<_>) = sums.into_iter().unzip();
+            if records.len() > 1 && expiries.len() == 1 {
+                let text = format!("{number} has {} sums of ended processes", records.len());
+                return Err(self.broken(process, "sums are folded", text));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,98 @@
+//! The sums of processes that have ended.
+
+use crate::scenario;
+
+const RESTART_0: &str = "wait 40 \n crash 0 \n restart 0 \n link all \n wait 300";
+const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0";
+const HEAL: &str = "heal 0 1 \n link 0 1 \n wait 300";
+
+/// Plays `story` on two linked nodes with an eventual database.
+fn on_two_nodes(story: &str) {
+    let beginning = "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60";
+    scenario(2, &format!("{beginning} \n {story} \n whole"));
+}
+
+/// Plays `story` when the counter `k0` is 3, and node 0 is about to fold its two sums. Node 1 knows
+/// that both have the seals.
+fn just_before_a_fold(story: &str) {
+    on_two_nodes(&format!(
+        "send 0 INCRBY k0 1 \n {RESTART_0}
+         send 0 INCRBY k0 2 \n wait 40 \n crash 0 \n restart 0 \n link all
+         sealed 1
+         records 1 2
+         {story}"
+    ));
+}
+
+#[test]
+fn each_number_keeps_one_sum_of_all_ended_processes() {
+    let add = |by: u8| format!("INCRBY k0 {by} ; HINCRBY k1 a {by} ; ZINCRBY k2 {by} a");
+    on_two_nodes(&format!(
+        "send 0 {} \n {RESTART_0}
+         propose 0 {} \n wait 100 \n {RESTART_0}
+         send 0 {} \n {RESTART_0}
+         send 1 INCRBY k0 8
+         wait 40
+         records 0 4
+         read 0 GET k0 = 15
+         read 0 HGET k1 a = 7
+         read 0 ZSCORE k2 a = 7",
+        add(1),
+        add(2),
+        add(4)
+    ));
+}
+
+#[test]
+fn two_islands_fold_the_same() {
+    just_before_a_fold(&format!(
+        "{SPLIT} \n wait 300
+         records 0 1
+         records 1 1
+         {HEAL}
+         read 0 GET k0 = 3"
+    ));
+}
+
+#[test]
+fn a_delete_cancels_the_fold_of_the_other_island() {
+    just_before_a_fold(&format!(
+        "{SPLIT}
+         send 1 DEL k0 ; INCRBY k0 4 \n wait 300
+         records 0 1
+         {HEAL}
+         read 0 GET k0 = 4"
+    ));
+}
+
+#[test]
+fn a_fold_does_not_escape_a_deadline_of_the_other_island() {
+    just_before_a_fold(&format!(
+        "{SPLIT}
+         send 1 PEXPIREAT k0 +1 \n pass 5 \n wait 300
+         records 0 1
+         {HEAL}
+         read 0 EXISTS k0 = 0"
+    ));
+}
+
+#[test]
+fn a_sum_that_a_forgotten_member_may_have_is_not_folded() {
+    scenario(
+        3,
+        &format!(
+            "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+             send 0 INCRBY k0 1 \n {RESTART_0}
+             send 0 INCRBY k0 2 \n wait 40
+             crash 2 \n down 0 2 \n down 1 2 \n wait 40 \n forget 0 2 \n {RESTART_0}
+             records 0 2
+             send 0 INCRBY k0 4 \n {RESTART_0}
+             send 0 INCRBY k0 8 \n {RESTART_0}
+             records 0 3            # the sums since then are folded
+             restart 2 \n link all \n wait 300
+             records 0 1
+             read 2 GET k0 = 15
+             whole"
+        ),
+    );
+}

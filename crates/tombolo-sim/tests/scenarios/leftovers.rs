@@ -1,0 +1,91 @@
+//! Expired and deleted keys while a member is away. `leftovers 0` stands for a full budget.
+
+use crate::scenario;
+
+/// Plays `before` on two nodes with an ordered database, then `during` a split, then `after`.
+fn across_a_split(bytes: usize, before: &str, during: &str, after: &str) {
+    let script = format!(
+        "database consistency=ordered \n leftovers {bytes}
+         start all \n wait 60 \n link all \n wait 60
+         {before} \n wait 60
+         cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+         {during}
+         heal 0 1 \n link 0 1 \n wait 200
+         {after} \n whole"
+    );
+    scenario(2, &script);
+}
+
+#[test]
+fn expired_and_deleted_keys_are_freed_and_do_not_return() {
+    across_a_split(
+        0,
+        "send 0 INCRBY k0 1 ; PEXPIREAT k0 +200
+         send 0 HSET k1 a 1 ; PEXPIREAT k1 +9000
+         propose 1 INCRBY k2 1",
+        "send 0 DEL k1 ; DEL k2 ; SADD k3 a ; PEXPIREAT k3 +20
+         wait 300
+         records 0 0",
+        "records 1 0",
+    );
+}
+
+#[test]
+fn the_first_leftovers_wait_for_a_renewal_and_the_others_do_not() {
+    across_a_split(
+        1_000,
+        "send 0 SADD k0 a ; PEXPIREAT k0 +200 ; SADD k1 a ; PEXPIREAT k1 +300",
+        "send 1 PERSIST k0 ; PERSIST k1
+         wait 400
+         records 0 2",
+        "read 0 SMEMBERS k0 = a
+         read 1 EXISTS k1 = 0",
+    );
+}
+
+#[test]
+fn a_member_that_the_other_side_added_expires_although_the_lifetime_was_freed() {
+    across_a_split(
+        0,
+        "send 0 HSET k0 a 1 ; PEXPIREAT k0 +900",
+        "send 0 DEL k0
+         send 1 HSET k0 b 2
+         wait 100
+         records 0 0",
+        "read 0 HKEYS k0 = b
+         wait 600
+         read 0 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn a_reset_waits_for_the_increments_of_the_other_side() {
+    across_a_split(
+        1_000,
+        "send 0 INCRBY k0 1",
+        "send 1 DEL k0
+         send 0 INCRBY k0 2
+         wait 200",
+        "read 1 GET k0 = 2",
+    );
+}
+
+#[test]
+fn tombstones_beyond_their_memory_do_not_wait_for_a_member_that_is_away() {
+    scenario(
+        3,
+        "leftovers 128
+         start all \n link all \n wait 60
+         put 0 a one \n put 0 b two \n put 0 c three 100 \n wait 40
+         cut 2 0 \n cut 2 1 \n unlink 2 0 \n unlink 2 1
+         del 0 a \n del 0 b
+         tick 0
+         tombstones 0 2         # the linked member has not reported them yet
+         wait 300
+         tombstones 0 1
+         tombstones 1 1
+         whole
+         expect 2 a -
+         expect 2 b -",
+    );
+}
