@@ -7,8 +7,11 @@ import asyncio
 
 import redis
 
-from common import ITEMS, URL, main, program, show
+import common
+from common import ITEMS, main, program, show
 
+# The default of 5 s would make the results depend on the load of the machine.
+URL = f"{common.URL}?socket_timeout=60"
 client = redis.from_url(URL)
 
 
@@ -94,7 +97,7 @@ def fastapi_cache():
 def celery():
     from celery import Celery
 
-    app = Celery(broker=URL)
+    app = Celery(broker=common.URL)
     app.send_task("double", [1])
     task = client.lpop("celery")
     for numbers in chunks():
