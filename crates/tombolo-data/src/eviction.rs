@@ -67,6 +67,9 @@ impl Victim {
     }
 }
 
+/// A function that is passed a table: a neighbour's id, the policy, and the records.
+type SeeTable<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
+
 struct Candidate {
     /// The neighbour that has the key. `None` for the written table.
     table: Option<TableId>,
@@ -154,7 +157,7 @@ impl Evictor {
     /// key is visited once in a round of the hand, so levels of different tables can be compared.
     fn search(&mut self, transaction: &Transaction<'_>, neighbours: &dyn Neighbours) {
         let now = transaction.start.now;
-        let tables = |see: &mut dyn FnMut(Option<TableId>, Evict, &dyn Records)| {
+        let tables = |see: &mut SeeTable<'_>| {
             let policy = transaction.start.rules.evict;
             if policy != Evict::NoEviction {
                 see(None, policy, transaction.records);

@@ -27,6 +27,7 @@ mod record;
 mod recording;
 mod records;
 mod resolver;
+mod sampling;
 mod source;
 mod store;
 mod sync;

@@ -1,7 +1,6 @@
 //! The system's allocator, on platforms without a heap of huge pages.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::ptr::NonNull;
 
 /// Allocates like `std::alloc::alloc`. Does not go through the program's allocator, which may count
 /// its blocks: `usage.rs` counts them already.
