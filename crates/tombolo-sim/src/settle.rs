@@ -54,6 +54,11 @@ impl World {
                 self.unpause(process, table);
             }
         }
+        // The database may have ended with its last process, before the others had heard of it.
+        let has_none = |process: &usize| self.procs[*process].node.tables().ids().is_empty();
+        if self.config.database && self.alive().iter().all(has_none) {
+            self.create(self.alive()[0], 0);
+        }
         let mut wrong = 0;
         for clock in &mut self.clocks {
             wrong = wrong.max(clock.wrong.unsigned_abs());
