@@ -36,6 +36,7 @@ mod node;
 mod progress;
 mod renewals;
 mod replica;
+mod roster;
 mod route;
 mod stability;
 mod store;
@@ -58,7 +59,7 @@ pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};
 pub use members::{
-    DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members, Roster,
+    DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members,
     latest_believed_start,
 };
 pub use message::{
@@ -69,6 +70,7 @@ pub use node::{
     Answer, BeginRule, Effect, Event, HeldView, HoldError, LinkView, Met, NewTable, Node, Notice,
     Settings, TableView, Tables, Unready, Unshared,
 };
+pub use roster::Roster;
 
 pub use atomic::{
     Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,

@@ -17,7 +17,6 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use former::{Former, Judged};
 pub use known::Known;
-pub use roster::Roster;
 
 /// Number of departed members that are still listed; the most recent ones are kept.
 const LEFT_SHOWN: usize = 16;

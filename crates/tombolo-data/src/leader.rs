@@ -135,7 +135,7 @@ impl<S: Store> Writer<'_, '_, S> {
     /// key that `is_spared`. Returns false if there are none.
     pub(crate) fn free_dead(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let usual = self.table.limits();
-        // Where other nodes write too, members from just before the deadline may be on their way.
+        // In an eventual table, members from just before the deadline may be on their way.
         let max_drift = if self.keyspace.rules.is_ordered { 0 } else { usual.max_drift };
         // The node measures its memory only now and then. The writes until then need leftovers too.
         let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);

@@ -3,8 +3,8 @@
 use super::{Arrival, Table};
 use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
-use crate::members::Roster;
 use crate::progress::Progress;
+use crate::roster::Roster;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;

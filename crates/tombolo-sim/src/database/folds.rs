@@ -6,7 +6,7 @@ use crate::violation::Checked;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Incarnation};
-use tombolo_data::encoding::{PartKey, Sum};
+use tombolo_data::encoding::Sum;
 use tombolo_data::{Aspect, Subject};
 
 impl World {
@@ -45,7 +45,7 @@ impl World {
 
     /// Tests if the writer of the sum `record` runs.
     fn runs(&self, record: &[u8]) -> bool {
-        let writer = Sum::writer(PartKey::parse(record).expect("a sum").name);
+        let writer = Sum::writer(record);
         let is_it = |process: &usize| {
             [writer, Incarnation(!writer.0)].contains(&self.procs[*process].incarnation)
         };
