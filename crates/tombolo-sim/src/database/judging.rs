@@ -11,6 +11,7 @@ use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{Consistency, Dot, Evict, Millis};
+use tombolo_data::encoding::{PartKey, Role};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Pressure, Records, Subject};
 
@@ -228,7 +229,10 @@ impl World {
 
     /// Tests if the writes `dots`, which made room, replace no record that readers saw.
     fn frees_only(&self, before: &Before, dots: &[Dot]) -> bool {
-        dots.iter().all(|dot| !before.needed.contains(&*self.op(*dot).key))
+        // A clear marker is a new record, but removes members all the same.
+        let clears = |key: &[u8]| PartKey::parse(key).is_some_and(|it| it.role == Role::Cleared);
+        let mut keys = dots.iter().map(|dot| &*self.op(*dot).key);
+        keys.all(|key| !before.needed.contains(key) && !clears(key))
     }
 
     /// Checks that the ledger has each member that the upkeep has deleted by the writes `dots`,
