@@ -207,7 +207,7 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
         [Ok(100_000), Ok(100_000)]
     );
     assert_eq!(follower.delete("renamed").await, Ok(true));
-    assert!(leader.raw().is_empty() && follower.raw().is_empty());
+    until("the members are freed", || leader.raw().is_empty() && follower.raw().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -391,8 +391,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "8: siblings that changed are resolved",
         seeds: 0,
         file: "table/conflicts.rs",
-        right: "if self.paused || self.visible(&resolvable.key, now) != resolvable.siblings {",
-        wrong: "if self.paused {",
+        right: "if self.visible(&resolvable.key, now) != resolvable.siblings {",
+        wrong: "if false {",
     },
     Mutant {
         name: "8: every node resolves",
