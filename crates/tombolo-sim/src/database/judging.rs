@@ -11,7 +11,6 @@ use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{Consistency, Dot, Evict, Millis};
-use tombolo_data::encoding::{PartKey, Role};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Pressure, Records, Subject};
 
@@ -230,7 +229,7 @@ impl World {
     /// Tests if the writes `dots`, which made room, replace no record that readers saw.
     fn frees_only(&self, before: &Before, dots: &[Dot]) -> bool {
         // A clear marker is a new record, but removes members all the same.
-        let clears = |key: &[u8]| PartKey::parse(key).is_some_and(|it| it.role == Role::Cleared);
+        let clears = |key: &[u8]| Subject::of(key).aspect == Aspect::Cleared;
         let mut keys = dots.iter().map(|dot| &*self.op(*dot).key);
         keys.all(|key| !before.needed.contains(key) && !clears(key))
     }
