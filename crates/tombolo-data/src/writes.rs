@@ -314,7 +314,10 @@ impl Writes {
         // Each copy is made again at its next read, from the writes that are left.
         let had_collections = self.touched.len() > 0;
         self.touched.truncate(0);
-        for at in (0..self.records.len()).filter(|_| had_collections) {
+        let mut left: Vec<usize> = (0..self.records.len()).filter(|_| had_collections).collect();
+        // A clear marker must not take the members along that were written after it.
+        left.sort_unstable_by_key(|at| self.records.get(*at).1.serial);
+        for at in left {
             let (record, write) = self.records.get_mut(at);
             write.is_pending = false;
             touch(&mut self.touched, record, write, at, true);

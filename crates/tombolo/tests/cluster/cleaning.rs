@@ -72,13 +72,37 @@ async fn a_counter_that_expires_again_and_again_is_freed_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_counter_that_is_deleted_again_and_again_is_freed_meanwhile() {
-    write_until_freed(|at| {
+async fn a_counter_that_is_deleted_again_and_again_leaves_nothing() {
+    let (_nodes, [leader, _follower]) = pair(Consistency::Eventual).await;
+    for _ in 0..100 {
+        let again = |at: &mut Transaction<'_>| {
+            at.delete(b"k")?;
+            at.add(b"k", 1)?;
+            at.set_expiry(b"k", Some(at.now() + Duration::from_secs(3_600)))
+        };
+        transact(leader.raw(), again).unwrap();
+        assert_eq!(leader.raw().len(), 2, "one sum and its lifetime");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collection() {
+    let (_nodes, [node, _other]) = pair(Consistency::Eventual).await;
+    let fill = |at: &mut Transaction<'_>| {
+        (0..300_u16).try_for_each(|it| at.set_mut(b"k")?.insert(&it.to_be_bytes()).map(drop))
+    };
+    transact(node.raw(), fill).unwrap();
+    let replace = |at: &mut Transaction<'_>| {
+        at.set_mut(b"k")?.insert(b"new")?;
         at.delete(b"k")?;
-        at.add(b"k", 1)?;
-        at.set_expiry(b"k", Some(at.now() + Duration::from_secs(3_600)))
-    })
-    .await;
+        at.set_mut(b"k")?.insert(b"new")?;
+        let failed = at.attempt(|at| at.put(b"other", b"", None).and(at.add(b"k", 1)));
+        assert_eq!(failed, Err(TransactionError::WrongType));
+        assert!(at.exists(b"k"));
+        Ok(())
+    };
+    transact(node.raw(), replace).unwrap();
+    assert_eq!(node.set("k").count(), Ok(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
