@@ -61,6 +61,11 @@ impl Responses {
         self.0.contains_key(&peer)
     }
 
+    /// Returns true if no response is under way.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Abandons the response to `peer`.
     pub fn close(&mut self, peer: Incarnation) {
         self.0.remove(&peer);
