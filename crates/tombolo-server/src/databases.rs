@@ -15,6 +15,8 @@ use crate::declare::declare;
 pub(crate) const DEFAULT_TABLE: &str = "default";
 /// Table of the assigned database numbers. Its keys are numbers, and its values are table names.
 pub(crate) const NUMBERS: &str = "tombolo:databases";
+/// Table of the settings that all nodes share, under their names in Redis.
+pub(crate) const SETTINGS: &str = "tombolo:settings";
 /// Table of the users and their rights.
 pub(crate) const USERS: &str = "tombolo:users";
 

@@ -258,6 +258,25 @@ fn snapshots_and_backups_of_a_node_under_transfers_hold_whole_transactions() {
 }
 
 #[test]
+fn an_exact_restore_leaves_the_users_and_the_settings() {
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    let node = Node::start("one", &[]);
+    node.wait_until_ready();
+    assert_eq!(node.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]), ok());
+    assert_eq!(run(&node, &["backup", backup]).0, 0);
+    assert_eq!(node.call(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]), ok());
+    assert_eq!(node.call(&["ACL", "SETUSER", "ada", "on", ">secret", "+ping"]), ok());
+    assert_eq!(run(&node, &["restore", backup, "--exact"]).0, 0);
+    assert_eq!(node.call(&["AUTH", "ada", "secret"]), ok());
+    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+    assert_eq!(client.call(&["SELECT", "9"]).unwrap(), ok());
+    let policy = format!("{:?}", client.call(&["CONFIG", "GET", "maxmemory-policy"]).unwrap());
+    assert!(policy.contains("volatile-ttl"), "{policy}");
+}
+
+#[test]
 fn a_client_that_stops_reading_a_backup_loses_it_and_stops_no_writer() {
     let node = Node::start("one", &["--max-memory", "200MiB"]);
     node.wait_until_ready();

@@ -16,6 +16,7 @@ use super::response::{self, Answer, ApiError, bad};
 use super::state::ApiState;
 use super::stream::fallible_stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
+use crate::databases::{SETTINGS, USERS};
 use crate::operate;
 
 /// Streams a backup of all tables, or of one.
@@ -52,7 +53,13 @@ pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request)
 pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request) -> Answer {
     let RestoreQuery { table, dry_run, exact } = query_of(request.uri())?;
     let _place = state.restores.take()?;
-    let mut restore = state.node.restore(RestoreOptions { only: table, dry_run, exact });
+    // The settings go with the declarations of the tables, which a restore does not change.
+    let mut spared = vec![SETTINGS.to_owned()];
+    // Without its users, the cluster would answer everybody.
+    if exact && state.node.raw_table(USERS).is_some_and(|users| !users.is_empty()) {
+        spared.push(USERS.to_owned());
+    }
+    let mut restore = state.node.restore(RestoreOptions { only: table, spared, dry_run, exact });
     let advance = progress_of(&request);
     let mut body = request.into_body();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {

@@ -12,9 +12,9 @@ use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use super::own_tables::{SETTINGS, own_table};
+use super::own_tables::own_table;
 use super::shared::Shared;
-use crate::databases::usual_name;
+use crate::databases::{SETTINGS, usual_name};
 use crate::operate::OperationError;
 
 /// Name of the setting.

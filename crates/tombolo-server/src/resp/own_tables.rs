@@ -7,9 +7,6 @@ use tombolo_redis::protocol::Failure;
 use super::failure;
 use crate::declare::{PATIENCE, declare};
 
-/// Table of the settings that all nodes share, under their names in Redis.
-pub(crate) const SETTINGS: &str = "tombolo:settings";
-
 /// Opens one of these tables, or creates it. They are `eventual`, so that a node can change them
 /// without a leader.
 pub(crate) async fn own_table(node: &Node, name: &str) -> Result<RawTable, Failure> {

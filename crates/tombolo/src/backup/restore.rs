@@ -23,6 +23,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(5);
 pub struct RestoreOptions {
     /// The only table to restore.
     pub only: Option<String>,
+    /// Tables to leave as they are, unless `only` names one of them.
+    pub spared: Vec<String>,
     /// True to write nothing, and to report what a restore would do.
     pub dry_run: bool,
     /// True to delete the keys that the backup lacks, or that have expired in it. With a backup of
@@ -96,7 +98,8 @@ impl Restore {
     }
 
     fn wants(&self, table: &str) -> bool {
-        self.options.only.as_ref().is_none_or(|only| only == table)
+        let RestoreOptions { only, spared, .. } = &self.options;
+        only.as_ref().map_or_else(|| spared.iter().all(|it| it != table), |only| only == table)
     }
 
     async fn take_in(&mut self, block: &[u8]) -> Result<(), RestoreError> {

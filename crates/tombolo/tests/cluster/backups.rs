@@ -12,7 +12,7 @@ pub fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
 }
 
 pub fn options(dry_run: bool, exact: bool) -> RestoreOptions {
-    RestoreOptions { only: None, dry_run, exact }
+    RestoreOptions { dry_run, exact, ..RestoreOptions::default() }
 }
 
 pub async fn try_restore(

@@ -25,8 +25,8 @@ use self::endings::Endings;
 use self::notices::Name;
 use super::clients::registry::Registry;
 use super::failure;
-use super::own_tables::{SETTINGS, own_table};
-use crate::databases::{has_keys, table_names};
+use super::own_tables::own_table;
+use crate::databases::{SETTINGS, has_keys, table_names};
 use crate::lock::lock;
 
 pub(crate) use caches::{Caches, KEYS, Readers};
