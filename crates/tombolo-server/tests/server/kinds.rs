@@ -70,7 +70,7 @@ fn members_may_have_any_bytes() {
     client.command(&[b"SADD", &key, b"\0\xff", b""]);
     client.expect(":2\r\n");
     client.command(&[b"SMEMBERS", &key]);
-    client.expect(b"*2\r\n$0\r\n\r\n$2\r\n\0\xff\r\n");
+    client.expect(b"*2\r\n$2\r\n\0\xff\r\n$0\r\n\r\n");
 }
 
 #[test]
