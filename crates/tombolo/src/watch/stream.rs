@@ -220,9 +220,10 @@ impl Watch {
             if let Some((index, mut change)) = self.changes.pop_front() {
                 let mut last = change.number;
                 // A write of a number deletes its sums too, and is still one event.
-                while let Some((_, next)) = self
-                    .changes
-                    .pop_front_if(|(at, next)| *at == index && is_one_write(&change, next))
+                while let Some((at, next)) = self.changes.front()
+                    && *at == index
+                    && is_one_write(&change, next)
+                    && let Some((_, next)) = self.changes.pop_front()
                 {
                     last = next.number;
                     if counted_key(&next.key).is_none() {
