@@ -118,6 +118,19 @@ fn an_overwritten_item_is_never_absent_and_never_goes_back() {
 }
 
 #[test]
+fn an_item_that_was_looked_up_before_its_slots_moved_is_overwritten_in_its_new_slot() {
+    loom::model(|| {
+        let (mut writer, map) = Map::open(0, 0, 64);
+        (0..3).for_each(|key| put(&mut writer, key, key));
+        remove(&mut writer, 0);
+        assert!(writer.get(&[2]).is_some());
+        writer.move_slots(0, |_| true);
+        put(&mut writer, 2, 9);
+        assert_eq!(read(&map, 2), Some(9));
+    });
+}
+
+#[test]
 fn an_unchanged_item_is_found_while_others_come_and_go() {
     beside(
         2,

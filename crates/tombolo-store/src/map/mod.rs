@@ -467,6 +467,8 @@ impl<T: Keyed> Writer<T> {
 
     /// Moves the items of a shard to a new array with this number of groups.
     fn move_to(&mut self, shard: usize, groups: usize) {
+        // The item that was looked up last may get another slot.
+        self.last.set(None);
         let new = Array::new(groups);
         let items = self.items(shard).map(|item| {
             // This copy of the item is forgotten. The map keeps owning the pointer.
