@@ -82,9 +82,12 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
         let from = root.join("crates").join(name);
         let to = copy.join("crates").join(name);
         write_if_changed(&to.join("Cargo.toml"), &fs::read(from.join("Cargo.toml"))?)?;
+        if let Ok(script) = fs::read(from.join("build.rs")) {
+            write_if_changed(&to.join("build.rs"), &script)?;
+        }
         // Benchmarks are not built in the copy, but the manifest declares them, so the files must
         // exist.
-        for folder in ["src", "benches"].map(Path::new) {
+        for folder in ["src", "benches", "include"].map(Path::new) {
             if from.join(folder).is_dir() {
                 copy_tree(&from.join(folder), &to.join(folder))?;
             }
