@@ -21,8 +21,9 @@ class Nodes:
     """The processes of one cluster. The first node has the three ports from `base` on, the next one
     those from `base + 10` on."""
 
-    def __init__(self, binary, folder, base, count=3):
+    def __init__(self, binary, folder, base, count=3, flags=()):
         self.binary, self.folder = os.path.abspath(binary), folder
+        self.flags = list(flags)
         self.ports = [base + 10 * node for node in range(count)]
         self.processes = [None] * count
         self.alive = [False] * count
@@ -35,7 +36,7 @@ class Nodes:
         log = open(os.path.join(self.folder, f"n{node + 1}.log"), "ab")
         self.processes[node] = subprocess.Popen(
             [self.binary, "serve", "--name", f"n{node + 1}", "--cluster-name", "soak",
-             "--drills", "--join", seeds] + addresses, stdout=log, stderr=log)
+             "--drills", "--join", seeds] + addresses + self.flags, stdout=log, stderr=log)
 
     def start_all(self):
         for node in range(len(self.ports)):

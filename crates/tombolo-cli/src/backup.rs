@@ -13,7 +13,8 @@ use tombolo_server::http::view::RestoreView;
 use crate::args::{BackupArgs, RestoreArgs};
 use crate::client::{Api, escaped};
 use crate::exit::{Exit, status_of};
-use crate::text::{bytes, grouped, print_line, printable};
+use crate::terminal::print_line;
+use crate::text::{bytes, grouped};
 
 /// Runs `tombolo backup`. The file gets its final name only once it is complete.
 pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
@@ -72,7 +73,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
         print_line("  nothing: the backup has no such table");
     }
     if !view.down.is_empty() {
-        let down = printable(&view.down.join(", "));
+        let down = view.down.join(", ");
         print_line(format!("not on these members until they return: {down}"));
     }
     // A table that is declared differently here was skipped. The exit status has to say so.
@@ -91,9 +92,9 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
 }
 
 fn line(table: &RestoredTable, exact: bool) -> String {
-    let name = printable(&table.name);
+    let name = &table.name;
     if let Some(refused) = &table.refused {
-        return format!("  table {name}: nothing, because {}", printable(refused));
+        return format!("  table {name}: nothing, because {}", refused);
     }
     let [added, changed, same, expired] =
         [table.added, table.changed, table.same, table.expired].map(grouped);

@@ -16,7 +16,7 @@ use tombolo_tls::End;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
 use crate::exit::Exit;
-use crate::text::print_line;
+use crate::terminal::print_line;
 
 /// Validity of the authority in days. `ISSUED_DAYS` is that of the certificates it issues.
 const AUTHORITY_DAYS: u64 = 3_650;

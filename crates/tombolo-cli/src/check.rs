@@ -13,7 +13,7 @@ use tombolo_tls::{MutualTls, Tls};
 use crate::args::ServeArgs;
 use crate::config::Config;
 use crate::exit::{Exit, Misuse, status_of};
-use crate::text::print_line;
+use crate::terminal::print_line;
 
 /// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
 /// be guessed over the network.

@@ -1,6 +1,6 @@
 //! `tombolo get`, `set`, `del`, `scan` and `watch`: the records of a table, for people and scripts.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 use anyhow::ensure;
@@ -12,7 +12,7 @@ use tombolo_server::http::view::{ChangeView, RecordView, RecordsView};
 use crate::args::{DelArgs, GetArgs, ScanArgs, SetArgs, WatchArgs};
 use crate::client::{Api, escaped};
 use crate::exit::{Exit, report};
-use crate::text::{print_line, printable};
+use crate::terminal::{print_fields, print_line, print_value};
 
 /// Runs `tombolo get`. Exit status: 0 if the key is there, 1 if it is not.
 pub fn get(api: &Api, args: &GetArgs) -> Exit {
@@ -22,21 +22,8 @@ pub fn get(api: &Api, args: &GetArgs) -> Exit {
     // The HTTP interface truncates long values, and a partial value must not be printed.
     let bytes = record.bytes;
     ensure!(value.len() >= bytes, "the value has {bytes} bytes: get it with redis-cli");
-    let mut out = io::stdout().lock();
-    let value = for_output(value, out.is_terminal());
-    // Ignore write errors, such as a closed pipe.
-    let _ = out.write_all(&value).and_then(|()| out.write_all(b"\n"));
+    print_value(&value);
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns a value as it is printed: exactly for a script, and without escape sequences on a
-/// terminal.
-fn for_output(value: Vec<u8>, is_terminal: bool) -> Vec<u8> {
-    if !is_terminal {
-        return value;
-    }
-    let is_harmful = |c: char| crate::text::is_harmful(c) && !"\n\t".contains(c);
-    String::from_utf8_lossy(&value).replace(is_harmful, "?").into_bytes()
 }
 
 /// Runs `tombolo set`.
@@ -68,10 +55,9 @@ pub fn scan(api: &Api, args: &ScanArgs) -> Exit {
     loop {
         let page: RecordsView = api.get(&path)?;
         for record in &page.records {
-            let key = printable(&record.key);
             match args.values {
-                true => print_line(format!("{key}\t{}", printable(&record.value))),
-                false => print_line(key),
+                true => print_fields(&[&record.key, &record.value]),
+                false => print_line(&record.key),
             }
         }
         let Some(next) = page.next else { return Ok(ExitCode::SUCCESS) };
@@ -125,21 +111,7 @@ impl Events {
         }
         let event = line.strip_prefix("data: ").map(serde_json::from_str::<ChangeView>);
         if let Some(Ok(ChangeView { change, record: Some(record) })) = event {
-            let key = printable(&record.key);
-            let value = printable(&record.value);
-            print_line(format!("{change}\t{key}\t{value}"));
+            print_fields(&[&change, &record.key, &record.value]);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::for_output;
-
-    #[test]
-    fn a_value_sends_no_escape_sequences_to_a_terminal() {
-        let value = b"one\n\x1b[2Jtwo\xc2\x9b2J".to_vec();
-        assert_eq!(for_output(value.clone(), true), b"one\n?[2Jtwo?2J");
-        assert_eq!(for_output(value.clone(), false), value);
     }
 }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use crate::client::ApiError;
-use crate::text::print_error;
+use crate::terminal::print_error;
 
 /// Result of a command: its exit status, or an error that [`report`] prints.
 pub type Exit = anyhow::Result<ExitCode>;

@@ -23,7 +23,8 @@ pub mod secret;
 pub mod serve;
 pub mod status;
 pub mod tables;
-pub mod text;
+pub mod terminal;
+mod text;
 pub mod top;
 pub mod verify;
 

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crate::text::print_line;
+use crate::terminal::print_line;
 
 /// Runs `tombolo secret`.
 pub fn run() -> ExitCode {

@@ -9,7 +9,7 @@ use tombolo::status::TableStatus;
 use crate::args::{AlterArgs, CreateArgs, DeclaredArgs, TableArgs};
 use crate::client::Api;
 use crate::exit::{Exit, Misuse};
-use crate::text::{print_line, printable};
+use crate::terminal::print_line;
 
 /// Runs `tombolo create`.
 pub fn create(api: &Api, args: &CreateArgs) -> Exit {
@@ -34,7 +34,7 @@ pub fn alter(api: &Api, args: &AlterArgs) -> Exit {
 /// Runs `tombolo drop`.
 pub fn drop(api: &Api, args: &TableArgs) -> Exit {
     api.post("tables/drop", &json!({ "name": args.table }))?;
-    print_line(format!("dropped {} on every node", printable(&args.table)));
+    print_line(format!("dropped {} on every node", args.table));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -43,7 +43,7 @@ fn declare(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
     body["name"] = json!(name);
     let table: TableStatus = api.parsed(&api.post(path, &body)?)?;
     let epoch = if table.epoch > 0 { format!(" epoch={}", table.epoch) } else { String::new() };
-    print_line(printable(&format!("table {}: {}{epoch}", table.name, table.declaration)));
+    print_line(format!("table {}: {}{epoch}", table.name, table.declaration));
     Ok(ExitCode::SUCCESS)
 }
 

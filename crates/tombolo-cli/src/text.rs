@@ -1,66 +1,9 @@
-//! Human-readable output: lines, colours, numbers and tables.
+//! Human-readable output: numbers, times and tables.
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write as _};
 use std::time::{Duration, SystemTime};
 
-/// Prints a line. Ignores a closed pipe (`tombolo status | head -1`), on which `println!` panics.
-pub fn print_line(line: impl AsRef<str>) {
-    let _ = writeln!(io::stdout(), "{}", line.as_ref());
-}
-
-/// Prints an error line to stderr.
-pub fn print_error(line: impl AsRef<str>) {
-    let mut err = io::stderr().lock();
-    let _ = err.write_all(format!("tombolo: {}\n", line.as_ref()).as_bytes());
-}
-
-/// True if stdout is a terminal and the user has not set `NO_COLOR`.
-pub fn wants_colours() -> bool {
-    let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    io::stdout().is_terminal() && !plain
-}
-
-/// Meaning of a text, from which its colour follows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tone {
-    /// A healthy state, shown in green.
-    Good,
-    /// Something in progress or waiting, shown in yellow.
-    Busy,
-    /// An error or a faulty state, shown in red.
-    Bad,
-    /// Text of minor interest, shown dimmed.
-    Faint,
-    /// A heading, shown in bold.
-    Strong,
-    /// Ordinary text, without a colour.
-    Plain,
-}
-
-impl Tone {
-    /// This tone for a count above 0, and none for 0.
-    pub fn unless_zero(self, count: u64) -> Tone {
-        if count == 0 { Tone::Plain } else { self }
-    }
-
-    /// Colours `text`, if `colours` is set.
-    pub fn paint(self, text: &str, colours: bool) -> String {
-        let code = match self {
-            Tone::Good => "32",
-            Tone::Busy => "33",
-            Tone::Bad => "31",
-            Tone::Faint => "2",
-            Tone::Strong => "1",
-            Tone::Plain => "",
-        };
-        if colours && !code.is_empty() {
-            format!("\x1b[{code}m{text}\x1b[0m")
-        } else {
-            text.to_owned()
-        }
-    }
-}
+use crate::terminal::{Page, Tone};
 
 /// The time from `then` until `now`, as a [`span`]; `0 s` if `then` is the later one.
 pub fn age(then: SystemTime, now: SystemTime) -> String {
@@ -128,23 +71,12 @@ pub fn bytes(count: u64) -> String {
     format!("{scaled:.1} TiB")
 }
 
-/// Replaces control characters, so that text from other machines cannot send escape sequences to
-/// the terminal, or reverse the direction of what follows.
-pub fn printable(text: &str) -> String {
-    text.replace(is_harmful, "?")
-}
-
-/// True for a control character, or one that changes the direction of text.
-pub fn is_harmful(letter: char) -> bool {
-    letter.is_control() || matches!(letter, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
-}
-
-/// Like [`printable`], and cut to at most `most` characters.
+/// Cuts a text to at most `most` characters.
 pub fn shortened(text: &str, most: usize) -> String {
     // Cut at a character boundary, because slicing inside a character would panic.
     match text.char_indices().nth(most) {
-        Some((end, _)) => printable(&text[..end]) + "…",
-        None => printable(text),
+        Some((end, _)) => text[..end].to_owned() + "…",
+        None => text.to_owned(),
     }
 }
 
@@ -156,7 +88,7 @@ pub fn shell_word(text: &str) -> String {
     }
     // A shell has no escapes inside single quotes. So close the quotes, escape the quote, and
     // reopen them.
-    format!("'{}'", printable(text).replace('\'', "'\\''"))
+    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 /// A table for the terminal, with a row for each item. Each column is as wide as its widest cell.
@@ -187,7 +119,7 @@ impl<T: Copy> Grid<T> {
     pub fn toned<D: Display>(mut self, heading: &str, cell: impl Fn(T) -> (D, Tone)) -> Self {
         let mut cells = vec![(heading.trim_start_matches('>').to_owned(), Tone::Faint)];
         for (text, tone) in self.items.iter().copied().map(cell) {
-            cells.push((printable(&text.to_string()), tone));
+            cells.push((text.to_string(), tone));
         }
         let width = cells.iter().map(|(text, _)| text.chars().count()).max().unwrap_or(0);
         self.columns.push(Column { cells, width, is_right: heading.starts_with('>') });
@@ -195,19 +127,22 @@ impl<T: Copy> Grid<T> {
     }
 
     /// Renders the table, with `indent` at the beginning of each line.
-    pub fn render(&self, indent: &str, colours: bool) -> String {
-        let line = |row: usize| {
-            let cell = |column: &Column| {
+    pub fn render(&self, indent: &str, colours: bool) -> Page {
+        let mut page = Page::new(colours);
+        for row in 0..=self.items.len() {
+            page.part(Tone::Plain, indent);
+            for column in &self.columns {
                 let (text, tone) = &column.cells[row];
                 // Padding stays outside of the colour codes, which have no width on the terminal.
                 let gap = " ".repeat(column.width - text.chars().count());
-                let painted = tone.paint(text, colours);
-                if column.is_right { gap + &painted } else { painted + &gap }
-            };
-            let cells: Vec<String> = self.columns.iter().map(cell).collect();
-            format!("{indent}{}\n", cells.join("  ").trim_end())
-        };
-        (0..=self.items.len()).map(line).collect()
+                let (before, after) = if column.is_right { (&*gap, "") } else { ("", &*gap) };
+                page.part(Tone::Plain, before)
+                    .part(*tone, text)
+                    .part(Tone::Plain, format!("{after}  "));
+            }
+            page.gap();
+        }
+        page
     }
 }
 
@@ -229,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn foreign_text_is_sanitised_cut_and_quoted() {
+    fn text_is_cut_and_quoted() {
         assert_eq!(shortened("abc", 3), "abc");
-        assert_eq!(shortened("ab\u{7}cd", 3), "ab?…");
+        assert_eq!(shortened("abäcd", 3), "abä…");
         let words = ["a-b:1", "", "a b", "it's", "$x"].map(shell_word);
         assert_eq!(words, ["a-b:1", "''", "'a b'", "'it'\\''s'", "'$x'"]);
     }
@@ -243,7 +178,7 @@ mod tests {
             .column(">COUNT", |count| count)
             .toned("END", |_| ("a\x1b[2J", Tone::Bad));
         let plain = "  NAME       COUNT  END\n  long name      7  a?[2J\n";
-        assert_eq!(grid.render("  ", false), plain);
+        assert_eq!(&*grid.render("  ", false), plain);
         let painted = grid.render("  ", true);
         assert!(painted.contains("\x1b[31ma?[2J\x1b[0m"), "{painted:?}");
     }

@@ -13,7 +13,8 @@ use tombolo::status::{LinkStatus, TableStatus};
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::Exit;
 use crate::status::verdict_line;
-use crate::text::{Grid, Tone, counted, grouped, measured, print_line, wants_colours};
+use crate::terminal::{Page, Tone, wants_colours};
+use crate::text::{Grid, counted, grouped, measured};
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Number of tables that are shown when the height of the terminal is not known.
@@ -32,15 +33,13 @@ pub fn run(api: &Api) -> Exit {
             let lines = height().map_or(TABLES, |lines| lines.saturating_sub(rest));
             let picture = render(before, &now, lines.max(1), wants_colours());
             if !std::io::stdout().is_terminal() {
-                print_line(picture.trim_end());
+                picture.print();
                 return Ok(ExitCode::SUCCESS);
             }
-            // Redraw from the top left, clearing the rest of each line and everything below.
-            // Clearing the whole screen first would flicker.
-            print_line(format!("\x1b[H{}\x1b[J", picture.replace('\n', "\x1b[K\n")));
+            picture.fill_screen();
         } else if std::io::stdout().is_terminal() {
             // Rates need two samples, so the first pass only clears the screen.
-            print_line("\x1b[2J");
+            Page::new(false).fill_screen();
         }
         before = Some(now);
         thread::sleep(PAUSE);
@@ -53,7 +52,7 @@ fn height() -> Option<usize> {
 }
 
 /// Renders one frame, with the rates since `before` and at most `most` tables.
-fn render(before: &Status, now: &Status, most: usize, colours: bool) -> String {
+fn render(before: &Status, now: &Status, most: usize, colours: bool) -> Page {
     let passed = now.now.duration_since(before.now).unwrap_or_default();
     let seconds = passed.max(Duration::from_millis(1)).as_secs_f64();
     let rate = |now: u64, before: u64| (now.saturating_sub(before) as f64 / seconds).round() as u64;
@@ -78,6 +77,7 @@ fn render(before: &Status, now: &Status, most: usize, colours: bool) -> String {
         .column(">WRITES/S", |table| grouped(writes(table)))
         .column(">RECORDS", |table| grouped(table.records as u64))
         .toned(">TO DECIDE", |table| counted(table.ledger.undecided as u64, Tone::Bad));
-    let verdict = verdict_line(now, colours);
-    format!("{verdict}\n\n{}\n{}", links.render("", colours), tables.render("", colours))
+    let mut page = verdict_line(now, colours);
+    page.gap().add("", &links.render("", colours)).gap().add("", &tables.render("", colours));
+    page
 }

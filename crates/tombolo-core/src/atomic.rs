@@ -151,6 +151,12 @@ pub enum Refused {
     /// The leader or this node has no memory for the writes.
     #[error("the memory is full; delete records, or give every node more memory")]
     Memory,
+    /// The procedure made no progress for so long that the leader gave it up.
+    #[error("the procedure hung at the leader, which has given it up; nothing was written")]
+    Overdue,
+    /// The call takes more memory than the leader can give to one client.
+    #[error("the call takes more memory than a node can give to one client; split it")]
+    TooLarge,
 }
 
 /// Size limit in bytes of a result that travels with its op, so that a later leader can repeat the

@@ -35,11 +35,14 @@ impl<'p> Matcher<'p> {
         self.work_left == 0
     }
 
-    /// Refills the work budget, unless it was exhausted. Call it after yielding to other tasks.
-    pub fn go_on(&mut self) {
+    /// Refills the work budget, unless it was exhausted. Returns the number of comparisons since
+    /// the last call.
+    pub fn go_on(&mut self) -> usize {
+        let done = WORK - self.work_left;
         if !self.gave_up() {
             self.work_left = WORK;
         }
+        done
     }
 
     /// True if the pattern matches all of `text`.

@@ -59,6 +59,8 @@ pub struct Writer<'w, 'r, S> {
     pub pressure: Pressure,
     /// The node's memory limit in bytes, which no transaction may exceed by itself.
     pub room: usize,
+    /// True if the process has stood still, and does not know yet whether it still leads.
+    pub has_stalled: bool,
 }
 
 /// The request that a commit executes, with its answer.
@@ -81,7 +83,13 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Err(Refusal::Paused);
         }
         let needs_leader = order == Order::Leader || self.keyspace.rules.is_ordered;
-        if needs_leader && !self.table.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
+        if needs_leader && !self.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
+    }
+
+    /// Returns true if this node may act as the leader now.
+    #[inline]
+    pub(crate) fn leads(&self) -> bool {
+        self.table.leads() && !self.has_stalled
     }
 
     /// Returns the conditions for a transaction that begins now.
@@ -136,7 +144,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
         assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
         self.reserve(&draft);
-        let Draft { start, mut writes, .. } = draft;
+        let Draft { start, mut writes, meter: _until_written, .. } = draft;
         self.repeat_lifetimes(&mut writes);
         let written = self.write_draft(&writes, start.now, request);
         writes.clear();

@@ -4,6 +4,7 @@ use crate::counter::as_integer;
 use crate::encoding::{CollectionType, PartKey, Sum, Total};
 use crate::error::TransactionError;
 use crate::members::{Members, ORDERED};
+use crate::meter::LOOKUP;
 use crate::records::{Collection, Member};
 use crate::transaction::{Start, Transaction};
 use crate::value::{members_of, show};
@@ -64,12 +65,15 @@ impl<'t, 'a> Editor<'t, 'a> {
         let now = self.transaction.start.now;
         // Release the members first, so that the transaction's copy can change in place.
         self.before.found = None;
+        self.transaction.charge(LOOKUP, self.key.len())?;
         let found = self.transaction.collection(self.key);
+        self.transaction.earn_for(self.key, found.as_deref());
         self.earlier = found.clone().filter(|found| found.of().is_none());
         let members = |string: Option<EntryRef<'_>>| {
             show(string, found, now, |value| members_of(value, of, now))
         };
         self.before = self.transaction.record(self.key, members)?;
+        self.before.meter.clone_from(&self.transaction.meter);
         self.state = State::Read;
         Ok(())
     }
@@ -95,6 +99,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// The member with this name, with all writes so far.
     pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
         self.read_if(State::Stale)?;
+        self.transaction.charge(0, self.key.len() + name.len())?;
         let part = self.part(name);
         if let (State::Written, Some(writes)) = (self.state, &mut self.transaction.writes) {
             part.encode(&mut writes.scratch);

@@ -41,6 +41,10 @@ pub enum TransactionError {
     /// The key begins with the bytes that mark the members of collections. Choose another key.
     #[error("keys that begin with the bytes FF 54 FF are reserved")]
     Reserved,
+    /// The transaction has used up the work or the memory that it may take. What it has read since
+    /// is incomplete, so give it up.
+    #[error("the transaction takes more work or memory than it may; split it")]
+    Halted,
     /// The transaction may only read.
     #[error("the transaction may only read")]
     ReadOnly,

@@ -3,6 +3,7 @@
 use crate::editor::Editor;
 use crate::encoding::{CollectionType, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
+use crate::meter::{LOOKUP, VISIT};
 use crate::records::Collection;
 use crate::time::millis_at;
 use crate::transaction::Transaction;
@@ -29,6 +30,7 @@ impl Transaction<'_> {
         if self.is_reserved(key) {
             return Ok(false);
         }
+        self.charge(LOOKUP, key.len())?;
         let had_members = self.remove_members(key)?;
         let had_string = self.record(key, |entry| entry.is_some());
         if had_string {
@@ -43,6 +45,7 @@ impl Transaction<'_> {
         let Some(found) = self.collection(key).filter(|found| found.of().is_some()) else {
             return Ok(false);
         };
+        self.earn_for(key, Some(&*found));
         match found.tally().filter(|_| found.count() > self.start.few) {
             Some(tally) => self.clear_members(&*found, tally)?,
             None => found.entries().try_for_each(|(part, entry)| self.remove_part(part, entry))?,
@@ -55,6 +58,7 @@ impl Transaction<'_> {
         // The marker cannot cover the later versions of a sum, nor writes that have no dot yet.
         let me = self.start.writer;
         if tally.may_need_resets(me) {
+            self.charge(VISIT * found.count() as u64, 0)?;
             let sums = found.entries().filter(|(part, _)| part.role.is_sum());
             let mut shared = sums.filter(|(part, entry)| Sum::needs_reset(me, part.name, *entry));
             shared.try_for_each(|(part, entry)| self.remove_part(part, entry))?;
@@ -114,7 +118,7 @@ impl Transaction<'_> {
         if from == to {
             return Ok(self.exists(from));
         }
-        let (string, members) = self.value(from, |value| match value {
+        let (string, members) = self.whole_value(from, |value| match value {
             Value::String(text) => (Some((text.bytes().to_vec(), text.expires())), None),
             other => (None, other.members()),
         });

@@ -32,8 +32,17 @@ impl<S: Store> Writer<'_, '_, S> {
     /// an optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
         let changed = Served::Reply(Reply::Refused(Refused::Changed));
-        let early = self.table.early_result(request);
+        let early = self.unless_executable(request);
         early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
+    }
+
+    /// Returns the result of a request that was executed before, or that this node must not execute.
+    fn unless_executable(&self, request: &Request) -> Option<Served> {
+        if self.leads() {
+            self.table.early_result(request)
+        } else {
+            Some(Served::Reply(Reply::Again))
+        }
     }
 
     /// Returns true if a write that the asker has not checked may concern a watched key.
@@ -58,7 +67,7 @@ impl<S: Store> Writer<'_, '_, S> {
         answer: Result<Vec<u8>, Refused>,
     ) -> Option<Served> {
         // The leases may have been lost while the transaction ran without the lock.
-        if let Some(served) = self.table.early_result(request) {
+        if let Some(served) = self.unless_executable(request) {
             return Some(served);
         }
         let told: Arc<[u8]> = match answer {
@@ -96,7 +105,7 @@ impl<S: Store> Writer<'_, '_, S> {
             return Upkeep::default();
         }
         let limits = self.table.limits();
-        let leads = self.table.leads();
+        let leads = self.leads();
         let cleaner = &mut self.keyspace.cleaner;
         let needs_leader = cleaner.begin_round(self.records, self.now, limits.max_drift, leads);
         if self.may_write(Order::Table).is_err() {
@@ -119,7 +128,7 @@ impl<S: Store> Writer<'_, '_, S> {
         if !self.keyspace.folder.plan(self.table.roster(), self.table.claims()) {
             return Upkeep::default();
         }
-        let leads = self.table.leads();
+        let leads = self.leads();
         let mut transaction = self.begin();
         let knowledge = Knowledge::of(self.table, self.table.limits());
         let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);

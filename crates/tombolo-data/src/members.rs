@@ -2,6 +2,7 @@
 
 use crate::counter::as_integer;
 use crate::encoding::CollectionType;
+use crate::meter::{LOOKUP, Meter, VISIT};
 use crate::records::{Collection, Member};
 use crate::time::moment;
 use std::{fmt, iter, ops::Range, sync::Arc, time::SystemTime};
@@ -19,6 +20,8 @@ pub struct Members {
     /// The collection, if it has members.
     pub(crate) found: Option<Arc<dyn Collection>>,
     now: Millis,
+    /// The meter of the transaction that has read the members.
+    pub(crate) meter: Option<Meter>,
 }
 
 impl fmt::Debug for Members {
@@ -31,7 +34,7 @@ impl Members {
     pub(crate) fn new(of: CollectionType, found: Option<Arc<dyn Collection>>, now: Millis) -> Self {
         debug_assert!(found.as_ref().is_none_or(|found| found.of() == Some(of)));
         debug_assert_ne!(of, CollectionType::Counter, "readers see a counter as a string");
-        Members { of, found, now }
+        Members { of, found, now, meter: None }
     }
 
     /// The members of a missing key.
@@ -71,7 +74,20 @@ impl Members {
 
     /// The member with this name, unless its own expiry has passed.
     pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
-        self.found.as_ref()?.get(name).filter(|member| self.shows(*member))
+        let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
+        found.filter(|member| self.shows(*member) && self.visits(member))
+    }
+
+    /// Charges work. Returns false if the meter has halted.
+    #[inline]
+    fn charge(&self, units: u64, bytes: usize) -> bool {
+        self.meter.as_ref().is_none_or(|meter| meter.take(units, bytes))
+    }
+
+    /// Charges for a member that a caller gets. Returns false if the meter has halted.
+    #[inline]
+    fn visits(&self, member: &Member<'_>) -> bool {
+        self.charge(VISIT, member.name().len() + member.value().len())
     }
 
     /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
@@ -112,12 +128,14 @@ impl Members {
 
     /// The members with these ranks in the store's index.
     fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_> {
-        self.found.as_ref().map(|found| found.range(ranks)).into_iter().flatten()
+        let all = self.found.as_ref().map(|found| found.range(ranks)).into_iter().flatten();
+        all.take_while(|member| self.visits(member))
     }
 
     /// For a list or a sorted set, the members of [`Members::range`] from the last to the first.
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
-        self.found.as_ref().map(|found| found.range_back(ranks)).into_iter().flatten()
+        let all = self.found.as_ref().map(|found| found.range_back(ranks)).into_iter().flatten();
+        all.take_while(|member| self.visits(member))
     }
 
     /// All members in their order, without fields that have expired.
@@ -127,7 +145,8 @@ impl Members {
 
     /// The member that `dice` selects, if there is any. For a random one, pass a random number.
     pub fn any(&self, dice: u64) -> Option<Member<'_>> {
-        let first = dice.checked_rem(self.ranks() as u64)? as usize;
+        let first =
+            dice.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
         let earlier = iter::once(0..first).flat_map(|ranks| self.indexed(ranks));
         self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(*member))
     }
@@ -138,7 +157,7 @@ impl Members {
     pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(Member<'_>)) -> u64 {
         let Some(found) = &self.found else { return 0 };
         found.scan(cursor, count, &mut |member| {
-            if self.shows(member) {
+            if self.shows(member) && self.visits(&member) {
                 see(member);
             }
         })

@@ -157,10 +157,7 @@ impl Transaction<'_> {
                 return self.set_expiry(key, expires).map(|()| None);
             }
             Edit::Delete => return self.delete(key).map(|_| None),
-            Edit::Append(bytes) => self.update(key, |value| {
-                value.extend_from_slice(bytes);
-                value.len().to_string()
-            })?,
+            Edit::Append(bytes) => self.append(key, bytes)?.to_string(),
             Edit::Add(by) => self.add(key, *by)?.to_string(),
             Edit::AddFloat(by) => return self.add_float(key, *by).map(Some),
             Edit::PutField(field, value) => flag(self.hash_mut(key)?.insert(field, value, None)?),

@@ -84,6 +84,9 @@ pub trait Records {
     /// A key that `dice` selects, if there is any. It may be a collection's that has expired.
     fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>>;
 
+    /// A number that changes whenever a record does. `None` during a change, or if unknown.
+    fn version(&self) -> Option<u64>;
+
     /// Number of keys that hold a value. One that has expired counts until it is removed.
     fn keys(&self) -> usize;
 

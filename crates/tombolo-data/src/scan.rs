@@ -1,6 +1,8 @@
 //! Operations on all keys of a table: scans, the count, and a random key.
 
+use crate::encoding::RESERVED;
 use crate::error::TransactionError;
+use crate::meter::LOOKUP;
 use crate::rules::Rules;
 use crate::transaction::{Start, Transaction};
 use crate::written_keys::{Spot, WrittenKeys};
@@ -27,7 +29,19 @@ impl<'a> Transaction<'a> {
     /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
     /// scan: a key that another writer adds meanwhile may be missing.
     pub fn scan(&mut self, cursor: u64, count: usize, mut see: impl FnMut(&[u8])) -> u64 {
+        let records = self.records;
+        // The reserved prefix stands for the whole table, because it is no key.
+        self.earn_once(&RESERVED, || (2 * records.keys(), records.bytes()));
+        if self.charge(LOOKUP * count as u64, 0).is_err() {
+            return 0;
+        }
         self.index_written_keys();
+        let meter = self.meter.clone();
+        let mut see = |key: &[u8]| {
+            if meter.as_ref().is_none_or(|meter| meter.take(0, key.len())) {
+                see(key);
+            }
+        };
         let mut left = count;
         // The lowest bit of a cursor says that the scan is past the collections.
         let mut from = cursor >> 1;
@@ -167,6 +181,8 @@ impl<'a> Transaction<'a> {
     fn as_stored(&self) -> Transaction<'a> {
         // A walk over the keys is no use of them.
         let rules = Rules { evict: Evict::NoEviction, ..self.start.rules };
-        Transaction::new(self.records, Start::reading(rules, self.start.now, 0))
+        let mut stored = Transaction::new(self.records, Start::reading(rules, self.start.now, 0));
+        stored.meter.clone_from(&self.meter);
+        stored
     }
 }

@@ -1,11 +1,14 @@
 //! Strings: bytes that are replaced as a whole.
 
 use crate::error::TransactionError;
+use crate::meter::WRITE;
 use crate::time::millis_at;
 use crate::transaction::Transaction;
 use crate::value::{Text, Value};
 use crate::writes::Kind;
+use std::ops::Range;
 use std::time::SystemTime;
+use tombolo_core::MAX_RECORD;
 
 impl Transaction<'_> {
     /// Calls `look` with the string under `key`, or with `None` if the key is missing.
@@ -19,7 +22,22 @@ impl Transaction<'_> {
         key: &[u8],
         look: impl FnOnce(Option<Text<'_>>) -> R,
     ) -> Result<R, TransactionError> {
-        self.value(key, |value| match value {
+        self.string_part(key, |length| length, look)
+    }
+
+    /// Does the same as [`Transaction::string`], for a `look` that reads only `used(length)` bytes.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds a collection.
+    #[inline]
+    pub fn string_part<R>(
+        &mut self,
+        key: &[u8],
+        used: impl FnOnce(usize) -> usize,
+        look: impl FnOnce(Option<Text<'_>>) -> R,
+    ) -> Result<R, TransactionError> {
+        self.value_charged(key, used, |value| match value {
             Value::Missing => Ok(look(None)),
             Value::String(text) => Ok(look(Some(text))),
             _ => Err(TransactionError::WrongType),
@@ -54,9 +72,29 @@ impl Transaction<'_> {
         self.remove_members(key).map(drop)
     }
 
-    /// Changes the string under `key`, which is empty if the key is missing. The expiry stays.
-    /// Returns the result of `change`. For merges this is a [`Transaction::put`] of the whole
-    /// string.
+    /// Appends to the string under `key`, as [`Transaction::update`] does. Returns the new length.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError`].
+    pub fn append(&mut self, key: &[u8], bytes: &[u8]) -> Result<usize, TransactionError> {
+        self.update(
+            key,
+            |length| length..length + bytes.len(),
+            |value| {
+                let length = value.len();
+                value[length - bytes.len()..].copy_from_slice(bytes);
+                length
+            },
+        )
+    }
+
+    /// Changes a part of the string under `key`, which is empty if the key is missing. `part` gets
+    /// its length, and returns the bytes that may change. `change` gets the whole string, filled
+    /// with zeros up to the end of that part. The expiry stays. Returns the result of `change`.
+    ///
+    /// The first change in a transaction copies the string, and further ones do not. For merges
+    /// this is a [`Transaction::put`] of the whole string.
     ///
     /// # Errors
     ///
@@ -64,10 +102,27 @@ impl Transaction<'_> {
     pub fn update<R>(
         &mut self,
         key: &[u8],
-        change: impl FnOnce(&mut Vec<u8>) -> R,
+        part: impl FnOnce(usize) -> Range<usize>,
+        change: impl FnOnce(&mut [u8]) -> R,
     ) -> Result<R, TransactionError> {
+        let length = self.string_part(key, |_| 0, |text| text.map(|text| text.bytes().len()))?;
+        let part = part(length.unwrap_or(0));
+        if part.end.saturating_add(key.len()) > MAX_RECORD {
+            return Err(TransactionError::TooLarge {
+                size: part.end.saturating_add(key.len()),
+                limit: MAX_RECORD,
+            });
+        }
+        self.charge(WRITE, part.end - part.start.min(length.unwrap_or(0)))?;
+        let is_whole = length.is_some() && self.collection(key).is_none_or(|it| it.of().is_none());
+        let room = self.start.room.unwrap_or(0);
+        let writes = self.writes.as_mut().filter(|writes| is_whole && writes.bytes() <= room);
+        if let Some(value) = writes.and_then(|writes| writes.patch(key, part.clone())) {
+            return Ok(change(value));
+        }
         let copy = |text: Text<'_>| (text.bytes().to_vec(), text.expires());
         let (mut value, expires) = self.string(key, |text| text.map(copy))?.unwrap_or_default();
+        value.resize(value.len().max(part.end), 0);
         let result = change(&mut value);
         self.put(key, &value, expires)?;
         Ok(result)

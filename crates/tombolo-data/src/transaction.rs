@@ -4,13 +4,15 @@
 
 use crate::encoding::{PartKey, RESERVED};
 use crate::error::TransactionError;
+use crate::meter::{Meter, WRITE};
 use crate::reads::Reads;
 use crate::records::{Collection, Records};
 use crate::rules::Rules;
 use crate::time::moment;
 use crate::writes::{Kind, Writes};
-use std::{fmt, mem, sync::Arc, time::SystemTime};
+use std::{collections::BTreeSet, fmt, mem, sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
 #[derive(Clone, Copy, Debug)]
@@ -71,8 +73,14 @@ pub struct Transaction<'a> {
     pub(crate) start: Start,
     /// The reads so far. `None` if they need no validation.
     pub(crate) reads: Option<Reads>,
+    /// The version of the table at every read that was noted. `None` if it has changed between two.
+    version: Option<u64>,
     /// `None` if it may only read. Boxed, because every command moves its transaction.
     pub(crate) writes: Option<Box<Writes>>,
+    /// The meter of the work. `None` if the work has no limit.
+    pub(crate) meter: Option<Meter>,
+    /// Hashes of the keys for which the meter has earned.
+    earned_for: BTreeSet<u64>,
     /// Number of keys that were looked up, or more.
     lookups: usize,
     /// Number of times that a value was asked for and found.
@@ -86,6 +94,8 @@ pub struct Draft {
     pub(crate) start: Start,
     pub(crate) reads: Option<Reads>,
     pub(crate) writes: Box<Writes>,
+    /// The meter, whose overseer holds the memory of the writes until they are made.
+    pub(crate) meter: Option<Meter>,
 }
 
 impl fmt::Debug for Transaction<'_> {
@@ -105,7 +115,11 @@ impl Draft {
 impl<'a> Transaction<'a> {
     /// Begins a transaction while others may write. It notes its reads, for the commit to validate.
     pub fn optimistic(records: &'a dyn Records, start: Start) -> Transaction<'a> {
-        Transaction { reads: Some(Reads::default()), ..Transaction::new(records, start) }
+        Transaction {
+            reads: Some(Reads::default()),
+            version: records.version(),
+            ..Transaction::new(records, start)
+        }
     }
 
     /// Begins a transaction that notes no reads. The caller must make sure that nothing it reads
@@ -123,7 +137,18 @@ impl<'a> Transaction<'a> {
     ) -> Self {
         let mut writes = start.room.map(|_| spare.unwrap_or_default());
         writes.iter_mut().for_each(|writes| writes.begin(start.writer, start.stamp));
-        Transaction { records, start, reads: None, writes, lookups: 0, hits: 0, misses: 0 }
+        Transaction {
+            records,
+            start,
+            reads: None,
+            version: None,
+            writes,
+            meter: None,
+            earned_for: BTreeSet::new(),
+            lookups: 0,
+            hits: 0,
+            misses: 0,
+        }
     }
 
     /// Ends the transaction.
@@ -131,7 +156,49 @@ impl<'a> Transaction<'a> {
     pub fn finish(self) -> Draft {
         let mut writes = self.writes.unwrap_or_default();
         writes.finish();
-        Draft { start: self.start, reads: self.reads, writes }
+        Draft { start: self.start, reads: self.reads, writes, meter: self.meter }
+    }
+
+    /// Charges all further work of the transaction to `meter`.
+    #[inline]
+    pub fn set_meter(&mut self, meter: Meter) {
+        self.meter = Some(meter);
+    }
+
+    /// The meter of the transaction's work, if it has one.
+    #[inline]
+    pub fn meter(&self) -> Option<&Meter> {
+        self.meter.as_ref()
+    }
+
+    /// Charges `units` of work that allocates or copies `bytes` bytes. The transaction charges its
+    /// own operations; this is for the work that a caller does with their results.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::Halted`] if the work must not be done.
+    #[inline]
+    pub fn charge(&self, units: u64, bytes: usize) -> Result<(), TransactionError> {
+        let goes_on = self.meter.as_ref().is_none_or(|meter| meter.take(units, bytes));
+        if goes_on { Ok(()) } else { Err(TransactionError::Halted) }
+    }
+
+    /// Begins [`Allowance::LONG`](crate::Allowance::LONG) anew if half of its fixed part is spent, for a caller that limits
+    /// the whole work in another way. A meter that has halted, or is short, stays as it is.
+    pub fn renew_allowance(&mut self) {
+        if self.meter.as_ref().is_some_and(Meter::renew) {
+            self.earned_for.clear();
+        }
+    }
+
+    /// Raises the allowance for the items and bytes under `key`, unless that was done before.
+    pub(crate) fn earn_once(&mut self, key: &[u8], size: impl FnOnce() -> (usize, usize)) {
+        if let Some(meter) = self.meter.as_ref().filter(|meter| meter.is_proportional())
+            && self.earned_for.insert(xxh3_64(key))
+        {
+            let (items, bytes) = size();
+            meter.earn(items, bytes);
+        }
     }
 
     /// Returns the number of records that were written.
@@ -165,6 +232,12 @@ impl<'a> Transaction<'a> {
         self.lookups <= 1
     }
 
+    /// Returns true if an [optimistic](Self::optimistic) transaction has made all its reads before
+    /// the table changed. They then show one state of it, however long the transaction took after.
+    pub fn saw_one_moment(&self) -> bool {
+        self.version.is_some()
+    }
+
     /// Calls `run`, and drops its writes if it fails. Earlier writes stay. Attempts can be nested.
     #[inline]
     pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
@@ -181,7 +254,10 @@ impl<'a> Transaction<'a> {
 
     /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
     pub fn roll_back(&mut self) {
-        self.writes.iter_mut().for_each(|writes| writes.roll_back());
+        if self.writes.as_mut().is_some_and(|writes| writes.roll_back()) {
+            // The writes that are left are applied to their collections once more.
+            let _ = self.charge(WRITE * self.written() as u64, 0);
+        }
     }
 
     /// Returns the numbers of keys whose values were found, and of those that were missing.
@@ -223,6 +299,7 @@ impl<'a> Transaction<'a> {
             let Some(look) = look.take() else { return };
             if let Some(reads) = &mut self.reads {
                 reads.note_record(record, entry.as_ref());
+                self.version.take_if(|first| Some(*first) != self.records.version());
             }
             result = Some(look(entry));
         };
@@ -235,7 +312,7 @@ impl<'a> Transaction<'a> {
     /// of one is left.
     #[inline]
     pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
-        let Transaction { records, start, reads, writes, .. } = self;
+        let Transaction { records, start, reads, version, writes, .. } = self;
         let mut stored = || {
             let found = records.collection(key, start.now);
             if start.rules.evict.goes_by_use() {
@@ -243,6 +320,7 @@ impl<'a> Transaction<'a> {
             }
             if let Some(reads) = reads {
                 reads.note_collection(key, found.as_deref());
+                version.take_if(|first| Some(*first) != records.version());
             }
             found.filter(|_| start.rules.has_collections)
         };
@@ -265,12 +343,13 @@ impl<'a> Transaction<'a> {
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
         let is_part = self.is_reserved(record);
-        let (writes, room) =
-            self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
         let size = record.len() + value.len();
         if size > MAX_RECORD {
             return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
         }
+        self.charge(WRITE, size)?;
+        let (writes, room) =
+            self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
         if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
@@ -327,6 +406,9 @@ impl<'a> Transaction<'a> {
         record: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
+        let size =
+            self.record(record, |entry| entry.and_then(|it| it.value).map_or(0, <[u8]>::len));
+        self.charge(0, size)?;
         let copy = |entry: EntryRef<'_>| {
             Some((entry.value?.to_vec(), Kind::Renew(entry.owner(), entry.original())))
         };

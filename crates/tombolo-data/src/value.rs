@@ -6,6 +6,7 @@
 use crate::encoding::{CollectionType, Sum, Total};
 use crate::error::TransactionError;
 use crate::members::Members;
+use crate::meter::{LOOKUP, Meter};
 use crate::records::Collection;
 use crate::time::moment;
 use crate::transaction::Transaction;
@@ -72,6 +73,25 @@ impl Value<'_> {
         }
     }
 
+    /// The value as a metered transaction shows it: missing once the meter has halted.
+    #[inline]
+    fn charged_to(mut self, meter: Option<&Meter>, used: impl FnOnce(usize) -> usize) -> Self {
+        let Some(meter) = meter else { return self };
+        match &mut self {
+            Value::String(text) if !meter.take(0, used(text.bytes().len())) => {
+                return Value::Missing;
+            }
+            Value::Missing | Value::String(_) => {}
+            Value::Hash(members)
+            | Value::Set(members)
+            | Value::SortedSet(members)
+            | Value::List(members) => {
+                members.meter = Some(meter.clone());
+            }
+        }
+        self
+    }
+
     /// The expiry of the key.
     pub fn expires(self) -> Option<SystemTime> {
         match self {
@@ -132,19 +152,57 @@ fn show_counter<R>(
 }
 
 impl Transaction<'_> {
-    /// Calls `look` with the value of `key`.
+    /// Calls `look` with the value of `key`. The meter is not charged for the bytes of a string, so
+    /// `look` must not read them all.
     #[inline]
     pub fn value<R>(&mut self, key: &[u8], look: impl FnOnce(Value<'_>) -> R) -> R {
-        if self.is_reserved(key) {
+        self.value_charged(key, |_| 0, look)
+    }
+
+    /// Calls `look` with the value of `key`, which may read or copy a whole string.
+    #[inline]
+    pub fn whole_value<R>(&mut self, key: &[u8], look: impl FnOnce(Value<'_>) -> R) -> R {
+        self.value_charged(key, |length| length, look)
+    }
+
+    /// Calls `look` with the value of `key`. Of a string, it reads `used(length)` bytes.
+    #[inline]
+    pub(crate) fn value_charged<R>(
+        &mut self,
+        key: &[u8],
+        used: impl FnOnce(usize) -> usize,
+        look: impl FnOnce(Value<'_>) -> R,
+    ) -> R {
+        if self.is_reserved(key) || self.charge(LOOKUP, key.len()).is_err() {
             return look(Value::Missing);
         }
         let now = self.start.now;
         let found = self.collection(key);
-        let look = |value: Value<'_>| (value.is_missing(), look(value));
+        self.earn_for(key, found.as_deref());
+        // The lookup borrows the whole transaction.
+        let meter = self.meter.take();
+        let look =
+            |value: Value<'_>| (value.is_missing(), look(value.charged_to(meter.as_ref(), used)));
         let (is_missing, result) = self.record(key, |string| show(string, found, now, look));
+        self.meter = meter;
         self.hits += u64::from(!is_missing);
         self.misses += u64::from(is_missing);
         result
+    }
+
+    /// Raises a proportional allowance for what `key` holds.
+    #[inline]
+    pub(crate) fn earn_for(&mut self, key: &[u8], found: Option<&dyn Collection>) {
+        if !self.meter.as_ref().is_some_and(Meter::is_proportional) {
+            return;
+        }
+        let mut length = None;
+        self.records.read(key, self.start.now, &mut |entry| length = entry.value.map(<[u8]>::len));
+        match (length, found) {
+            (Some(length), _) => self.earn_once(key, || (1, length)),
+            (None, Some(found)) => self.earn_once(key, || (found.count(), found.bytes())),
+            (None, None) => {}
+        }
     }
 
     /// Returns the members under `key`, which are none if the key is missing.

@@ -4,6 +4,7 @@ use crate::encoding::{Lifetime, PartKey, Role};
 use crate::records::Collection;
 use crate::slots::{Reusable, Slots};
 use crate::written_keys::WrittenKeys;
+use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 
@@ -95,6 +96,18 @@ impl Reusable for Touched {
     }
 }
 
+/// What a change in place has overwritten.
+struct Patch {
+    /// Index of the record.
+    at: usize,
+    /// The attempt that had written the value.
+    attempt: usize,
+    /// Length of the value before.
+    length: usize,
+    start: usize,
+    bytes: Vec<u8>,
+}
+
 /// The state of the writes at the beginning of an attempt. The default is that of the transaction.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Savepoint {
@@ -102,6 +115,7 @@ pub(crate) struct Savepoint {
     attempt: usize,
     writes: usize,
     replaced: usize,
+    patches: usize,
     bytes: usize,
 }
 
@@ -112,6 +126,8 @@ pub(crate) struct Writes {
     touched: Slots<Touched>,
     /// Writes that were replaced after a savepoint, with their numbers.
     replaced: Vec<(usize, Write)>,
+    /// The same for changes in place. All of a record precede its entry in `replaced`.
+    patches: Vec<Patch>,
     /// The beginning of the innermost attempt.
     savepoint: Savepoint,
     /// Number of attempts so far.
@@ -239,6 +255,23 @@ impl Writes {
         }
     }
 
+    /// Returns the string that was put under `record`, for a change of `part` in place. It is filled
+    /// with zeros up to the end of that part.
+    pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
+        let at = self.records.find(record)?;
+        let (_, write) = self.records.get_mut(at);
+        (write.kind == Kind::Put(None)).then_some(())?;
+        let length = write.value.len();
+        if write.attempt < self.savepoint.attempt {
+            let start = part.start.min(length);
+            let bytes = write.value[start..part.end.min(length)].to_vec();
+            self.patches.push(Patch { at, attempt: write.attempt, length, start, bytes });
+        }
+        write.value.resize(length.max(part.end), 0);
+        self.bytes += write.value.len() - length;
+        Some(&mut write.value)
+    }
+
     /// Returns the collection under `key` with the writes to it, or `None` if there were none.
     /// `stored` returns the collection as the table has it.
     #[inline]
@@ -279,6 +312,7 @@ impl Writes {
             attempt: self.attempts,
             writes: self.records.len(),
             replaced: self.replaced.len(),
+            patches: self.patches.len(),
             bytes: self.bytes,
         };
         std::mem::replace(&mut self.savepoint, savepoint)
@@ -293,20 +327,32 @@ impl Writes {
                 self.replaced.swap_remove(at);
             }
         }
+        self.patches
+            .extract_if(self.savepoint.patches.., |it| it.attempt >= outer.attempt)
+            .for_each(drop);
         self.savepoint = outer;
     }
 
-    /// Drops the writes since the savepoint.
-    pub(crate) fn roll_back(&mut self) {
+    /// Drops the writes since the savepoint. Returns false if there were none.
+    pub(crate) fn roll_back(&mut self) -> bool {
         let savepoint = self.savepoint;
         // Most attempts fail before their first write, and the copies of collections stay valid
         // then.
-        if self.records.len() == savepoint.writes && self.replaced.len() == savepoint.replaced {
-            return;
+        if self.records.len() == savepoint.writes
+            && self.replaced.len() == savepoint.replaced
+            && self.patches.len() == savepoint.patches
+        {
+            return false;
         }
         while self.replaced.len() > savepoint.replaced {
             let Some((at, before)) = self.replaced.pop() else { break };
             *self.records.get_mut(at).1 = before;
+        }
+        for Patch { at, length, start, bytes, .. } in self.patches.drain(savepoint.patches..).rev()
+        {
+            let value = &mut self.records.get_mut(at).1.value;
+            value.truncate(length);
+            value[start..][..bytes.len()].copy_from_slice(&bytes);
         }
         self.records.truncate(savepoint.writes);
         self.bytes = savepoint.bytes;
@@ -322,6 +368,7 @@ impl Writes {
             write.is_pending = false;
             touch(&mut self.touched, record, write, at, true);
         }
+        true
     }
 
     /// Drops all writes, and keeps a little memory for the next transaction.
@@ -329,6 +376,7 @@ impl Writes {
         self.records.truncate(0);
         self.touched.truncate(0);
         self.replaced.reset();
+        self.patches.reset();
         self.keys = None;
         self.scratch.reset();
         self.order.reset();

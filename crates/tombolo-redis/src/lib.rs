@@ -17,7 +17,7 @@ pub mod rdb;
 pub mod spec;
 mod table;
 
-pub use commands::{dump_of, pong};
+pub use commands::{check_flush_mode, pong};
 pub use execute::{
     Answer, Call, Called, Ended, Header, Message, Notes, PIPELINE_REPLIES, PROCEDURE, Refusal,
     Replies, Source, execute, serve,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tombolo::raw::RawTable;
 use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Node};
 use tombolo_redis::DATABASES;
+use tombolo_redis::acl::OWN_TABLES;
 
 use crate::declare::declare;
 
@@ -71,7 +72,8 @@ fn name_in(numbers: Option<&RawTable>, database: u8) -> String {
     let given = numbers.and_then(|numbers| numbers.get(database.to_string().as_bytes()));
     // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
-    given.unwrap_or_else(|| usual_name(database))
+    // Rights in a numbered database must never reach the users, however the record got there.
+    given.filter(|name| !name.starts_with(OWN_TABLES)).unwrap_or_else(|| usual_name(database))
 }
 
 /// A table that a client has selected.

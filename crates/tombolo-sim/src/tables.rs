@@ -188,6 +188,7 @@ impl SimTables {
             now,
             pressure: self.pressure.get(),
             room: usize::MAX,
+            has_stalled: false,
         });
         assert!(outbox.ops.is_empty(), "every op is sent before the lock is released");
         Some((result, outbox.sent))

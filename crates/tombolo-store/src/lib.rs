@@ -39,7 +39,8 @@ mod walk;
 pub use capture::{Capture, Captured, Grain, Overrun};
 pub use collections::{Collection, Collections};
 pub use heap::{
-    Compaction, CountedSystem, allocated_elsewhere, allocated_records, set_room, trim_elsewhere,
+    Compaction, CountedSystem, allocated_by_thread, allocated_elsewhere, allocated_records,
+    set_room, trim_elsewhere,
 };
 pub use kept::Kept;
 pub use reader::{Ordered, Reader, Spot};

@@ -33,9 +33,13 @@ pub struct Records {
 }
 
 impl Records {
-    /// Notes the beginning or the end of a change. Only the writer calls this.
+    /// Notes the beginning or the end of a change. Only the writer calls this. The changes of a
+    /// batch are hidden until it counts as a whole, so they need not disturb readers.
     #[inline]
-    pub(crate) fn count_change(&self) {
+    pub(crate) fn count_change(&self, is_hidden: bool) {
+        if is_hidden {
+            return;
+        }
         self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
         // The fence keeps the change behind the count of its beginning.
         fence(Ordering::Release);

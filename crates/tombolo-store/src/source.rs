@@ -71,6 +71,10 @@ impl data::Records for Reader {
         Some(Subject::of(&self.any_key(dice, now)?).key.into())
     }
 
+    fn version(&self) -> Option<u64> {
+        Some(self.changes()? + self.batches()?)
+    }
+
     fn keys(&self) -> usize {
         self.strings() + self.collections().len()
     }

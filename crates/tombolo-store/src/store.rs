@@ -91,6 +91,7 @@ impl Records {
             arrivals: Arrivals::default(),
             captures: Captures::default(),
             cleared: Cleared::default(),
+            is_committing: false,
         };
         (store, Reader::new(records))
     }
@@ -108,6 +109,8 @@ pub struct ConcurrentStore {
     arrivals: Arrivals,
     captures: Captures,
     cleared: Cleared,
+    /// True while the changes of a batch are stored.
+    is_committing: bool,
 }
 
 /// The changes of a batch that is not committed: the future content of each key. The maps change
@@ -184,7 +187,7 @@ impl ConcurrentStore {
         let is = is_listed(new.as_ref());
         let before = old.as_deref().map_or(0, Record::size);
         let after = new.as_ref().map_or(0, Record::size);
-        self.records.count_change();
+        self.records.count_change(self.is_committing);
         match new {
             Some(record) => place.put(record),
             None => place.remove(),
@@ -212,7 +215,7 @@ impl ConcurrentStore {
         let new = change(old.as_deref());
         let before = old.as_deref().map_or(0, Record::size);
         let after = new.as_ref().map_or(0, Record::size);
-        self.records.count_change();
+        self.records.count_change(self.is_committing);
         match new {
             Some(page) => {
                 if !had {
@@ -234,7 +237,7 @@ impl ConcurrentStore {
     fn count_bytes(&mut self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
-        self.records.count_change();
+        self.records.count_change(self.is_committing);
         self.note_removed(before);
     }
 
@@ -324,7 +327,11 @@ impl ConcurrentStore {
 
     /// Changes records of large collections, and the index with them.
     fn change_parts(&mut self, collections: &mut Changing<'_>, parts: &mut Changes) {
+        let is_large = parts.len() > LARGE_BATCH;
         for at in 0..parts.len() {
+            if is_large {
+                collections.admit_readers(&parts[at].0);
+            }
             if let Some((later, _)) = parts.get(at + AHEAD) {
                 self.records.map.pin().approach(self.records.map.hash(later));
             }
@@ -334,6 +341,9 @@ impl ConcurrentStore {
         }
     }
 }
+
+/// Number of members in a batch beyond which readers do not wait for its end.
+const LARGE_BATCH: usize = 1_024;
 
 /// The new records of some keys; `None` removes the key.
 type Changes = Vec<(Box<[u8]>, Option<Record>)>;
@@ -440,6 +450,7 @@ impl Store for ConcurrentStore {
             }
             return;
         }
+        self.is_committing = true;
         let committed = Arc::default();
         let mut replaced = 0;
         let mut pending = |key: &[u8], before: Option<&Record>, after: Option<Record>| {
@@ -459,7 +470,7 @@ impl Store for ConcurrentStore {
             page_keys.push(key);
         }
         let records = Arc::clone(&self.records);
-        // Readers reach the members of large collections through the index. They wait for its lock
+        // Readers reach the members of large collections through the index. It shows no change
         // until after the commit, so these records need not be pending.
         let mut collections = (!parts.is_empty()).then(|| records.collections.change());
         if let Some(collections) = &mut collections {
@@ -476,6 +487,7 @@ impl Store for ConcurrentStore {
         for key in page_keys {
             self.change_page(&key, |page| page.and_then(Record::settled));
         }
+        self.is_committing = false;
         // The pending records have held the old ones until here.
         self.note_removed(replaced);
     }

@@ -31,6 +31,8 @@ const CONTENDED: u8 = 6;
 const CHANGED: u8 = 7;
 const FRAGMENTS: u8 = 8;
 const MEMORY: u8 = 9;
+const OVERDUE: u8 = 10;
+const TOO_LARGE: u8 = 11;
 
 /// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
 const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
@@ -160,6 +162,8 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
 fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
     match refused {
         Refused::Memory => out.push(MEMORY),
+        Refused::TooLarge => out.push(TOO_LARGE),
+        Refused::Overdue => out.push(OVERDUE),
         Refused::NoProcedure => out.push(NO_PROCEDURE),
         Refused::Panicked => out.push(PANICKED),
         Refused::Contended => out.push(CONTENDED),
@@ -182,6 +186,8 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
             missing: read_names(reader)?,
         })),
         MEMORY => refused(Refused::Memory),
+        TOO_LARGE => refused(Refused::TooLarge),
+        OVERDUE => refused(Refused::Overdue),
         NO_PROCEDURE => refused(Refused::NoProcedure),
         PANICKED => refused(Refused::Panicked),
         CONTENDED => refused(Refused::Contended),

@@ -12,9 +12,11 @@ mod engine;
 pub mod fuzzing;
 #[cfg(test)]
 mod insider;
+mod memory;
 mod mesh;
 mod model;
 mod node;
+mod patience;
 mod shared;
 mod snapshot;
 pub mod status;
@@ -77,7 +79,9 @@ pub mod conflict {
 /// A table stores times in whole milliseconds, and rounds an expiry down to them.
 pub mod raw {
     pub use crate::clock::cluster_time;
+    pub use crate::memory::{Account, OverBudget};
     pub use crate::model::record::RawRecord;
+    pub use crate::patience::{aside, runtime};
     pub use crate::table::batch::RawBatch;
     pub use crate::table::convergence::{DIGEST_PARTS, Digest};
     pub use crate::table::info::TableInfo;

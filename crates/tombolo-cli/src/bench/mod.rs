@@ -11,7 +11,8 @@ use hdrhistogram::Histogram;
 
 use crate::args::BenchArgs;
 use crate::exit::{Exit, Misuse};
-use crate::text::{Grid, grouped, measured, print_line, wants_colours};
+use crate::terminal::{Page, print_line, wants_colours};
+use crate::text::{Grid, grouped, measured};
 use load::Load;
 
 /// Runs `tombolo bench`.
@@ -32,7 +33,8 @@ pub fn run(args: &BenchArgs) -> Exit {
         reads += times.reads;
         writes += times.writes;
     }
-    print_line(summary(&reads, &writes, began.elapsed()));
+    print_line("");
+    summary(&reads, &writes, began.elapsed()).print();
     Ok(ExitCode::SUCCESS)
 }
 
@@ -68,7 +70,7 @@ fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the limits are valid")
 }
 
-fn summary(reads: &Histogram<u64>, writes: &Histogram<u64>, took: Duration) -> String {
+fn summary(reads: &Histogram<u64>, writes: &Histogram<u64>, took: Duration) -> Page {
     let rows = [("GET", reads), ("SET", writes)].into_iter().filter(|(_, times)| !times.is_empty());
     let mut grid = Grid::of(rows).column("", |(name, _)| name).column(">A SECOND", |(_, times)| {
         grouped((times.len() as f64 / took.as_secs_f64()) as u64)
@@ -79,5 +81,5 @@ fn summary(reads: &Histogram<u64>, writes: &Histogram<u64>, took: Duration) -> S
             measured(Duration::from_micros(times.value_at_quantile(share)))
         });
     }
-    format!("\n{}", grid.render("", wants_colours()).trim_end())
+    grid.render("", wants_colours())
 }

@@ -7,7 +7,6 @@ use tombolo::Status;
 use tombolo_server::http::view::ErrorView;
 
 use super::http::{self, Request};
-use crate::text::printable;
 
 /// Time limit for a response. The slowest is a digest, which walks a whole table.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -32,10 +31,10 @@ pub struct Api {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
     /// No node answers at the address.
-    #[error("{}", printable(.0))]
+    #[error("{0}")]
     NoNode(String),
     /// The node refused the request.
-    #[error("{}", printable(.0))]
+    #[error("{0}")]
     Refused(String),
 }
 
@@ -223,7 +222,7 @@ mod tests {
         let api = Api::new("http://a:1/");
         assert_eq!(api.checked(answer(200, "{}")), Ok("{}".to_owned()));
         let refused = api.checked(answer(404, "{\"error\": \"no table\\u001b\"}")).unwrap_err();
-        assert_eq!((refused.to_string().as_str(), api.address()), ("no table?", "a:1"));
+        assert_eq!((refused.to_string().as_str(), api.address()), ("no table\x1b", "a:1"));
         let strange = api.checked(answer(404, "<html>")).unwrap_err().to_string();
         assert!(strange.contains("no node of this version (HTTP 404)"), "{strange}");
     }

@@ -14,7 +14,7 @@ use tracing_subscriber::filter::Targets;
 use super::value::{
     ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, EVICTION, FILE, FILTER, FOLDER,
     HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS,
-    SIZE, SOCKET, TRUTH,
+    SIZE, SOCKET, THREADS, TRUTH,
 };
 use super::{Setting, Sources};
 use crate::exit::Misuse;
@@ -146,6 +146,9 @@ settings! {
 
     /// Time without a request after which a Redis client is disconnected, or never.
     "idle-timeout" idle_timeout: Option<Duration> = PATIENCE, default "never";
+
+    /// Threads that serve clients and links [default: half of the processors, from 1 to 8].
+    "threads" threads: Option<usize> = THREADS;
 
     /// Limit of the reply to one Redis command, apart from a single value.
     "max-reply" max_reply: usize = SIZE, default "256MiB";

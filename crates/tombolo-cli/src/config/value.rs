@@ -127,6 +127,12 @@ pub(super) const COUNT: Value<usize> = Value {
     parse: Parse::One(count),
 };
 
+pub(super) const THREADS: Value<usize> = Value {
+    placeholder: "N",
+    accepted: "a whole number from 1 to 256",
+    parse: Parse::One(|text| count(text).filter(|threads| *threads <= 256)),
+};
+
 fn count(text: &str) -> Option<usize> {
     text.parse().ok().filter(|count| *count > 0)
 }

@@ -15,7 +15,7 @@ use tombolo_server::http::view::ConflictsView;
 use crate::args::{ChoiceArgs, ConflictsArgs, ResolveArgs, UndoArgs};
 use crate::client::{Api, ApiError, escaped};
 use crate::exit::{Exit, Misuse};
-use crate::text::{print_error, print_line, wants_colours};
+use crate::terminal::{print_error, print_json, print_line, wants_colours};
 
 pub use render::render;
 
@@ -25,10 +25,10 @@ pub fn list(api: &Api, args: &ConflictsArgs) -> Exit {
     let text = api.get_text(&format!("conflicts{}", table.unwrap_or_default()))?;
     if args.json {
         // Print the response unchanged, so that fields of a newer node are kept.
-        print_line(text.trim_end());
+        print_json(&text);
     } else {
         let view: ConflictsView = api.parsed(&text)?;
-        print_line(render(&view, SystemTime::now(), &api.hint(), wants_colours()).trim_end());
+        render(&view, SystemTime::now(), &api.hint(), wants_colours()).print();
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -79,7 +79,7 @@ fn decide(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
     match api.post(path, body) {
         Ok(_) => print_line(done),
         Err(refusal @ ApiError::Refused(_)) => {
-            print_error(refusal.to_string());
+            print_error(refusal);
             bail!("see `tombolo conflicts{}`", api.hint());
         }
         Err(error) => bail!(error),

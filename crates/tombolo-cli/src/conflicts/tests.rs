@@ -70,7 +70,7 @@ to put back what was lost: tombolo undo ID --table TABLE --http h:1
 the ledger of table carts dropped its 1,200 oldest entries to stay within 1.0 MiB: raise \
 --ledger-bytes to keep more
 ";
-    assert_eq!(render(&view(), at(100_000), " --http h:1", false), golden);
+    assert_eq!(&*render(&view(), at(100_000), " --http h:1", false), golden);
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn a_key_that_cannot_be_typed_is_given_in_base64() {
 #[test]
 fn an_empty_list_is_stated() {
     let text = render(&ConflictsView::default(), at(0), "", false);
-    assert_eq!(text, "no conflict was noted, and no key waits for somebody\n");
+    assert_eq!(&*text, "no conflict was noted, and no key waits for somebody\n");
 }
 
 fn resolve_args(arguments: &[&str]) -> Result<ResolveArgs, String> {

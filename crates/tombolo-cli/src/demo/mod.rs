@@ -14,7 +14,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::args::DemoArgs;
 use crate::exit::Exit;
-use crate::text::{Tone, measured, print_line, wants_colours};
+use crate::terminal::{Page, Tone, print_line, wants_colours};
+use crate::text::measured;
 use cluster::Cluster;
 use interrupt::{INTERRUPTED, Interrupt};
 use node::{Node, Plan, program};
@@ -75,19 +76,19 @@ fn check_ports(plans: &[Plan]) -> Result<()> {
 }
 
 fn introduce(cluster: &Cluster, took: Duration) {
-    let colours = wants_colours();
-    print_line(format!("one cluster after {}\n", measured(took)));
+    let mut page = Page::new(wants_colours());
+    page.line(format!("one cluster after {}", measured(took))).gap();
     for node in cluster.nodes() {
         let plan = &node.plan;
-        print_line(format!(
-            "  {}  redis {}   http {}   cluster {}   pid {}",
-            Tone::Strong.paint(&plan.name, colours),
+        page.part(Tone::Plain, "  ").part(Tone::Strong, &plan.name).line(format!(
+            "  redis {}   http {}   cluster {}   pid {}",
             plan.resp,
             plan.http,
             plan.cluster,
             node.pid()
         ));
     }
+    page.print();
 }
 
 fn suggest_commands(cluster: &Cluster) {
@@ -98,25 +99,25 @@ fn suggest_commands(cluster: &Cluster) {
     };
     let program = program();
     let status = format!("{program} status{}", cluster.nodes()[0].api().hint());
-    print_line(format!(
-        "\ntry\n  redis-cli -p {} set greeting hello\n  redis-cli -p {} get greeting\n  {status}",
-        port(0),
-        port(1)
-    ));
+    let mut page = Page::new(false);
+    page.gap().line("try").line(format!("  redis-cli -p {} set greeting hello", port(0)));
+    page.line(format!("  redis-cli -p {} get greeting", port(1)))
+        .line(format!("  {status}"))
+        .print();
 }
 
 /// Waits for Ctrl-C, or until no node is left. Reports nodes that end by themselves.
 fn watch(cluster: &mut Cluster) -> Exit {
-    print_line("\nCtrl-C ends all nodes");
+    Page::new(false).gap().line("Ctrl-C ends all nodes").print();
     while !cluster.is_interrupted() {
         for death in cluster.new_deaths() {
-            print_line(format!("\n{death}"));
+            death.lines().fold(Page::new(false).gap(), Page::line).print();
         }
         // Surviving nodes keep running, so that the user can watch how they cope.
         ensure!(cluster.nodes().iter().any(Node::is_running), "no node is left");
         thread::sleep(WATCH_EVERY);
     }
-    print_line("\nending the nodes");
+    Page::new(false).gap().line("ending the nodes").print();
     cluster.end();
     Ok(ExitCode::SUCCESS)
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::args::{JoinArgs, TableArgs};
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::{Exit, Misuse};
-use crate::text::{print_line, printable, wants_colours};
+use crate::terminal::{print_line, wants_colours};
 
 pub use progress::run as progress;
 
@@ -31,9 +31,9 @@ pub fn look(api: &Api, args: &JoinArgs) -> Exit {
         && view.tables.iter().all(|table| table.name != name)
     {
         let known: Vec<&str> = view.tables.iter().map(|table| table.name.as_str()).collect();
-        bail!(printable(&format!("there is no table {name}. There are {}", known.join(", "))));
+        bail!("there is no table {name}. There are {}", known.join(", "));
     }
-    print_line(rehearsal::render(&view, table, &api.hint(), wants_colours()).trim_end());
+    rehearsal::render(&view, table, &api.hint(), wants_colours()).print();
     Ok(ExitCode::SUCCESS)
 }
 

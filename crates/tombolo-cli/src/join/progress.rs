@@ -9,7 +9,8 @@ use crate::args::ProgressArgs;
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::{Exit, status_of};
 use crate::status::{held, how_far, in_order};
-use crate::text::{grouped, print_line, printable, shortened};
+use crate::terminal::{Page, print_line};
+use crate::text::{grouped, shortened};
 
 /// Interval for redrawing the progress on a terminal.
 const DRAW_EVERY: Duration = Duration::from_millis(200);
@@ -29,7 +30,8 @@ pub fn run(api: &Api, args: &ProgressArgs) -> Exit {
         // up.
         let lines = lines(&view, draws);
         if draws {
-            draw(&last, &lines);
+            let mut page = Page::new(false);
+            lines.iter().fold(&mut page, Page::line).replace_lines(last.len());
         } else {
             // Unchanged lines are left out, because they would only fill a log.
             lines.iter().filter(|line| !last.contains(line)).for_each(print_line);
@@ -42,14 +44,6 @@ pub fn run(api: &Api, args: &ProgressArgs) -> Exit {
     }
 }
 
-/// Replaces the lines drawn last by new ones.
-fn draw(last: &[String], lines: &[String]) {
-    let up = if last.is_empty() { String::new() } else { format!("\x1b[{}A", last.len()) };
-    let erased: Vec<String> = lines.iter().map(|line| format!("\x1b[2K{line}")).collect();
-    // Move the cursor to the first line of the last drawing, and clear everything below.
-    print_line(format!("{up}\r\x1b[J{}", erased.join("\n")));
-}
-
 pub(super) fn is_complete(view: &Status) -> bool {
     !view.tables.is_empty() && view.tables.iter().all(|table| table.complete && table.writable)
 }
@@ -57,14 +51,14 @@ pub(super) fn is_complete(view: &Status) -> bool {
 /// One line for each table, with a progress bar if `bars` is set.
 pub(super) fn lines(view: &Status, bars: bool) -> Vec<String> {
     if view.tables.is_empty() {
-        return vec![format!("{}: no table is there yet", printable(&view.name))];
+        return vec![format!("{}: no table is there yet", view.name)];
     }
     let tables = in_order(view);
     let width = tables.iter().map(|table| table.name.chars().count()).max().unwrap_or(0).min(32);
     let line = |table: &&TableStatus| {
         let name = shortened(&table.name, 32);
         let bar = if bars { bar(table) + "  " } else { String::new() };
-        format!("{name:width$}  {bar}{}", printable(&state(table)))
+        format!("{name:width$}  {bar}{}", state(table))
     };
     tables.iter().map(line).collect()
 }

@@ -1,10 +1,10 @@
-use std::fmt::Write;
 use std::time::SystemTime;
 
 use tombolo::status::{HeldStatus, PreviewStatus, TableStatus};
 use tombolo::{Policy, Status};
 
-use crate::text::{Grid, Tone, age, counted, printable, shell_word, shortened};
+use crate::terminal::{Page, Tone};
+use crate::text::{Grid, age, counted, shell_word, shortened};
 
 /// Number of keys that are listed for each kind of change.
 const NAMED: usize = 8;
@@ -13,41 +13,44 @@ const SHOWN: usize = 32;
 
 /// Renders the previews of all merges that wait on the asked node, or those of one table. `hint` is
 /// the option that makes the suggested commands ask the same node.
-pub(super) fn render(view: &Status, only: Option<&str>, hint: &str, colours: bool) -> String {
+pub(super) fn render(view: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
     let tables = view.tables.iter().filter(|table| only.is_none_or(|name| table.name == name));
     let held: Vec<&TableStatus> = tables.filter(|table| !table.held.is_empty()).collect();
     if held.is_empty() {
         return nothing(view);
     }
-    let mut text = format!("what a join would do on {}\n", printable(&view.name));
+    let mut page = Page::new(colours);
+    page.line(format!("what a join would do on {}", view.name));
     for table in held {
-        let _ = writeln!(
-            text,
-            "\n{}  policy={} merge={}",
-            Tone::Strong.paint(&printable(&table.name), colours),
-            printable(&table.declaration.policy.to_string()),
-            table.declaration.merge
-        );
-        text += &counts(table, view.now).render("  ", colours);
+        let policy = &table.declaration.policy;
+        let merge = table.declaration.merge;
+        page.gap().part(Tone::Strong, &table.name).line(format!("  policy={policy} merge={merge}"));
+        page.add("", &counts(table, view.now).render("  ", colours));
         for peer in &table.held {
-            text += &keys(peer);
+            keys(peer, &mut page);
         }
         // Each table ends with the commands that can follow, ready to copy.
-        text += &ways(table, view, hint);
+        ways(table, view, hint, &mut page);
     }
-    text
+    page
 }
 
-fn nothing(view: &Status) -> String {
-    let mut text = format!("no table of {} is kept apart from a node\n", printable(&view.name));
+fn nothing(view: &Status) -> Page {
+    let mut page = Page::new(false);
+    page.line(format!("no table of {} is kept apart from a node", view.name));
     if view.rehearsing {
-        text += "this node rehearses: what comes back from now on is kept apart and shown here\n";
+        page.line("this node rehearses: what comes back from now on is kept apart and shown here");
     } else {
-        text += "to see first what a heal does: declare the table merge=hold (`tombolo alter TABLE \
-                 --merge hold`),\nor have all tables held for a drill (POST \
-                 /api/v1/drills/rehearse?on=true on a node with --drills)\n";
+        page.line(
+            "to see first what a heal does: declare the table merge=hold (`tombolo alter TABLE \
+             --merge hold`),",
+        );
+        page.line(
+            "or have all tables held for a drill (POST /api/v1/drills/rehearse?on=true on a node \
+             with --drills)",
+        );
     }
-    text
+    page
 }
 
 fn counts(table: &TableStatus, now: SystemTime) -> Grid<&HeldStatus> {
@@ -76,9 +79,8 @@ fn note(held: &HeldStatus, policy: &Policy) -> String {
     }
 }
 
-fn keys(held: &HeldStatus) -> String {
-    let Some(preview) = &held.preview else { return String::new() };
-    let mut text = String::new();
+fn keys(held: &HeldStatus, page: &mut Page) {
+    let Some(preview) = &held.preview else { return };
     let [added, deleted, conflicting] = &preview.keys;
     let lists = [
         ("added", added, preview.adds),
@@ -90,11 +92,9 @@ fn keys(held: &HeldStatus) -> String {
             let shown: Vec<String> = named.iter().take(NAMED).map(|key| self::key(key)).collect();
             // A preview names the first few keys only, but counts all.
             let more = if count > shown.len() as u64 { ", …" } else { "" };
-            let _ =
-                writeln!(text, "  {}, {what}: {}{more}", printable(&held.peer), shown.join(", "));
+            page.line(format!("  {}, {what}: {}{more}", held.peer, shown.join(", ")));
         }
     }
-    text
 }
 
 fn key(key: &[u8]) -> String {
@@ -102,14 +102,11 @@ fn key(key: &[u8]) -> String {
 }
 
 /// The commands that an operator can use now.
-fn ways(table: &TableStatus, view: &Status, hint: &str) -> String {
+fn ways(table: &TableStatus, view: &Status, hint: &str, page: &mut Page) {
     let name = shell_word(&table.name);
-    let mut text = String::new();
     // A table with the policy `ignore` always waits for a choice.
     if table.declaration.policy != Policy::Ignore {
-        let _ = writeln!(text, "  join: tombolo approve {name}{hint}");
+        page.line(format!("  join: tombolo approve {name}{hint}"));
     }
-    let _ =
-        writeln!(text, "  keep the side of {}: tombolo choose {name}{hint}", printable(&view.name));
-    text
+    page.line(format!("  keep the side of {}: tombolo choose {name}{hint}", view.name));
 }

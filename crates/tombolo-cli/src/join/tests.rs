@@ -61,7 +61,7 @@ island
   join: tombolo approve carts --http h:1
   keep the side of n1: tombolo choose carts --http h:1
 ";
-    assert_eq!(render(&view, None, " --http h:1", false), golden);
+    assert_eq!(&*render(&view, None, " --http h:1", false), golden);
     let none = render(&view, Some("other"), "", false);
     assert!(none.starts_with("no table of n1 is kept apart from a node\n"), "{none}");
     assert!(none.contains("merge=hold") && none.contains("rehearse"), "{none}");

@@ -2,6 +2,7 @@
 //! queue in front of it is bounded, and write errors are ignored. A full disk, a closed stderr or a
 //! pipe that nobody reads costs log lines and nothing else.
 
+use std::fmt::{self, Debug};
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,10 +10,15 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use tracing::field::Field;
 use tracing_subscriber::Layer;
+use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+
+use crate::terminal::printable;
 
 /// Maximum number of queued log lines. Further lines are dropped.
 const QUEUE: usize = 4096;
@@ -37,10 +43,24 @@ pub(super) fn start(filter: &Targets, json: bool) -> Queue {
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal() && !plain)
         .with_writer(move || writer.clone());
-    let lines = if json { lines.json().flatten_event(true).boxed() } else { lines.boxed() };
+    let lines = if json {
+        lines.json().flatten_event(true).boxed()
+    } else {
+        lines.fmt_fields(debug_fn(write_field).delimited(" ")).boxed()
+    };
     // Ignore the error if a logger is already installed, as in tests.
     let _ = tracing_subscriber::registry().with(filter.clone()).with(lines).try_init();
     queue
+}
+
+/// Writes a field of a line. All text passes here, so that none of a client forges a line. JSON has
+/// escapes of its own.
+fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt::Result {
+    let value = printable(format_args!("{value:?}"));
+    match field.name() {
+        "message" => line.write_str(&value),
+        name => write!(line, "{name}={value}"),
+    }
 }
 
 impl Queue {

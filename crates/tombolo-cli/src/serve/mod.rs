@@ -6,14 +6,17 @@ mod log;
 mod memory;
 mod signals;
 
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::thread::available_parallelism;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
+use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
-use tombolo::{Node, StartError, StopReason};
+use tombolo::{CountedSystem, Node, StartError, StopReason};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_server::{http, resp};
 use tombolo_tls::Tls;
@@ -23,7 +26,7 @@ use crate::args::ServeArgs;
 use crate::check;
 use crate::config::Config;
 use crate::exit::{Exit, NOT_BEGUN};
-use crate::text::print_error;
+use crate::terminal::print_error;
 use limits::Connections;
 use listen::Listeners;
 use signals::Signals;
@@ -67,13 +70,10 @@ fn run_node(
     connections: Connections,
     exit_with_parent: bool,
 ) -> anyhow::Result<()> {
-    // A single thread runs the node, RESP and HTTP. A command can then change the table and queue
-    // the op for the peers without waking another thread. This was the fastest arrangement in
-    // benchmarks, and it leaves the other cores to other processes.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
+    // The other half is for the kernel's work on the sockets, and for long commands.
+    let half = available_parallelism().map_or(1, |processors| processors.get() / 2).min(8);
+    let threads = NonZeroUsize::new(config.threads.unwrap_or(half)).unwrap_or(NonZeroUsize::MIN);
+    let runtime = tombolo::raw::runtime(threads).context("cannot start the runtime")?;
     let ended = runtime.block_on(async {
         let mut signals = Signals::listen(exit_with_parent).context("cannot listen to signals")?;
         let mut started_after = UNIX_EPOCH;
@@ -175,6 +175,7 @@ async fn start(config: &Config, started_after: SystemTime) -> anyhow::Result<Nod
         builder = builder.begin();
     }
     if let Some(bytes) = memory::limit(config.max_memory) {
+        CountedSystem::fit(bytes, Handle::current().metrics().num_workers());
         builder = builder.max_memory(bytes);
     }
     if let Some(rate) = config.sync_rate {

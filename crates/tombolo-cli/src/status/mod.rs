@@ -10,7 +10,7 @@ use tombolo::status::Verdict;
 use crate::args::StatusArgs;
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::{Exit, status_of};
-use crate::text::{print_line, wants_colours};
+use crate::terminal::{print_json, wants_colours};
 
 pub use render::{held, how_far, in_order, render, verdict_line};
 
@@ -21,9 +21,9 @@ pub fn run(api: &Api, args: &StatusArgs) -> Exit {
     let view = api.parsed(&text)?;
     if args.json {
         // Print the response unchanged, so that fields of a newer node are kept.
-        print_line(text.trim_end());
+        print_json(&text);
     } else {
-        print_line(render(&view, wants_colours()).trim_end());
+        render(&view, wants_colours()).print();
     }
     Ok(status_of(is_whole(&view)))
 }

@@ -1,4 +1,3 @@
-use std::fmt::Write;
 use std::time::Duration;
 
 use tombolo::Status;
@@ -6,14 +5,15 @@ use tombolo::status::{
     LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, SyncStatus, TableStatus, Verdict,
 };
 
-use crate::text::{Grid, Tone, age, bytes, counted, grouped, measured, span};
+use crate::terminal::{Page, Tone};
+use crate::text::{Grid, age, bytes, counted, grouped, measured, span};
 
 /// Number of refusals shown. The log has all of them.
 const SHOWN_REFUSALS: usize = 3;
 
 /// Renders the status as text, beginning with the verdict.
-pub fn render(view: &Status, colours: bool) -> String {
-    let mut text = verdict_line(view, colours) + "\n";
+pub fn render(view: &Status, colours: bool) -> Page {
+    let mut page = verdict_line(view, colours);
     let running = age(view.started, view.now);
     let seen = format!(
         "cluster {}, as {} at {} sees it, running for {running}, version {}, {}",
@@ -23,22 +23,22 @@ pub fn render(view: &Status, colours: bool) -> String {
         view.version,
         memory(view)
     );
-    let _ = writeln!(text, "{}", Tone::Faint.paint(&seen, colours));
+    page.toned(Tone::Faint, seen);
     for line in remarks(view) {
-        let _ = writeln!(text, "{}", Tone::Busy.paint(&line, colours));
+        page.toned(Tone::Busy, line);
     }
-    let _ = write!(text, "\n{}", members(view).render("", colours));
+    page.gap().add("", &members(view).render("", colours));
     if !view.links.is_empty() {
-        let _ = write!(text, "\n{}", links(view).render("", colours));
+        page.gap().add("", &links(view).render("", colours));
     }
     if !view.tables.is_empty() {
-        let _ = write!(text, "\n{}", tables(view).render("", colours));
-        let _ = write!(text, "\n{}", declarations(view).render("", colours));
+        page.gap().add("", &tables(view).render("", colours));
+        page.gap().add("", &declarations(view).render("", colours));
     }
     if let Some(syncs) = syncs(view) {
-        let _ = write!(text, "\n{}", syncs.render("", colours));
+        page.gap().add("", &syncs.render("", colours));
     }
-    text
+    page
 }
 
 /// The memory in use, and its limit.
@@ -53,7 +53,7 @@ fn memory(view: &Status) -> String {
 }
 
 /// The verdict and its reason in one line.
-pub fn verdict_line(view: &Status, colours: bool) -> String {
+pub fn verdict_line(view: &Status, colours: bool) -> Page {
     let tone = match view.verdict {
         Verdict::Whole | Verdict::Alone => Tone::Good,
         Verdict::Joining | Verdict::Converging | Verdict::Apart => Tone::Busy,
@@ -66,8 +66,13 @@ pub fn verdict_line(view: &Status, colours: bool) -> String {
         Some(rest) => rest.trim_start_matches([':', ',', ' ']),
         None => line,
     };
-    let verdict = tone.paint(&verdict, colours);
-    if line.is_empty() { verdict } else { format!("{verdict}: {line}") }
+    let mut page = Page::new(colours);
+    page.part(tone, &verdict).line(if line.is_empty() {
+        String::new()
+    } else {
+        format!(": {line}")
+    });
+    page
 }
 
 /// Returns warnings for the operator about everything that needs attention.
@@ -113,7 +118,7 @@ fn remarks(view: &Status) -> Vec<String> {
     }
     // The lines can contain names from other machines; escape sequences must not reach the
     // terminal.
-    lines.iter().map(|line| crate::text::printable(line)).collect()
+    lines
 }
 
 /// Progress of a change of the secret or the cluster name.

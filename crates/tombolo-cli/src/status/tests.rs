@@ -95,7 +95,7 @@ default  1,002,003  90 MiB           4       0         0          0  00000000000
 TABLE    KIND  POLICY            OWNER DOWN  MERGE  EVICT       TTL  EPOCH
 default  set   last_writer_wins  keep        auto   noeviction    -      0
 ";
-    assert_eq!(render(&view(), false), golden);
+    assert_eq!(&*render(&view(), false), golden);
 }
 
 #[test]
@@ -128,11 +128,11 @@ fn the_greatest_time_in_json_is_shown_without_a_panic() {
 fn colours_change_nothing_but_colours() {
     let painted = render(&view(), true);
     assert!(painted.starts_with("\x1b[31msplit\x1b[0m: n1 does not hear n3\n"), "{painted:?}");
-    let mut plain = painted.clone();
+    let mut plain = painted.to_string();
     for code in ["0", "1", "2", "31", "32", "33"] {
         plain = plain.replace(&format!("\x1b[{code}m"), "");
     }
-    assert_eq!(plain, render(&view(), false));
+    assert_eq!(plain, *render(&view(), false));
 }
 
 #[test]

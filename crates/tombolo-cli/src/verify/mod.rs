@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::args::VerifyArgs;
 use crate::client::ApiError;
 use crate::exit::{Exit, status_of};
-use crate::text::{print_line, wants_colours};
+use crate::terminal::{Page, print_json, wants_colours};
 use compare::{Finding, Round};
 use nodes::{Found, Peer};
 
@@ -42,7 +42,7 @@ impl Report {
     }
 
     /// Renders the report as text, beginning with the verdict.
-    pub(crate) fn render(&self, colours: bool) -> String {
+    pub(crate) fn render(&self, colours: bool) -> Page {
         render::render(self, colours)
     }
 }
@@ -51,9 +51,9 @@ impl Report {
 pub fn run(args: &VerifyArgs) -> Exit {
     let report = verify(&args.http, args.table.as_deref(), args.within)?;
     if args.json {
-        print_line(render::json(&report));
+        print_json(&render::json(&report));
     } else {
-        print_line(report.render(wants_colours()).trim_end());
+        report.render(wants_colours()).print();
     }
     Ok(status_of(report.is_equal()))
 }

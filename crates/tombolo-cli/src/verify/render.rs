@@ -2,17 +2,19 @@ use serde_json::{Value, json};
 
 use super::Report;
 use super::compare::{Finding, FirstKey};
-use crate::text::{Grid, Tone, grouped, printable, shortened};
+use crate::terminal::{Page, Tone};
+use crate::text::{Grid, grouped, shortened};
 
 /// Longest part of a key that is shown.
 const SHOWN: usize = 48;
 
 /// Renders the report as text, beginning with the verdict.
-pub(super) fn render(report: &Report, colours: bool) -> String {
-    let mut text = verdict(report, colours) + "\n";
+pub(super) fn render(report: &Report, colours: bool) -> Page {
+    let mut page = Page::new(colours);
+    let (tone, verdict) = verdict(report);
+    page.toned(tone, verdict);
     for (name, why) in &report.left_out {
-        let line = format!("{name} was not compared: {why}");
-        text += &(Tone::Busy.paint(&printable(&line), colours) + "\n");
+        page.toned(Tone::Busy, format!("{name} was not compared: {why}"));
     }
     if !report.tables.is_empty() {
         let grid = Grid::of(&report.tables)
@@ -27,19 +29,19 @@ pub(super) fn render(report: &Report, colours: bool) -> String {
                 Finding::NotComparable { why } => why.join("; "),
                 Finding::Different { first } => place(first.as_ref()),
             });
-        text += &format!("\n{}", grid.render("", colours));
+        page.gap().add("", &grid.render("", colours));
     }
-    text
+    page
 }
 
-fn verdict(report: &Report, colours: bool) -> String {
+fn verdict(report: &Report) -> (Tone, String) {
     let count =
         |wanted: fn(&Finding) -> bool| report.tables.values().filter(|it| wanted(it)).count();
     let different = count(|finding| matches!(finding, Finding::Different { .. }));
     let open = count(|finding| matches!(finding, Finding::NotComparable { .. }));
-    let nodes = printable(&report.nodes.join(", "));
+    let nodes = report.nodes.join(", ");
     // A proven difference takes precedence over tables that could not be compared.
-    let (tone, line) = if different > 0 {
+    if different > 0 {
         (Tone::Bad, format!("DIFFERENT: {different} of {} tables, on {nodes}", report.tables.len()))
     } else if open > 0 {
         (Tone::Busy, format!("not known: {open} of {} tables, on {nodes}", report.tables.len()))
@@ -49,8 +51,7 @@ fn verdict(report: &Report, colours: bool) -> String {
     } else {
         let tables = grouped(report.tables.len() as u64);
         (Tone::Good, format!("equal: {tables} tables on {nodes}"))
-    };
-    tone.paint(&line, colours)
+    }
 }
 
 /// Describes the first key that differs.

@@ -105,7 +105,7 @@ carts    DIFFERENT       first at key a?: n1 has 2, n2 has nothing
 default  equal           fingerprint ff
 jobs     not comparable  n2 is behind by 4 writes
 ";
-    assert_eq!(render(&report(), false), golden);
+    assert_eq!(&*render(&report(), false), golden);
     let value: serde_json::Value = serde_json::from_str(&render::json(&report())).unwrap();
     assert_eq!(value["equal"], false);
     assert_eq!(value["tables"]["carts"]["first"]["nodes"]["n1"], "2");

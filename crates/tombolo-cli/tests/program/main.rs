@@ -10,6 +10,7 @@ mod discovery;
 mod eviction;
 mod membership;
 mod operate;
+mod overload;
 mod serve;
 mod snapshots;
 mod tls;

@@ -39,6 +39,8 @@ struct Led {
     /// The duty that the table was given last.
     duty: Duty,
     requests: Requests,
+    /// True while work of this node on the table is overdue.
+    is_overdue: bool,
 }
 
 /// The members and one table, as its requests see them.
@@ -65,7 +67,13 @@ impl Leaders {
 
     pub(super) fn add(&mut self, table: TableId) {
         let leadership = Leadership::default();
-        let led = Led { table, leadership, duty: Duty::default(), requests: Requests::new(table) };
+        let led = Led {
+            table,
+            leadership,
+            duty: Duty::default(),
+            requests: Requests::new(table),
+            is_overdue: false,
+        };
         self.tables.insert(table, led);
     }
 
@@ -76,6 +84,11 @@ impl Leaders {
 
     pub(super) fn prefer(&mut self) {
         self.is_preferred = true;
+    }
+
+    /// Notes that this node's work on a table is overdue, or is so no longer.
+    pub(super) fn set_overdue(&mut self, table: TableId, is_overdue: bool) {
+        self.tables.entry(table).and_modify(|led| led.is_overdue = is_overdue);
     }
 
     /// Returns the test for a linked peer that has said that its copy of the table is open.
@@ -326,6 +339,7 @@ impl Led {
             return;
         }
         let doubted = &cx.paths.doubted();
+        let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
         if self.leadership.choose(&Surroundings { me: &cx.settings.id, standing, peers, doubted }) {
             self.requests.reroute(now, self.leadership.following());

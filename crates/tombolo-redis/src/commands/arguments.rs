@@ -1,19 +1,9 @@
 //! Counts, ranks, numbers of keys and other arguments that several groups have, by Redis's rules.
 
-use tombolo_core::MAX_RECORD;
-
-use crate::{
-    protocol::{Args, DATABASES, Failure, parse_i64},
-    spec::Done,
-};
+use crate::protocol::{Args, DATABASES, Failure, parse_i64};
 
 /// Error of an increment whose result would be infinite.
 pub(super) const NO_NUMBER: &str = "ERR increment would produce NaN or Infinity";
-
-/// Refuses to make a string of this length, before its memory is taken.
-pub(super) fn check_length(size: usize) -> Done {
-    if size > MAX_RECORD { Err(Failure::TooLarge { size, limit: MAX_RECORD }) } else { Ok(()) }
-}
 
 /// Parses a count that must not be negative.
 pub(super) fn parse_count(text: &[u8]) -> Result<usize, Failure> {

@@ -206,6 +206,7 @@ fn registers(
     at: &mut Transaction<'_>,
     key: &[u8],
 ) -> Result<Option<(Registers, Option<SystemTime>)>, Failure> {
+    at.charge(REGISTERS as u64 / 8, 0)?;
     let parse = |text: Text<'_>| {
         let parsed = Registers::parse(text.bytes()).ok_or_else(|| Failure::other(INVALID))?;
         Ok((parsed, text.expires()))

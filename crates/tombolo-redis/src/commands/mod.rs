@@ -24,7 +24,7 @@ mod waits;
 
 pub(crate) use arguments::parse_database;
 pub use connection::pong;
-pub use generic::dump_of;
+pub use server::check_flush_mode;
 
 use crate::spec::{Group, Spec};
 

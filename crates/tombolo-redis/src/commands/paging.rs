@@ -1,7 +1,7 @@
 //! Cursors and pages of SCAN, and the commands HSCAN, SSCAN and ZSCAN.
 
 use tombolo_core::glob::Matcher;
-use tombolo_data::{CollectionType, Member, Transaction};
+use tombolo_data::{CollectionType, Member, Meter, Transaction};
 
 use crate::{
     commands::{
@@ -63,6 +63,34 @@ impl<'a> Options<'a> {
     }
 }
 
+/// The pattern of a search. Its work is charged to the transaction.
+pub(super) struct Pattern<'p> {
+    matcher: Option<Matcher<'p>>,
+    meter: Option<Meter>,
+}
+
+impl<'p> Pattern<'p> {
+    /// Without a pattern, every name matches.
+    pub(super) fn new(at: &Transaction<'_>, pattern: Option<&'p [u8]>) -> Pattern<'p> {
+        Pattern { matcher: pattern.map(Matcher::new), meter: at.meter().cloned() }
+    }
+
+    pub(super) fn matches(&mut self, name: &[u8]) -> bool {
+        let Some(matcher) = &mut self.matcher else { return true };
+        if matcher.gave_up() {
+            return false;
+        }
+        let matches = matcher.matches(name);
+        let comparisons = matcher.go_on() as u64;
+        self.meter.as_ref().is_none_or(|meter| meter.spend(comparisons / 4)) && matches
+    }
+
+    /// Fails if a single name has taken too long to match.
+    pub(super) fn finish(self) -> Done {
+        if self.matcher.is_some_and(|it| it.gave_up()) { Err(Failure::Pattern) } else { Ok(()) }
+    }
+}
+
 /// HSCAN, SSCAN and ZSCAN.
 pub(super) fn scan(
     at: &mut Transaction<'_>,
@@ -71,14 +99,13 @@ pub(super) fn scan(
     of: CollectionType,
 ) -> Done {
     let Options { cursor, pattern, count, with_values, .. } = Options::parse(args, Some(of))?;
-    let mut matcher = pattern.map(Matcher::new);
+    let mut pattern = Pattern::new(at, pattern);
     let members = at.members(args.at(1), of)?;
 
     let start = reply.len();
     let mut written = 0;
     let show = |member: Member<'_>| {
-        let fits = matcher.as_mut().is_none_or(|matcher| matcher.matches(member.name()));
-        if !fits {
+        if !pattern.matches(member.name()) {
             return;
         }
         reply.bulk(member.name());
@@ -100,9 +127,7 @@ pub(super) fn scan(
     } else {
         members.scan(cursor, count, show)
     };
-    if matcher.is_some_and(|matcher| matcher.gave_up()) {
-        return Err(Failure::Pattern);
-    }
+    pattern.finish()?;
     reply.put_before(start, |reply| begin_page(next, written, reply));
     Ok(())
 }

@@ -3,31 +3,31 @@
 use crate::{
     lua,
     protocol::Args,
-    spec::{LEADER, LONG, NONE, READ, Route, Run::Script, Spec, WRITE, row},
+    spec::{LEADER, NONE, READ, Route, Run::Script, Spec, WRITE, row},
 };
 
 use crate::spec::ScriptKind::{Function, Sha1, Text};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
-    row("eval", -3, WRITE | LONG, NONE, "script numkeys [key ...] [arg ...]",
+    row("eval", -3, WRITE, NONE, "script numkeys [key ...] [arg ...]",
         "Executes a script in Lua.", Script(Text))
         .counted_at(2)
         .shows_content()
         .routed_by(route),
-    row("evalsha", -3, WRITE | LONG | LEADER, NONE, "sha1 numkeys [key ...] [arg ...]",
+    row("evalsha", -3, WRITE | LEADER, NONE, "sha1 numkeys [key ...] [arg ...]",
         "Executes a loaded script.", Script(Sha1))
         .counted_at(2)
         .shows_content(),
-    row("eval_ro", -3, READ | LONG, NONE, "script numkeys [key ...] [arg ...]",
+    row("eval_ro", -3, READ, NONE, "script numkeys [key ...] [arg ...]",
         "Executes a script that only reads.", Script(Text)).counted_at(2),
-    row("evalsha_ro", -3, READ | LONG, NONE, "sha1 numkeys [key ...] [arg ...]",
+    row("evalsha_ro", -3, READ, NONE, "sha1 numkeys [key ...] [arg ...]",
         "Executes a loaded script that only reads.", Script(Sha1)).counted_at(2),
-    row("fcall", -3, WRITE | LONG | LEADER, NONE, "function numkeys [key ...] [arg ...]",
+    row("fcall", -3, WRITE | LEADER, NONE, "function numkeys [key ...] [arg ...]",
         "Calls a function of a library.", Script(Function))
         .counted_at(2)
         .shows_content(),
-    row("fcall_ro", -3, READ | LONG, NONE, "function numkeys [key ...] [arg ...]",
+    row("fcall_ro", -3, READ, NONE, "function numkeys [key ...] [arg ...]",
         "Calls a function that only reads.", Script(Function)).counted_at(2),
 ];
 

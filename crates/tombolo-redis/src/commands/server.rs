@@ -6,8 +6,8 @@ use crate::{
     commands::{arguments::parse_integer, deadline::millis},
     protocol::{Args, Failure, Reply},
     spec::{
-        Category, Done, FAST, FLUSHES, Group, Keys, LONG, NONE, READ, Run::Data, Spec,
-        WHILE_JOINING, WRITE, row,
+        Category, Done, FAST, FLUSHES, Group, Keys, NONE, READ, Run::Data, Spec, WHILE_JOINING,
+        WRITE, row,
     },
 };
 
@@ -15,7 +15,7 @@ use crate::{
 pub(super) const ROWS: &[Spec] = &[
     row("dbsize", 1, READ | FAST, NONE, "", "The number of keys.", Data(dbsize))
         .listed_in(&[Category::Keyspace]),
-    row("flushdb", -1, WRITE | LONG | FLUSHES, NONE, "[ASYNC|SYNC]",
+    row("flushdb", -1, WRITE | FLUSHES, NONE, "[ASYNC|SYNC]",
         "Deletes every key of the selected table.", Data(flushdb))
         .listed_in(&[Category::Keyspace, Category::Dangerous]),
     row("time", 1, FAST | WHILE_JOINING, NONE, "", "The time in Unix seconds and microseconds.",
@@ -36,13 +36,20 @@ fn dbsize(at: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> Done {
 
 /// FLUSHDB. ASYNC and SYNC mean the same: the reply comes after the last delete.
 fn flushdb(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let has_mode = args.has_option(1, "async") || args.has_option(1, "sync");
-    if args.len() > 1 + usize::from(has_mode) {
-        return Err(Failure::Syntax);
-    }
+    check_flush_mode(args)?;
     at.clear()?;
     reply.ok();
     Ok(())
+}
+
+/// Checks the words of FLUSHDB or FLUSHALL.
+///
+/// # Errors
+///
+/// If there is another argument than ASYNC or SYNC.
+pub fn check_flush_mode(args: Args<'_>) -> Done {
+    let has_mode = args.has_option(1, "async") || args.has_option(1, "sync");
+    if args.len() > 1 + usize::from(has_mode) { Err(Failure::Syntax) } else { Ok(()) }
 }
 
 /// TIME. Replies with the time of the transaction, by which keys expire. It has whole milliseconds.

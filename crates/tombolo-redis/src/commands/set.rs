@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tombolo_data::{CollectionType::Set, Members, Transaction};
+use tombolo_data::{CollectionType::Set, Member, Members, Transaction};
 
 use crate::{
     commands::{
@@ -159,11 +159,20 @@ pub(super) enum Operation {
 
 impl Operation {
     /// Returns up to `most` members of the operation's result.
-    pub(super) fn apply(self, sets: &[Members], most: usize) -> Vec<&[u8]> {
+    pub(super) fn apply<'s>(
+        self,
+        at: &Transaction<'_>,
+        sets: &'s [Members],
+        most: usize,
+    ) -> Vec<&'s [u8]> {
+        // The names are sorted into a tree, which takes longer than the walk.
+        let names = |set: &'s Members| {
+            set.iter().map(Member::name).take_while(|_| at.charge(16, 0).is_ok())
+        };
         let Some((first, others)) = sets.split_first() else { return Vec::new() };
         match self {
             Operation::Union => {
-                let all = sets.iter().flat_map(|set| set.iter().map(|member| member.name()));
+                let all = sets.iter().flat_map(names);
                 let mut seen = BTreeSet::new();
                 all.filter(|name| seen.insert(*name)).take(most).collect()
             }
@@ -177,9 +186,13 @@ impl Operation {
                     .collect()
             }
             Operation::Difference => {
-                let names = first.iter().map(|member| member.name());
+                // Small sets are gathered into one, so that a name is not looked up in each.
+                let (small, large): (Vec<_>, Vec<_>) =
+                    others.iter().partition(|set| set.len() < first.len());
+                let gathered: BTreeSet<&[u8]> = small.into_iter().flat_map(names).collect();
+                let names = first.iter().map(Member::name).filter(|name| !gathered.contains(name));
                 names
-                    .filter(|name| others.iter().all(|set| set.get(name).is_none()))
+                    .filter(|name| large.iter().all(|set| set.get(name).is_none()))
                     .take(most)
                     .collect()
             }
@@ -202,7 +215,7 @@ fn combine(
     operation: Operation,
 ) -> Done {
     let sets = sets(at, args.from(1))?;
-    let mut members = operation.apply(&sets, usize::MAX);
+    let mut members = operation.apply(at, &sets, usize::MAX);
     // Redis gathers a union or a difference in a new set, which keeps integers ascending.
     let are_integers = members.len() <= INTSET && members.iter().all(|it| parse_i64(it).is_some());
     if are_integers && operation != Operation::Intersection {
@@ -222,7 +235,7 @@ fn combine_and_store(
 ) -> Done {
     let key = args.at(1);
     let sets = sets(at, args.from(2))?;
-    let members = operation.apply(&sets, usize::MAX);
+    let members = operation.apply(at, &sets, usize::MAX);
     // The source sets are snapshots, so the destination may also be a source.
     at.delete(key)?;
     let mut set = at.set_mut(key)?;
@@ -236,6 +249,6 @@ fn combine_and_store(
 fn sintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let (keys, most) = parse_intercard(args)?;
     let sets = sets(at, args.from(2).take(keys))?;
-    reply.count(Operation::Intersection.apply(&sets, most).len());
+    reply.count(Operation::Intersection.apply(at, &sets, most).len());
     Ok(())
 }

@@ -11,6 +11,8 @@ pub(super) enum Trailer {
     Done(Vec<usize>, Notes),
     /// A script has to run in the database with this number.
     Elsewhere(u8),
+    /// The call has used up a fixed allowance of work.
+    Long,
     /// The call has failed with this error.
     Failed(String),
 }
@@ -35,6 +37,12 @@ pub struct Answer<'a> {
 }
 
 impl<'a> Answer<'a> {
+    /// Returns true if the call has used up a fixed allowance of work, and has done nothing.
+    pub fn is_long(bytes: &[u8]) -> bool {
+        // Only the trailer of such an answer is this short.
+        bytes.len() <= 9 && matches!(Answer::parse(bytes), Err(Failure::Long))
+    }
+
     /// Reads what [`serve`](crate::serve) has returned.
     ///
     /// # Errors
@@ -52,6 +60,7 @@ impl<'a> Answer<'a> {
                 Ok(Answer { replies: Replies { rest, lengths: lengths.into_iter() }, notes })
             }
             Trailer::Elsewhere(number) => Err(Failure::Elsewhere(number)),
+            Trailer::Long => Err(Failure::Long),
             Trailer::Failed(text) => Err(Failure::Other(text)),
         }
     }

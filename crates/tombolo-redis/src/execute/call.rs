@@ -58,20 +58,32 @@ impl Call {
 /// Executes the commands of a [`Call`], and returns the encoded [`Answer`](crate::Answer).
 ///
 /// A command that fails has no effect, and its reply is the error. An EXEC fails as a whole if its
-/// writes exceed the memory, or its replies their limit. A pipeline stops after a blocking command
-/// that finds nothing, or once it has [`PIPELINE_REPLIES`]; its other commands have not run.
-pub fn serve(transaction: &mut Transaction<'_>, table: &CommandTable, call: &[u8]) -> Vec<u8> {
+/// writes exceed the memory, its replies their limit, or its work the allowance of the transaction's
+/// meter. A pipeline stops after a blocking command that finds nothing, once it has
+/// [`PIPELINE_REPLIES`], and before a command that needs a call of its own; its other commands have
+/// not run. A long script ends once `is_killed` returns true.
+pub fn serve(
+    transaction: &mut Transaction<'_>,
+    table: &CommandTable,
+    call: &[u8],
+    is_killed: &dyn Fn() -> bool,
+) -> Vec<u8> {
     let Ok((header, commands)) = postcard::take_from_bytes::<Header<'_>>(call) else {
         let text = "ERR the leader cannot read the request; run one version on all nodes";
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
     let mut notes = Notes::default();
-    let mut executor = Executor::new(table, &header, &mut notes);
+    let mut executor = Executor::new(table, &header, &mut notes, is_killed);
     let mut reply = Reply::new(header.protocol);
     let mut lengths = Vec::new();
     let stopped = each_command(commands, |args| {
         let start = reply.len();
-        let executed = reply_to(&mut executor, transaction, args, &mut reply).map_err(Some)?;
+        let noted = executor.notes.mark();
+        let executed =
+            reply_to(&mut executor, transaction, args, &mut reply).map_err(|failure| {
+                executor.notes.rewind(noted);
+                (header.is_exec || lengths.is_empty()).then_some(failure)
+            })?;
         lengths.push(reply.len() - start);
         match header.is_exec {
             // The first reply was limited already, and may be one value that is larger.
@@ -82,6 +94,7 @@ pub fn serve(transaction: &mut Transaction<'_>, table: &CommandTable, call: &[u8
             _ => Ok(()),
         }
     });
+    drop(executor);
     let Err(Some(failure)) = stopped else {
         return Trailer::Done(lengths, notes).append_to(reply.into_bytes());
     };
@@ -89,6 +102,7 @@ pub fn serve(transaction: &mut Transaction<'_>, table: &CommandTable, call: &[u8
     transaction.roll_back();
     match failure {
         Failure::Elsewhere(number) => Trailer::Elsewhere(number).append_to(Vec::new()),
+        Failure::Long => Trailer::Long.append_to(Vec::new()),
         failure => Trailer::Failed(failure.to_string()).append_to(Vec::new()),
     }
 }
@@ -97,7 +111,7 @@ pub fn serve(transaction: &mut Transaction<'_>, table: &CommandTable, call: &[u8
 ///
 /// # Errors
 ///
-/// If the whole call has to fail.
+/// If no further command of the call may run.
 fn reply_to(
     executor: &mut Executor<'_>,
     transaction: &mut Transaction<'_>,
@@ -105,6 +119,7 @@ fn reply_to(
     reply: &mut Reply,
 ) -> Result<Executed, Failure> {
     let is_exec = executor.header.is_exec;
+    executor.has_begun &= is_exec;
     let executed = executor.admit(args).and_then(|spec| {
         match (executor.run(transaction, spec, args, reply)?, &spec.run) {
             // No other client can add an element during an EXEC, so the command does not wait.
@@ -116,7 +131,8 @@ fn reply_to(
         }
     });
     match executed {
-        Err(Failure::Elsewhere(_)) | Ok(_) => executed,
+        Ok(_) => executed,
+        Err(ref failure) if failure.ends_call() => executed,
         Err(Failure::MemoryFull) if is_exec => executed,
         Err(failure) => {
             reply.error(&failure.to_string());

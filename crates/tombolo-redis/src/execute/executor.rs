@@ -1,10 +1,10 @@
 //! Execution of one command, which may be a script that executes others.
 
-use tombolo_data::Transaction;
+use tombolo_data::{Halt, Transaction};
 
 use super::{
     header::Header,
-    notes::{Called, Message, Notes, Refusal},
+    notes::{Called, Mark, Message, Notes, Refusal},
 };
 use crate::{
     acl::{Denied, Request, User},
@@ -20,13 +20,30 @@ const REFUSALS: usize = 16;
 /// Number of bytes of a command that count as one more command for MONITOR.
 const SHOWN_BYTES: usize = 4096;
 
+/// Units of work for each word of a command.
+const WORD: u64 = 8;
+
+/// Number of items for which a command earns work, beside its words.
+const COMMAND: usize = 4;
+
+/// Returns the error of a transaction whose meter has halted.
+#[inline]
+fn halt_of(transaction: &Transaction<'_>) -> Option<Failure> {
+    let meter = transaction.meter()?;
+    Some(match meter.halt()? {
+        Halt::Denied => Failure::OverBudget,
+        Halt::Work if meter.is_proportional() => Failure::TooMuchWork,
+        Halt::Work => Failure::Long,
+    })
+}
+
 /// Executes one command, whose number of words and rights the caller has checked.
 ///
 /// # Errors
 ///
 /// If the command fails, or its reply exceeds the limit. It has then changed neither the
 /// transaction nor `reply`. After [`Failure::Elsewhere`], execute the script again in that
-/// database.
+/// database, and after [`Failure::Long`] with another allowance.
 #[inline]
 pub fn execute(
     transaction: &mut Transaction<'_>,
@@ -37,20 +54,25 @@ pub fn execute(
     reply: &mut Reply,
     notes: &mut Notes,
 ) -> Result<Executed, Failure> {
-    Executor::new(table, header, notes).run(transaction, spec, args, reply)
+    Executor::new(table, header, notes, &|| false).run(transaction, spec, args, reply)
 }
 
 /// The state that the commands of one transaction share.
 pub(super) struct Executor<'e> {
     table: &'e CommandTable,
     pub(super) header: &'e Header<'e>,
-    notes: &'e mut Notes,
+    pub(super) notes: &'e mut Notes,
+    /// The state of the notes when the running script began.
+    script_began: Mark,
+    is_killed: &'e dyn Fn() -> bool,
+    /// The limits of the scripts, from the first one on.
+    limits: Option<Box<lua::Limits<'e>>>,
     /// The client's user; `None` if nothing has to be checked.
     user: Option<Box<User>>,
     /// Number of the database that the running script has selected.
     selected: Option<u8>,
     /// True once a command has accessed the table.
-    has_begun: bool,
+    pub(super) has_begun: bool,
     /// Number of further commands that may be noted for MONITOR.
     shown: usize,
     /// Total size of the messages that scripts have published, in bytes.
@@ -63,10 +85,23 @@ impl<'e> Executor<'e> {
         table: &'e CommandTable,
         header: &'e Header<'e>,
         notes: &'e mut Notes,
+        is_killed: &'e dyn Fn() -> bool,
     ) -> Executor<'e> {
         let Header { rights, selected, shown, .. } = *header;
         let user = (!rights.is_empty()).then(|| Box::new(User::parse(rights, table)));
-        Executor { table, header, notes, user, selected, has_begun: false, shown, published: 0 }
+        Executor {
+            table,
+            header,
+            notes,
+            script_began: Mark::default(),
+            is_killed,
+            limits: None,
+            user,
+            selected,
+            has_begun: false,
+            shown,
+            published: 0,
+        }
     }
 
     /// Finds the row of a command of a call, and checks that the command may run.
@@ -103,7 +138,13 @@ impl<'e> Executor<'e> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.notes.messages.len();
         let done = transaction.attempt(|transaction| {
-            let executed = self.call(transaction, spec, args, reply)?;
+            transaction.meter().inspect(|meter| meter.earn(COMMAND + args.len(), args.size()));
+            let charged = transaction.charge(WORD * args.len() as u64, args.size());
+            let called = charged
+                .map_err(Failure::from)
+                .and_then(|()| self.call(transaction, spec, args, reply));
+            // After a halt the command has read too little, whatever it makes of that.
+            let executed = halt_of(transaction).map_or(called, Err)?;
             // Undo the writes, or the client would lose the elements that the command has removed.
             match reply.has_overflowed() {
                 true => Err(Failure::ReplyTooLarge(self.header.max_reply)),
@@ -182,30 +223,56 @@ impl<'e> Executor<'e> {
         args: Args<'_>,
         reply: &mut Reply,
     ) -> Done {
-        let (script, only_reads) = parse_script(self.header, kind, spec, args)?;
+        let (script, only_reads) =
+            parse_script(self.header, kind, spec, args, transaction.random())?;
+        transaction.charge(self.header.sources.len() as u64, script.source.len())?;
+        let limits = self.limits.take().unwrap_or_else(|| {
+            let meter = transaction.meter().cloned();
+            Box::new(lua::Limits::new(meter, self.header.time_limit, self.is_killed))
+        });
+        let start = reply.len();
+        let began = self.notes.mark();
+        self.script_began = began;
+        let done = limits.with_growing_memory(|| {
+            reply.truncate(start);
+            self.notes.rewind(began);
+            transaction.attempt(|at| self.run_script(at, &script, only_reads, &limits, reply))
+        });
+        self.limits = Some(limits);
+        done
+    }
+
+    fn run_script(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        script: &Script<'_>,
+        only_reads: bool,
+        limits: &lua::Limits<'_>,
+        reply: &mut Reply,
+    ) -> Done {
         // The SELECT of an earlier script has no effect.
         self.selected = self.header.selected;
-        let time_limit = self.header.time_limit;
-        // A script can catch the errors of its commands, but not this one.
-        let mut elsewhere = None;
-        let mut progress = lua::Progress::new(transaction.written());
+        // A script can catch the errors of its commands, but not those that end its call.
+        let mut fatal = None;
         let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
+            let before = transaction.written();
+            // The time limit bounds the work of a long script.
+            transaction.renew_allowance();
             let done = match ask {
                 Ask::Permission => self.tell_permission(args, reply),
                 Ask::Run => self.run_for_script(transaction, args, only_reads, reply),
             };
-            progress.note(args.from(1).next().unwrap_or_default(), transaction.written());
-            let Err(failure) = done else { return Ok(()) };
-            let text = failure.to_string();
-            if matches!(failure, Failure::Elsewhere(_)) {
-                elsewhere = Some(failure);
-                return Err(text);
+            let written = transaction.written().saturating_sub(before);
+            limits.note_command(args.get(1).unwrap_or_default(), written);
+            let Err(failure) = done else { return };
+            reply.error(&failure.to_string());
+            if failure.ends_call() {
+                fatal = Some(failure);
+                limits.halt();
             }
-            reply.error(&text);
-            Ok(())
         };
-        let ended = lua::run(&script, time_limit, &mut execute, reply);
-        elsewhere.map_or_else(|| ended.map_err(Failure::Other), Err)
+        let ended = lua::run(script, limits, &mut execute, reply);
+        fatal.map_or_else(|| ended.map_err(Failure::Other), Err)
     }
 
     /// Answers `redis.acl_check_cmd`.
@@ -229,7 +296,7 @@ impl<'e> Executor<'e> {
         reply: &mut Reply,
     ) -> Done {
         let spec = self.admit_from_script(args, only_reads).map_err(Failure::other)?;
-        self.notes.count_call(spec.name);
+        self.notes.count_call(spec.name, self.script_began);
         if self.shown > 0 {
             let words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
             let size: usize = words.iter().map(Vec::len).sum();
@@ -280,29 +347,29 @@ fn parse_script<'a>(
     kind: ScriptKind,
     spec: &Spec,
     args: Args<'a>,
+    seed: u64,
 ) -> Result<(Script<'a>, bool), Failure> {
     let name = args.at(1);
     let function = (kind == ScriptKind::Function).then_some(name);
-    let (source, only_reads) = match (kind, header.sources.iter().find(|it| it.name == name)) {
-        (ScriptKind::Text, _) => (name, lua::only_reads(name)),
-        (_, Some(source)) => (source.text, source.only_reads),
-        (ScriptKind::Sha1, None) => return Err(Failure::NoScript),
-        (ScriptKind::Function, None) => return Err(Failure::other("ERR Function not found")),
-    };
+    let (source, only_reads) =
+        match (kind, header.sources.iter().find(|it| it.name.eq_ignore_ascii_case(name))) {
+            (ScriptKind::Text, _) => (name, lua::only_reads(name)),
+            (_, Some(source)) => (source.text, source.only_reads),
+            (ScriptKind::Sha1, None) => return Err(Failure::NoScript),
+            (ScriptKind::Function, None) => return Err(Failure::other("ERR Function not found")),
+        };
     let count = parse_i64(args.at(2)).ok_or_else(|| match function {
         Some(_) => Failure::other("ERR Bad number of keys provided"),
         None => Failure::NotInteger,
     })?;
     let count = usize::try_from(count)
         .map_err(|_| Failure::other("ERR Number of keys can't be negative"))?;
-    let mut keys: Vec<&[u8]> = args.from(3).collect();
-    if count > keys.len() {
+    if count > args.len() - 3 {
         return Err(Failure::other("ERR Number of keys can't be greater than number of args"));
     }
     if function.is_some() && !only_reads && !spec.has(WRITE) {
         let text = "ERR Can not execute a script with write flag using *_ro command.";
         return Err(Failure::other(text));
     }
-    let arguments = keys.split_off(count);
-    Ok((Script { source, function, keys, arguments }, only_reads || !spec.has(WRITE)))
+    Ok((Script { source, function, args, keys: count, seed }, only_reads || !spec.has(WRITE)))
 }

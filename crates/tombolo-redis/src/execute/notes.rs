@@ -1,6 +1,7 @@
 //! The effects of commands on the client's node, besides their replies.
 
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 /// The part of an execution that the client's node has to count, log or send.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,9 +14,9 @@ pub struct Notes {
     pub refused: Vec<Refusal>,
     /// Commands of scripts, for MONITOR.
     pub called: Vec<Called>,
-    /// The name of each command that scripts have called, and the number of its calls. Nodes of
+    /// The commands that scripts have called, by name, each with a number of calls. Nodes of
     /// different versions number their commands differently.
-    pub ran: Vec<(String, u64)>,
+    pub ran: Vec<(Cow<'static, str>, u64)>,
     /// Messages of scripts. They are sent last, so that subscribers find the scripts' writes.
     pub messages: Vec<Message>,
 }
@@ -24,20 +25,47 @@ impl Notes {
     /// Forgets everything, because the commands are executed again.
     #[inline]
     pub fn clear(&mut self) {
-        self.hits = 0;
-        self.misses = 0;
-        self.refused.clear();
-        self.called.clear();
-        self.ran.clear();
-        self.messages.clear();
+        self.rewind(Mark::default());
     }
 
-    pub(super) fn count_call(&mut self, name: &str) {
-        match self.ran.iter_mut().find(|(known, _)| known == name) {
+    /// Returns true if scripts have left anything.
+    #[inline]
+    pub fn are_of_scripts(&self) -> bool {
+        !self.ran.is_empty() || !self.refused.is_empty()
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        let lengths = [self.refused.len(), self.called.len(), self.ran.len(), self.messages.len()];
+        Mark { hits: self.hits, misses: self.misses, lengths }
+    }
+
+    /// Forgets what was noted since `mark`.
+    #[inline]
+    pub(super) fn rewind(&mut self, mark: Mark) {
+        let [refused, called, ran, messages] = mark.lengths;
+        self.hits = mark.hits;
+        self.misses = mark.misses;
+        self.refused.truncate(refused);
+        self.called.truncate(called);
+        self.ran.truncate(ran);
+        self.messages.truncate(messages);
+    }
+
+    /// Counts a call by the script that began at `mark`.
+    pub(super) fn count_call(&mut self, name: &'static str, mark: Mark) {
+        match self.ran[mark.lengths[2]..].iter_mut().find(|(known, _)| known == name) {
             Some((_, calls)) => *calls += 1,
-            None => self.ran.push((name.to_owned(), 1)),
+            None => self.ran.push((name.into(), 1)),
         }
     }
+}
+
+/// The state of [`Notes`] before a command that may be undone.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Mark {
+    hits: u64,
+    misses: u64,
+    lengths: [usize; 4],
 }
 
 /// A command of a script that the user has no right to.

@@ -1,36 +1,40 @@
 //! The Lua state of a thread, with the environment of scripts.
 //!
-//! The environment is read-only, so that successive scripts can share one state.
+//! The environment is read-only, and all other state is reset before each run. So successive
+//! scripts can share one state.
 
-use std::{
-    cell::{Cell, RefCell},
-    hash::{BuildHasher, RandomState},
-    rc::Rc,
-    time::Duration,
-};
-
-use mlua::{
-    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value,
-    VmState, chunk::ChunkMode,
-};
-use sha1::{Digest, Sha1};
-
-use super::{
-    bits,
-    errors::{LIBRARY, SCRIPT, failure_text, is_reply, place, text, text_of, unless_error},
-    json, limit, msgpack, pack, patterns, value,
-};
+use super::compiler::{Cache, compile};
+use super::errors::{ErrorReply, LIBRARY, SCRIPT, failure_text, is_reply, place, text, text_of};
+use super::limit::{self, Limits};
+use super::random::Random;
+use super::{bits, json, msgpack, pack, patterns, value};
 use crate::protocol::{
-    Args, Command, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, precise,
+    Args, Command, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, precise, quoted,
 };
+use mlua::{
+    Error, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib,
+    Table, Value, VmState,
+};
+use scoped_tls_hkt::scoped_thread_local;
+use sha1::{Digest, Sha1};
+use std::cell::Cell;
+use std::rc::Rc;
 
-/// Limit of the memory of one run in bytes, beside the room for its largest input.
-const MEMORY: usize = 256 << 20;
 /// A Lua state is reused for the next script only if it uses less memory than this.
-const KEPT_MEMORY: usize = 4 << 20;
-/// Number of Lua instructions between two checks of the time limit. A single instruction may copy
-/// megabytes.
-const STEP: u32 = 100;
+const KEPT_MEMORY: usize = 8 << 20;
+
+/// Size up to which the buffers for a script's commands are kept, in bytes.
+const KEPT_BUFFER: usize = 64 << 10;
+
+/// Most Lua instructions between two checks of the limits.
+const STEP: usize = 200;
+
+/// Number of bytes that the instructions between two checks may copy, if each copies all memory.
+const COPIED: usize = 4 << 30;
+
+/// Maximum length of a line that a script writes into the log, in bytes.
+const LONGEST_LINE: usize = 4_096;
+
 pub(super) const WRONG_NAME: &str = "Library names can only contain letters, numbers, or \
                                      underscores(_) and must be at least one character long";
 
@@ -41,8 +45,12 @@ pub(crate) struct Script<'a> {
     pub(crate) source: &'a [u8],
     /// The function to call, if the source is a library.
     pub(crate) function: Option<&'a [u8]>,
-    pub(crate) keys: Vec<&'a [u8]>,
-    pub(crate) arguments: Vec<&'a [u8]>,
+    /// The command, whose words from the fourth on are the keys and the arguments.
+    pub(crate) args: Args<'a>,
+    /// Number of the keys.
+    pub(crate) keys: usize,
+    /// Seed of `math.random`.
+    pub(crate) seed: u64,
 }
 
 impl Script<'_> {
@@ -52,8 +60,10 @@ impl Script<'_> {
     }
 }
 
-/// Executes a command of a script, and writes its reply. An error ends the script.
-pub(crate) type Execute<'e> = dyn FnMut(Ask, Args<'_>, &mut Reply) -> Result<(), String> + 'e;
+/// Executes a command of a script, and writes its reply.
+pub(crate) type Execute<'e> = dyn FnMut(Ask, Args<'_>, &mut Reply) + 'e;
+
+scoped_thread_local!(static mut EXECUTE: for<'a> &'a mut Execute<'a>);
 
 /// Purpose for which a script names a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,24 +75,29 @@ pub(crate) enum Ask {
 
 /// The SHA1 of a script in hexadecimal digits, which is its name.
 pub fn sha1_of(source: &[u8]) -> String {
-    Sha1::digest(source).iter().map(|byte| format!("{byte:02x}")).collect()
+    let digits = Sha1::digest(source).into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
-/// Calls `use_it` with this thread's Lua engine. Any script that it runs has this `time_limit`.
+/// Calls `use_it` with this thread's Lua engine, within `limits`. `input` is the size of what the
+/// engine is given, in bytes.
 pub(super) fn with_engine<R>(
-    time_limit: Option<Duration>,
+    limits: &Limits<'_>,
+    input: usize,
     use_it: impl FnOnce(&Engine) -> mlua::Result<R>,
 ) -> Result<R, String> {
-    let broken = |error: Error| format!("ERR {}", text_of(&error));
-    let ready = READY.take();
-    let engine = ready.map_or_else(Engine::new, Ok).map_err(broken)?;
-    let _running = limit::Running::within(time_limit);
-    let result = use_it(&engine);
-    // Discard the engine after an aborted script, which may have left it in any state.
-    if engine.lua.used_memory() < KEPT_MEMORY && limit::check().is_ok() {
-        READY.set(Some(engine));
-    }
-    result.map_err(broken)
+    limits.apply(|| {
+        let run = || {
+            let engine = READY.take().map_or_else(|| Engine::new().map(Box::new), Ok)?;
+            let result = engine.prepare(input).and_then(|()| use_it(&engine));
+            if engine.lua.used_memory() < KEPT_MEMORY {
+                READY.set(Some(engine));
+            }
+            result
+        };
+        let failed = |error: Error| format!("ERR {}", text_of(&error));
+        run().map_err(failed).inspect_err(|text| limit::note_failure(text))
+    })
 }
 
 /// Outcome of a script.
@@ -97,23 +112,84 @@ pub(super) enum Ended {
 thread_local! {
     /// Cached engine for this thread's next script. Creating an engine takes longer than most
     /// scripts run.
-    static READY: Cell<Option<Engine>> = const { Cell::new(None) };
+    static READY: Cell<Option<Box<Engine>>> = const { Cell::new(None) };
+}
+
+/// The state of the running script that the functions of the server share.
+#[derive(Default)]
+struct Run {
+    /// Protocol version in which the script receives replies.
+    protocol: Cell<Protocol>,
+    /// Lua's memory at the beginning, in bytes.
+    before: Cell<usize>,
+    /// Size of the largest input so far, in bytes.
+    input: Cell<usize>,
+    /// Number of instructions between two checks of the limits.
+    step: Cell<usize>,
+    /// The buffers of the last command, for the next one.
+    buffers: Cell<(Command, Reply)>,
+}
+
+impl Run {
+    /// Gives Lua its memory, with room for an input of `input` bytes.
+    fn make_room(&self, lua: &Lua, input: usize) -> mlua::Result<()> {
+        self.input.set(input);
+        let grant = limit::grant(input)?;
+        lua.set_memory_limit(self.before.get() + grant)?;
+        let step = (COPIED / grant).clamp(4, STEP);
+        if self.step.replace(step) != step {
+            // The hook is for all threads of the state, because a script can run in a coroutine.
+            let triggers = HookTriggers::new().every_nth_instruction(step as u32);
+            lua.set_global_hook(triggers, |_, _| {
+                limit::spend(limit::ROUND).map(|()| VmState::Continue)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Executes a command for a script, and returns its reply. An error reply is raised if `raises`.
+    fn call(&self, lua: &Lua, ask: Ask, words: &MultiValue, raises: bool) -> mlua::Result<Value> {
+        let (mut command, mut reply) = self.buffers.take();
+        command.clear();
+        reply.truncate(0);
+        reply.protocol = self.protocol.get();
+        // An error reply instead of a Lua error, because `redis.pcall` must return it.
+        match gather(words, &mut command)? {
+            Ok(()) => EXECUTE.with(|execute| execute(ask, command.args(), &mut reply)),
+            Err(refusal) => reply.error(refusal),
+        }
+        limit::spend(limit::ROUND / 4)?;
+        if let [b'-', error @ .., b'\r', b'\n'] = reply.bytes()
+            && raises
+        {
+            return Err(Error::external(ErrorReply(String::from_utf8_lossy(error).into_owned())));
+        }
+        if reply.len() > self.input.get().max(KEPT_BUFFER) {
+            self.make_room(lua, reply.len())?;
+        }
+        let value = value::from_reply(lua, &mut reply.bytes());
+        if command.size() + reply.held() <= KEPT_BUFFER {
+            self.buffers.set((command, reply));
+        }
+        value
+    }
 }
 
 /// A Lua state with the environment of scripts.
 pub(super) struct Engine {
-    pub(super) lua: Lua,
-    /// Protocol version in which the running script receives replies.
-    protocol: Rc<Cell<Protocol>>,
-    /// Functions that the prelude uses.
-    host: Table,
+    lua: Lua,
+    state: Rc<Run>,
+    random: Random,
+    restore_json: Box<dyn Fn()>,
+    /// Lua's own `load`.
+    load: Function,
+    compiled: Cache,
     /// Function of the prelude that runs a script.
     run: Function,
     /// Function of the prelude that runs a function of a library.
     run_function: Function,
     /// Function of the prelude that returns the functions of a library.
     pub(super) load_library: Function,
-    restore_json: Box<dyn Fn()>,
 }
 
 impl Engine {
@@ -121,26 +197,53 @@ impl Engine {
         // `io`, `os` and `package` are left out, so that scripts cannot reach the machine.
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        lua.set_memory_limit(MEMORY)?;
         let globals = lua.globals();
         patterns::install(&lua, &globals.get("string")?)?;
+        let random = Random::default();
+        random.install(&lua, &globals.get("math")?)?;
         let (json, restore_json) = json::library(&lua)?;
         globals.raw_set("cjson", json)?;
         globals.raw_set("cmsgpack", msgpack::library(&lua)?)?;
         globals.raw_set("struct", pack::library(&lua)?)?;
         globals.raw_set("bit", bits::library(&lua)?)?;
-        // Only one node runs a script, so its random numbers need not be the same everywhere.
-        let seed = RandomState::new().hash_one(0) as u32;
-        globals.get::<Table>("math")?.get::<Function>("randomseed")?.call::<()>(seed)?;
-        let protocol = Rc::new(Cell::new(Protocol::Resp2));
-        let host = host(&lua, Rc::clone(&protocol))?;
-        let prelude = lua.load(PRELUDE).set_name("=redis").set_mode(ChunkMode::Text);
-        let (run, run_function, load_library) = prelude.call(&host)?;
-        // The hook is for all threads of the state, because a script can run in a coroutine.
-        let triggers = HookTriggers::new().every_nth_instruction(STEP);
-        lua.set_global_hook(triggers, |_, _| limit::check().map(|()| VmState::Continue))?;
+        let load: Function = globals.get("load")?;
+        let state = Rc::<Run>::default();
+        let host = host(&lua, load.clone())?;
+        add_commands(&lua, &host, &state)?;
+        let (run, run_function, load_library) = lua.load(PRELUDE).set_name("=redis").call(host)?;
         let restore_json = Box::new(restore_json);
-        Ok(Engine { lua, protocol, host, run, run_function, load_library, restore_json })
+        let compiled = Cache::default();
+        Ok(Engine {
+            lua,
+            state,
+            random,
+            restore_json,
+            load,
+            compiled,
+            run,
+            run_function,
+            load_library,
+        })
+    }
+
+    /// Resets all that an earlier script can have changed.
+    fn prepare(&self, input: usize) -> mlua::Result<()> {
+        self.state.protocol.set(Protocol::Resp2);
+        self.state.before.set(self.lua.used_memory());
+        self.random.seed(0);
+        (self.restore_json)();
+        self.state.make_room(&self.lua, input)
+    }
+
+    /// Returns the function of a script or library, or the error reply.
+    pub(super) fn compile(
+        &self,
+        body: &[u8],
+        file: &str,
+    ) -> mlua::Result<Result<Function, String>> {
+        let compile = || compile(&self.lua, &self.load, body, file.as_bytes());
+        let compiled = self.compiled.get(body, file == LIBRARY, compile)?;
+        Ok(compiled.map_err(|text| format!("ERR Error compiling script (new function): {text}")))
     }
 
     pub(super) fn run(
@@ -150,66 +253,46 @@ impl Engine {
         execute: &mut Execute<'_>,
         reply: &mut Reply,
     ) -> mlua::Result<Ended> {
-        let Engine { lua, protocol, .. } = self;
-        protocol.set(Protocol::Resp2);
-        // The previous script may have changed the settings of `cjson`.
-        (self.restore_json)();
-        let body = match compile(lua, body, script.file()) {
+        let lua = &self.lua;
+        let body = match self.compile(body, script.file())? {
             Ok(body) => body,
             Err(text) => return Ok(Ended::Invalid(text)),
         };
-        let largest_input = Cell::new(0);
-        let make_room = |input: usize| {
-            largest_input.set(input.max(largest_input.get()));
-            // Lua collects garbage only when its memory has doubled.
-            lua.set_memory_limit(MEMORY + 2 * largest_input.get()).map(drop)
-        };
-        make_room(script.keys.iter().chain(&script.arguments).map(|word| word.len()).sum())?;
-        let keys = strings(lua, &script.keys)?;
-        let arguments = strings(lua, &script.arguments)?;
-        // `call` and `pcall` share `execute` through a `RefCell`. Only one of them runs at a time.
-        let execute = RefCell::new(execute);
-        let ask = |ask, lua: &Lua, words: MultiValue| {
-            let reply = call(protocol.get(), ask, &words, &mut **execute.borrow_mut())?;
-            make_room(reply.len())?;
-            value::from_reply(lua, &mut reply.bytes())
-        };
-        let run = |lua: &Lua, words| ask(Ask::Run, lua, words);
-        let permits = |lua: &Lua, words| {
-            lua.convert::<i64>(unless_error(ask(Ask::Permission, lua, words)?)?).map(|it| it == 1)
-        };
-        // The functions are scoped, because they borrow this script's transaction.
-        lua.scope(|scope| {
-            let redis: Table = self.host.raw_get("redis")?;
-            redis.raw_set("pcall", scope.create_function(run)?)?;
-            let call = scope.create_function(|lua, words| unless_error(run(lua, words)?))?;
-            redis.raw_set("call", call)?;
-            redis.raw_set("acl_check_cmd", scope.create_function(permits)?)?;
-            let (succeeded, result): (bool, Value) = match script.function {
-                None => self.run.call((body, keys, arguments))?,
+        self.random.seed(script.seed);
+        let keys = strings(lua, script.args.from(3).take(script.keys))?;
+        let arguments = strings(lua, script.args.from(3 + script.keys))?;
+        let (succeeded, result): (bool, Value) =
+            EXECUTE.set(execute, || match script.function {
+                None => self.run.call((body, keys, arguments)),
                 Some(name) => {
-                    let name = lua.create_string(name)?;
-                    self.run_function.call((body, name, keys, arguments))?
+                    self.run_function.call((body, lua.create_string(name)?, keys, arguments))
                 }
-            };
-            if succeeded {
-                value::write(reply, &result, protocol.get(), 0)?;
-                return Ok(Ended::Replied);
-            }
+            })?;
+        if !succeeded {
             let (text, line) = failure_text(&result);
-            Ok(Ended::Failed(text, line))
-        })
+            limit::note_failure(&text);
+            return Ok(Ended::Failed(text, line));
+        }
+        value::write(reply, &result, self.state.protocol.get(), 0).map(|()| Ended::Replied)
     }
 }
 
-/// Makes the table of functions for the prelude.
-fn host(lua: &Lua, protocol: Rc<Cell<Protocol>>) -> mlua::Result<Table> {
+/// Makes the table of values and functions from which `prelude.lua` builds the environment.
+fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
     let host = lua.create_table()?;
-    // `prelude.lua` builds the `redis` library from these values and functions.
     host.raw_set("version", REDIS_VERSION)?;
     host.raw_set("version_number", REDIS_VERSION_NUMBER)?;
     host.raw_set("wrong_name", WRONG_NAME)?;
-    host.raw_set("check", lua.create_function(|_, ()| limit::check())?)?;
+    host.raw_set("spend", lua.create_function(|_, units: f64| limit::spend(units as u64))?)?;
+    host.raw_set("is_stopped", lua.create_function(|_, ()| Ok(limit::is_stopped()))?)?;
+    let caught = |_: &Lua, failure: Value| {
+        // The text of a table could run code of the script.
+        if !failure.is_table() {
+            limit::note_failure(&text(&failure));
+        }
+        limit::check()
+    };
+    host.raw_set("caught", lua.create_function(caught)?)?;
     host.raw_set("line", lua.create_function(|lua, ()| Ok(place(lua).1))?)?;
     let text = |_: &Lua, failure: Value| {
         let is_reply = failure.as_error().is_some_and(is_reply);
@@ -217,73 +300,87 @@ fn host(lua: &Lua, protocol: Rc<Cell<Protocol>>) -> mlua::Result<Table> {
     };
     host.raw_set("text", lua.create_function(text)?)?;
     host.raw_set("sha1hex", lua.create_function(|lua, text: Value| sha1hex(lua, text))?)?;
-    let write_log = lua.create_function(|_, (level, line): (i64, LuaString)| {
-        log(level, &line.to_string_lossy());
-        Ok(())
-    })?;
-    host.raw_set("log", write_log)?;
-    let set_protocol = lua.create_function(move |_, version: i64| {
-        protocol.set(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
-        Ok(())
-    })?;
-    host.raw_set("set_protocol", set_protocol)?;
+    let write_log = |_: &Lua, (level, line): (i64, LuaString)| {
+        log(level, &quoted(&line.as_bytes(), LONGEST_LINE));
+        limit::spend(16 * limit::ROUND)
+    };
+    host.raw_set("log", lua.create_function(write_log)?)?;
+    let compile = move |lua: &Lua, (body, name): (LuaString, LuaString)| match compile(
+        lua,
+        &load,
+        &body.as_bytes(),
+        &name.as_bytes(),
+    )? {
+        Ok(function) => function.into_lua_multi(lua),
+        Err(text) => (Value::Nil, text).into_lua_multi(lua),
+    };
+    host.raw_set("compile", lua.create_function(compile)?)?;
     Ok(host)
 }
 
-pub(super) fn compile(lua: &Lua, body: &[u8], file: &str) -> Result<Function, String> {
-    // Accept only source text: Lua does not verify bytecode, which could corrupt memory.
-    let chunk = lua.load(body).set_name(file).set_mode(ChunkMode::Text);
-    chunk.into_function().map_err(|error| {
-        let text = text_of(&error);
-        format!("ERR Error compiling script (new function): {text}")
-    })
+/// Adds the functions that use the state of the running script.
+fn add_commands(lua: &Lua, host: &Table, state: &Rc<Run>) -> mlua::Result<()> {
+    for (name, raises) in [("call", true), ("pcall", false)] {
+        let run = Rc::clone(state);
+        let call = move |lua: &Lua, words: MultiValue| run.call(lua, Ask::Run, &words, raises);
+        host.raw_set(name, lua.create_function(call)?)?;
+    }
+    let run = Rc::clone(state);
+    let permits = move |lua: &Lua, words: MultiValue| {
+        Ok(run.call(lua, Ask::Permission, &words, true)?.as_i64() == Some(1))
+    };
+    host.raw_set("acl_check_cmd", lua.create_function(permits)?)?;
+    let run = Rc::clone(state);
+    let set_protocol = move |_: &Lua, version: i64| {
+        run.protocol.set(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
+        Ok(())
+    };
+    host.raw_set("set_protocol", lua.create_function(set_protocol)?)?;
+    let run = Rc::clone(state);
+    let kibibytes = move |lua: &Lua, ()| {
+        // Without the garbage of earlier scripts.
+        run.before.set(run.before.get().min(lua.used_memory()));
+        Ok((lua.used_memory() - run.before.get()) as f64 / 1024.0)
+    };
+    host.raw_set("kibibytes", lua.create_function(kibibytes)?)
 }
 
-fn strings(lua: &Lua, words: &[&[u8]]) -> mlua::Result<Table> {
+fn strings<'w>(lua: &Lua, words: impl ExactSizeIterator<Item = &'w [u8]>) -> mlua::Result<Table> {
     let table = lua.create_table_with_capacity(words.len(), 0)?;
-    words.iter().try_for_each(|word| table.raw_push(lua.create_string(word)?))?;
+    for word in words {
+        table.raw_push(lua.create_string(word)?)?;
+    }
     Ok(table)
 }
 
-/// Executes a command for a script, and returns its reply.
-fn call(
-    protocol: Protocol,
-    ask: Ask,
-    words: &MultiValue,
-    execute: &mut Execute<'_>,
-) -> mlua::Result<Reply> {
-    let mut reply = Reply::new(protocol);
+/// Appends the arguments of `redis.call` to a command. The inner error is the reply to wrong ones.
+fn gather(words: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), &'static str>> {
     if words.is_empty() {
-        // Return an error reply instead of raising a Lua error, because `pcall` must return it.
-        reply.error("ERR Please specify at least one argument for this redis lib call");
-        return Ok(reply);
+        return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
-    let mut command = Command::default();
     for word in words {
-        limit::check_output(command.size())?;
         match word {
-            Value::String(text) => command.push(&text.as_bytes()),
-            Value::Integer(number) => command.push(number.to_string().as_bytes()),
-            Value::Number(number) => command.push(precise(*number).as_bytes()),
-            _ => {
-                reply.error("ERR Lua redis lib command arguments must be strings or integers");
-                return Ok(reply);
+            Value::String(text) => {
+                let text = text.as_bytes();
+                limit::check_output(command.size().max(text.len()))?;
+                command.push(&text);
             }
+            Value::Integer(number) => command.push(itoa::Buffer::new().format(*number).as_bytes()),
+            Value::Number(number) => command.push(precise(*number).as_bytes()),
+            _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
     }
-    execute(ask, command.args(), &mut reply).map_err(Error::runtime)?;
-    Ok(reply)
+    Ok(Ok(()))
 }
 
 fn sha1hex(lua: &Lua, text: Value) -> mlua::Result<String> {
-    let text = lua.coerce_string(text)?;
-    Ok(text.map_or_else(|| sha1_of(b""), |text| sha1_of(&text.as_bytes())))
+    let Some(text) = lua.coerce_string(text)? else { return Ok(sha1_of(b"")) };
+    limit::spend(text.as_bytes().len() as u64 / 8)?;
+    Ok(sha1_of(&text.as_bytes()))
 }
 
 /// Writes a line of a script into the log. The levels are those of Redis, from 0 to 3.
 fn log(level: i64, line: &str) {
-    // Escaped, so that a script cannot forge further lines.
-    let line = line.escape_debug();
     match level {
         0 | 1 => tracing::debug!("script: {line}"),
         2 => tracing::info!("script: {line}"),

@@ -53,7 +53,7 @@ pub(super) fn text_of(error: &Error) -> String {
     match error {
         Error::CallbackError { cause, .. } => text_of(cause),
         Error::SyntaxError { message, .. } | Error::RuntimeError(message) => message.clone(),
-        Error::MemoryError(_) => "the script needs too much memory and was ended".to_owned(),
+        Error::MemoryError(_) => super::limit::NO_MEMORY.to_owned(),
         other => other.to_string(),
     }
 }
@@ -67,14 +67,4 @@ pub(super) fn misuse(lua: &Lua, text: impl std::fmt::Display) -> Error {
 /// Error reply of a command that a script did not catch.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct ErrorReply(String);
-
-/// Raises the reply of a command if it is an error.
-pub(super) fn unless_error(reply: Value) -> mlua::Result<Value> {
-    if let Value::Table(table) = &reply
-        && let Value::String(text) = table.raw_get::<Value>("err")?
-    {
-        return Err(Error::external(ErrorReply(text.to_string_lossy())));
-    }
-    Ok(reply)
-}
+pub(super) struct ErrorReply(pub(super) String);

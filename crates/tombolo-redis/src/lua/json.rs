@@ -133,7 +133,7 @@ fn encode(
             }
         },
         Value::Integer(_) | Value::Number(_) => out.extend_from_slice(&number(lua, value)?),
-        Value::String(text) => quote(&text.as_bytes(), out),
+        Value::String(text) => quote(&text.as_bytes(), out)?,
         Value::Table(_) if depth > settings.encode_depth => {
             return Err(misuse(lua, format!("Cannot serialise, excessive nesting ({depth})")));
         }
@@ -169,9 +169,9 @@ fn encode_object(
         separate(!is_first, out);
         is_first = false;
         match &key {
-            Value::String(text) => quote(&text.as_bytes(), out),
+            Value::String(text) => quote(&text.as_bytes(), out)?,
             // JSON keys must be strings, so numeric keys are quoted.
-            Value::Integer(_) | Value::Number(_) => quote(&number(lua, &key)?, out),
+            Value::Integer(_) | Value::Number(_) => quote(&number(lua, &key)?, out)?,
             other => {
                 let name = other.type_name();
                 let text = "table key must be a number or string";
@@ -203,6 +203,7 @@ fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Opti
     let mut count = 0;
     let mut last = 0;
     for pair in table.pairs::<Value, Value>() {
+        super::limit::check()?;
         let (key, _) = pair?;
         let place = key.as_i64().and_then(|place| usize::try_from(place).ok());
         let Some(place) = place.filter(|place| *place > 0) else { return Ok(None) };
@@ -220,9 +221,12 @@ fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Opti
     Ok((last > 0).then_some(last))
 }
 
-fn quote(text: &[u8], out: &mut Vec<u8>) {
+fn quote(text: &[u8], out: &mut Vec<u8>) -> mlua::Result<()> {
     out.push(b'"');
-    for byte in text {
+    for (at, byte) in text.iter().enumerate() {
+        if at % 256 == 255 {
+            check_output(out.len())?;
+        }
         match byte {
             b'"' => out.extend_from_slice(b"\\\""),
             b'\\' => out.extend_from_slice(b"\\\\"),
@@ -238,11 +242,13 @@ fn quote(text: &[u8], out: &mut Vec<u8>) {
         }
     }
     out.push(b'"');
+    Ok(())
 }
 
 fn decode(lua: &Lua, text: &[u8], depth: usize) -> mlua::Result<Value> {
     // The parser needs UTF-8, but Redis accepts any bytes. So map each invalid byte to a
     // private-use character.
+    super::limit::take(4 * text.len())?;
     let mut readable = String::with_capacity(text.len());
     for chunk in text.utf8_chunks() {
         readable.push_str(chunk.valid());
@@ -330,6 +336,7 @@ impl<'de> Visitor<'de> for Maker<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let (table, inner) = self.table()?;
         while let Some(item) = items.next_element_seed(inner)? {
+            super::limit::check().map_err(de::Error::custom)?;
             table.raw_push(item).map_err(de::Error::custom)?;
         }
         Ok(Value::Table(table))
@@ -338,6 +345,7 @@ impl<'de> Visitor<'de> for Maker<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let (table, inner) = self.table()?;
         while let Some(name) = fields.next_key_seed(inner)? {
+            super::limit::check().map_err(de::Error::custom)?;
             let value = fields.next_value_seed(inner)?;
             table.raw_set(name, value).map_err(de::Error::custom)?;
         }

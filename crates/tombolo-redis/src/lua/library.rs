@@ -2,17 +2,28 @@
 
 use std::time::Duration;
 
-use mlua::{LuaString, Table, Value};
+use mlua::{Error, LuaString, Table, Value};
+use tombolo_data::Meter;
 
 use super::{
-    engine::{Engine, WRONG_NAME, compile, with_engine},
+    engine::{Engine, WRONG_NAME, with_engine},
     errors::{LIBRARY, failure_text},
-    limit::TIME_IS_OVER,
+    limit::{self, Limits, TIME_IS_OVER},
 };
 use crate::protocol;
 
 /// Time that a library has to register its functions, as in Redis.
 const LONGEST_LOAD: Duration = Duration::from_millis(500);
+
+/// Maximum number of functions in a library.
+const FUNCTIONS: usize = 1_024;
+
+/// Maximum length of a function's name, and of its description, in bytes.
+const LONGEST_TEXT: usize = 4_096;
+
+/// The flags that a function can have.
+const FLAGS: [&str; 5] =
+    ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 
 /// A library whose source is valid.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,10 +51,14 @@ impl Library {
     /// # Errors
     ///
     /// The text of the error reply, if the library is not valid.
-    pub fn load(source: &[u8]) -> Result<Library, String> {
+    pub fn load(source: &[u8], meter: Option<Meter>) -> Result<Library, String> {
         let header = Header::parse(source)?;
-        let functions =
-            with_engine(Some(LONGEST_LOAD), |engine| functions_of(engine, header.body))??;
+        let limits = Limits::new(meter, Some(LONGEST_LOAD), &|| false);
+        let load =
+            || with_engine(&limits, source.len(), |engine| functions_of(engine, header.body));
+        let functions = limits.with_growing_memory(load).flatten().map_err(|text| {
+            if text.contains(TIME_IS_OVER) { "ERR FUNCTION LOAD timeout".to_owned() } else { text }
+        })?;
         if functions.is_empty() {
             return Err("ERR No functions registered".to_owned());
         }
@@ -52,7 +67,7 @@ impl Library {
 }
 
 fn functions_of(engine: &Engine, body: &[u8]) -> mlua::Result<Result<Vec<Function>, String>> {
-    let body = match compile(&engine.lua, body, LIBRARY) {
+    let body = match engine.compile(body, LIBRARY)? {
         Ok(body) => body,
         Err(text) => return Ok(Err(text.replacen("script (new function)", "function", 1))),
     };
@@ -60,23 +75,37 @@ fn functions_of(engine: &Engine, body: &[u8]) -> mlua::Result<Result<Vec<Functio
     let (succeeded, result): (bool, Value) = engine.load_library.call(body)?;
     let Some(table) = result.as_table().filter(|_| succeeded) else {
         let (text, _) = failure_text(&result);
-        return Ok(Err(match text.contains(TIME_IS_OVER) {
-            true => "ERR FUNCTION LOAD timeout".to_owned(),
-            false => format!("ERR Error registering functions: {text}"),
-        }));
+        limit::note_failure(&text);
+        return Ok(Err(format!("ERR Error registering functions: {text}")));
     };
-    let functions = table.sequence_values::<Table>().map(|function| {
-        let function = function?;
-        let text = |name: &str| function.get::<Option<LuaString>>(name);
-        let own = |text: LuaString| text.to_string_lossy();
-        let flags: Option<Vec<String>> = function.get("flags")?;
-        Ok(Function {
-            name: text("function_name")?.map(own).unwrap_or_default(),
-            description: text("description")?.map(own),
-            flags: flags.unwrap_or_default(),
-        })
-    });
+    if table.raw_len() > FUNCTIONS {
+        return Ok(Err(format!("ERR a library has at most {FUNCTIONS} functions; split it")));
+    }
+    let functions = table.sequence_values::<Table>().map(|function| described(&function?));
     functions.collect::<mlua::Result<_>>().map(Ok)
+}
+
+/// Reads what a library has registered. Its code has run since, so nothing of it is trusted.
+fn described(function: &Table) -> mlua::Result<Function> {
+    let text = |name: &str| match function.raw_get::<Option<LuaString>>(name)? {
+        Some(text) if text.as_bytes().len() > LONGEST_TEXT => {
+            Err(Error::runtime(format!("a {name} has at most {LONGEST_TEXT} bytes")))
+        }
+        text => Ok(text.map(|text| text.to_string_lossy())),
+    };
+    let mut flags = Vec::new();
+    let given: Option<Table> = function.raw_get("flags")?;
+    for flag in given.iter().flat_map(Table::sequence_values::<Value>) {
+        let flag = flag?;
+        let known = FLAGS.into_iter().find(|known| flag.as_string().is_some_and(|it| it == known));
+        let known = known
+            .ok_or_else(|| Error::runtime("Error registering functions: ERR unknown flag given"))?;
+        if !flags.iter().any(|earlier| earlier == known) {
+            flags.push(known.to_owned());
+        }
+    }
+    let name = text("function_name")?.unwrap_or_default();
+    Ok(Function { name, description: text("description")?, flags })
 }
 
 /// The first line of a library: `#!lua name=mylib`.
@@ -124,7 +153,7 @@ mod tests {
     use super::{Function, Library};
 
     fn refusal(source: &str) -> String {
-        Library::load(source.as_bytes()).unwrap_err()
+        Library::load(source.as_bytes(), None).unwrap_err()
     }
 
     #[test]
@@ -141,7 +170,7 @@ mod tests {
         let functions =
             vec![function("f", None, &[]), function("g", Some("reads"), &["no-writes"])];
         let library = Library { name: "mine".to_owned(), functions };
-        assert_eq!(Library::load(source.as_bytes()), Ok(library));
+        assert_eq!(Library::load(source.as_bytes(), None), Ok(library));
     }
 
     #[test]

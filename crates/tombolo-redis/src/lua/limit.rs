@@ -1,15 +1,16 @@
-//! Limits of the script that runs on this thread: its time, its stack, and the size of texts.
-
-use std::{
-    cell::Cell,
-    collections::BTreeSet,
-    hash::{DefaultHasher, Hasher},
-    sync::atomic::{AtomicUsize, Ordering},
-    time::{Duration, Instant},
-};
+//! Limits of scripts: their time, their memory, their stack, and the size of texts.
+//!
+//! A script first runs *short*: within milliseconds and a little memory, on the thread that has its
+//! request. If that is not enough, it is undone and runs again, long.
 
 use mlua::Error;
 use rustix::time::{ClockId, clock_gettime};
+use scoped_tls_hkt::scoped_thread_local;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hasher};
+use std::time::{Duration, Instant};
+use tombolo_data::Meter;
 
 /// Maximum size of a string or command that the server builds for a script, in bytes. Lua's memory
 /// limit does not cover these, and they can repeat one small value many times.
@@ -19,86 +20,230 @@ const LONGEST: usize = 64 << 20;
 /// calls that recurse through the server consume it.
 const STACK: usize = 1 << 20;
 
-/// Processor time that a script gains for each key that it names and each record that it writes.
-const PER_ITEM: Duration = Duration::from_micros(200);
+/// The memory of Lua for the successive runs of a script, in bytes, beside its largest input.
+const GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
 
-/// Number of items for which a script gains time: one minute in all.
-const ITEMS: usize = 300_000;
+/// Time of the short scripts of one call.
+const SHORT: Duration = Duration::from_millis(5);
+
+/// Interval at which a long script's processor time is read, which takes a system call.
+const LOOK: Duration = Duration::from_millis(10);
+
+/// Number of items, which are the keys that a script names and the records that it writes, for
+/// which its time limit doubles.
+const ITEMS: usize = 200_000;
+
+/// Number of items beyond which a script gains no more time.
+const MOST_ITEMS: usize = ITEMS * 3 / 2;
 
 /// Number of commands before a script's keys are counted. Most scripts end sooner.
 const FEW_COMMANDS: usize = 1_000;
 
-/// Time before the processor time of a script is first read, which takes a system call.
-const UNMEASURED: Duration = Duration::from_millis(10);
+/// Units of work, as a [`Meter`] counts them, after which the limits are checked.
+pub(super) const ROUND: u64 = 64;
 
 pub(super) const TIME_IS_OVER: &str = "the script took too long and was ended";
-const KILLED: &str = "Script killed by user with SCRIPT KILL.";
+pub(super) const NO_MEMORY: &str = "the script needs too much memory and was ended";
 
-/// Number of scripts that run in this process.
-static RUNNING: AtomicUsize = AtomicUsize::new(0);
-/// Number of calls of [`kill`] that found a running script. When it changes, all scripts end.
-static KILLS: AtomicUsize = AtomicUsize::new(0);
+scoped_thread_local!(static RUNNING: for<'a> &'a Limits<'a>);
 
-thread_local! {
-    /// Number of kills before the start of the running script.
-    static KILLS_BEFORE: Cell<Option<usize>> = const { Cell::new(None) };
-    /// The time limit of that script, if it has one.
-    static BUDGET: Cell<Option<Budget>> = const { Cell::new(None) };
-    /// Address of the top of the stack at the start of that script.
-    static STACK_BASE: Cell<usize> = const { Cell::new(0) };
+/// Reason why a script must end. No script can catch it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Stop {
+    /// The meter has halted, or a command has ended the script.
+    Halted,
+    TimeOver,
+    Killed,
+    Stack,
+    /// Lua has used up its memory, and another run gets more.
+    Outgrown,
 }
 
-/// A limit of processor time, so that a busy machine ends no script.
-#[derive(Clone, Copy)]
-struct Budget {
-    limit: Duration,
-    /// Number of items that the script has worked on.
-    items: usize,
+impl Stop {
+    fn text(self) -> &'static str {
+        match self {
+            Stop::Halted => "the script was ended",
+            Stop::TimeOver => TIME_IS_OVER,
+            Stop::Killed => "Script killed by user with SCRIPT KILL.",
+            Stop::Stack => "stack overflow",
+            Stop::Outgrown => NO_MEMORY,
+        }
+    }
+}
+
+/// The limits that all scripts of one call share.
+pub struct Limits<'a> {
+    meter: Option<Meter>,
+    time: Option<Duration>,
+    is_killed: &'a dyn Fn() -> bool,
+    /// The next reading of the clocks.
+    looks_at: Cell<Option<Instant>>,
     /// Processor time of the thread at the first reading.
-    first: Option<Duration>,
-    /// The time cannot be over before this moment.
-    safe_until: Instant,
+    first_reading: Cell<Option<Duration>>,
+    /// True once the time of a run that was undone has been given back.
+    has_refunded: Cell<bool>,
+    progress: RefCell<Progress>,
+    /// Index in [`GRANTS`] for the present run.
+    run: Cell<usize>,
+    /// Units of work since the last check.
+    unchecked: Cell<u64>,
+    /// Address of the top of the stack at the start of the run.
+    stack_base: Cell<usize>,
+    stop: Cell<Option<Stop>>,
 }
 
-/// Counts the items that a script works on, and gives it time for them. A loop that is endless by
-/// mistake mostly repeats a few keys, and so gains nothing.
-pub(crate) struct Progress {
+/// The items that scripts have worked on. A loop that is endless by mistake mostly repeats a few
+/// keys, and so gains no time.
+#[derive(Default)]
+struct Progress {
     commands: usize,
-    /// Hashes of the keys that the script has named.
+    /// Hashes of the keys that the scripts have named.
     keys: BTreeSet<u64>,
-    written_before: usize,
+    written: usize,
 }
 
-impl Progress {
-    /// Begins to count for a script whose transaction has `written` records already.
-    pub(crate) fn new(written: usize) -> Progress {
-        Progress { commands: 0, keys: BTreeSet::new(), written_before: written }
+impl<'a> Limits<'a> {
+    /// `time` is processor time, so that a busy machine ends no script. Without it no clock is read.
+    /// `is_killed` is asked every few milliseconds, from the first ones of a long script on.
+    pub fn new(
+        meter: Option<Meter>,
+        time: Option<Duration>,
+        is_killed: &'a dyn Fn() -> bool,
+    ) -> Limits<'a> {
+        Limits {
+            meter,
+            time,
+            is_killed,
+            looks_at: Cell::new(None),
+            first_reading: Cell::new(None),
+            has_refunded: Cell::new(false),
+            progress: RefCell::default(),
+            run: Cell::new(0),
+            unchecked: Cell::new(0),
+            stack_base: Cell::new(0),
+            stop: Cell::new(None),
+        }
     }
 
-    /// Notes a command on `key`, after which the transaction has `written` records.
-    pub(crate) fn note(&mut self, key: &[u8], written: usize) {
-        self.commands += 1;
-        if self.commands > FEW_COMMANDS && self.keys.len() < ITEMS {
+    /// The meter, if it allows only short work.
+    fn short(&self) -> Option<&Meter> {
+        self.meter.as_ref().filter(|meter| !meter.is_proportional())
+    }
+
+    /// Notes a command on `key`, which has written `written` further records.
+    pub(crate) fn note_command(&self, key: &[u8], written: usize) {
+        let progress = &mut *self.progress.borrow_mut();
+        progress.commands += 1;
+        progress.written += written;
+        if progress.commands > FEW_COMMANDS && progress.keys.len() < MOST_ITEMS {
             let mut hasher = DefaultHasher::new();
             hasher.write(key);
-            self.keys.insert(hasher.finish());
+            progress.keys.insert(hasher.finish());
         }
-        let items = ITEMS.min(self.keys.len() + written.saturating_sub(self.written_before));
-        BUDGET.set(BUDGET.get().map(|budget| Budget { items, ..budget }));
     }
-}
 
-/// Returns true if the running script has used up its processor time.
-fn is_time_over() -> bool {
-    let Some(mut budget) = BUDGET.get().filter(|it| Instant::now() >= it.safe_until) else {
-        return false;
-    };
-    let clock = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    let used = clock - *budget.first.get_or_insert(clock);
-    let left = (budget.limit + PER_ITEM * budget.items as u32).saturating_sub(used);
-    budget.safe_until = Instant::now() + left;
-    BUDGET.set(Some(budget));
-    left.is_zero()
+    /// Ends the running script, because its command has failed in a way that it must not catch.
+    pub(crate) fn halt(&self) {
+        self.stop.set(Some(Stop::Halted));
+    }
+
+    /// The reason why the script was ended from outside. The error that it raises may be another.
+    pub(super) fn ended_for(&self) -> Option<&'static str> {
+        self.stop.get().filter(|stop| matches!(stop, Stop::TimeOver | Stop::Killed)).map(Stop::text)
+    }
+
+    /// Calls `run` until a run has had enough memory, or there is no more.
+    pub(crate) fn with_growing_memory<R>(&self, mut run: impl FnMut() -> R) -> R {
+        self.run.set(0);
+        loop {
+            self.stop.set(None);
+            let result = run();
+            if self.stop.get() != Some(Stop::Outgrown) {
+                return result;
+            }
+            // A script that outgrows its memory late gets all of it, and its time back, once.
+            let is_late = self.first_reading.get().is_some()
+                && self.time.is_some_and(|limit| self.used_time() > limit / 8);
+            if is_late && !self.has_refunded.replace(true) {
+                self.first_reading.set(None);
+            }
+            self.run.set(if is_late { GRANTS.len() - 1 } else { self.run.get() + 1 });
+        }
+    }
+
+    /// Calls `run` while these are the limits of this thread's script.
+    pub(super) fn apply<R>(&self, run: impl FnOnce() -> R) -> R {
+        self.stack_base.set(stack_top());
+        RUNNING.set(self, run)
+    }
+
+    /// Returns the bytes that Lua may take in this run, beside the room for an input of `input`.
+    fn grant(&self, input: usize) -> mlua::Result<usize> {
+        let room = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::room);
+        // A script that took all the room would be the first to be ended for another client.
+        let own = GRANTS[self.run.get()].min(room.map_or(usize::MAX, |room| room / 2));
+        // Lua collects garbage only when its memory has doubled.
+        let grant = own.max(GRANTS[0]) + 2 * input;
+        if self.short().is_some() { self.check(0, input) } else { self.check(0, grant) }?;
+        Ok(grant)
+    }
+
+    /// Checks all limits, after `units` of work and before `bytes` bytes are allocated.
+    fn check(&self, units: u64, bytes: usize) -> mlua::Result<()> {
+        self.stop.set(self.stop.get().or_else(|| self.broken(units, bytes)));
+        self.stop.get().map_or(Ok(()), |stop| Err(Error::runtime(stop.text())))
+    }
+
+    fn broken(&self, units: u64, bytes: usize) -> Option<Stop> {
+        if self.stack_base.get().abs_diff(stack_top()) > STACK {
+            return Some(Stop::Stack);
+        }
+        let is_due = self.time.is_some() && self.is_look_due();
+        if let Some(meter) = self.short() {
+            if is_due {
+                meter.exhaust();
+            }
+            return (!meter.take(units, bytes)).then_some(Stop::Halted);
+        }
+        // A long script is limited by its time, not by its work.
+        if self.meter.as_ref().is_some_and(|meter| !meter.check(bytes)) {
+            return Some(Stop::Halted);
+        }
+        let stop = match is_due {
+            true if (self.is_killed)() => Stop::Killed,
+            true if self.allowed_time().is_some_and(|limit| self.used_time() >= limit) => {
+                Stop::TimeOver
+            }
+            _ => return None,
+        };
+        // Later scripts of the same call end at their first check.
+        self.looks_at.set(Some(Instant::now()));
+        Some(stop)
+    }
+
+    fn is_look_due(&self) -> bool {
+        let now = Instant::now();
+        let is_due = self.looks_at.get().is_some_and(|at| at <= now);
+        if is_due || self.looks_at.get().is_none() {
+            self.looks_at.set(Some(now + if self.short().is_some() { SHORT } else { LOOK }));
+        }
+        is_due
+    }
+
+    /// Returns the processor time since the first call.
+    fn used_time(&self) -> Duration {
+        let clock = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        let first = self.first_reading.get().unwrap_or(clock);
+        self.first_reading.set(Some(first));
+        clock - first
+    }
+
+    fn allowed_time(&self) -> Option<Duration> {
+        let progress = self.progress.borrow();
+        let items = MOST_ITEMS.min(progress.keys.len() + progress.written);
+        let factor = 1.0 + items as f64 / ITEMS as f64;
+        self.time.map(|limit| limit.mul_f64(factor))
+    }
 }
 
 fn stack_top() -> usize {
@@ -106,59 +251,84 @@ fn stack_top() -> usize {
     std::ptr::from_ref(std::hint::black_box(&local)).addr()
 }
 
-/// Ends the scripts that run in this process. Returns false if there are none.
-pub fn kill() -> bool {
-    let is_busy = RUNNING.load(Ordering::SeqCst) > 0;
-    if is_busy {
-        KILLS.fetch_add(1, Ordering::SeqCst);
-    }
-    is_busy
+/// Returns the bytes that Lua may take for the running script, whose largest input has `input`.
+pub(super) fn grant(input: usize) -> mlua::Result<usize> {
+    RUNNING.with(|limits| limits.grant(input))
 }
 
-/// Guard that marks a script as running on this thread until it is dropped.
-pub(super) struct Running(());
-
-impl Running {
-    /// `limit` is the processor time of a script that makes no [`Progress`].
-    pub(super) fn within(limit: Option<Duration>) -> Running {
-        KILLS_BEFORE.set(Some(KILLS.load(Ordering::SeqCst)));
-        let budget = |limit| Budget {
-            limit,
-            items: 0,
-            first: None,
-            safe_until: Instant::now() + UNMEASURED,
-        };
-        BUDGET.set(limit.map(budget));
-        STACK_BASE.set(stack_top());
-        RUNNING.fetch_add(1, Ordering::SeqCst);
-        Running(())
-    }
+/// Notes `units` of work that is about to be done. Returns the error that ends the script, if it
+/// must end.
+#[inline]
+pub(super) fn spend(units: u64) -> mlua::Result<()> {
+    RUNNING.with(|limits| {
+        let unchecked = limits.unchecked.get().saturating_add(units);
+        let is_due = unchecked >= ROUND || limits.stop.get().is_some();
+        limits.unchecked.set(if is_due { 0 } else { unchecked });
+        if is_due { limits.check(unchecked, 0) } else { Ok(()) }
+    })
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        RUNNING.fetch_sub(1, Ordering::SeqCst);
-        KILLS_BEFORE.set(None);
-    }
-}
-
-/// Returns the error that ends the script, if it was killed, or has no time or stack left.
+/// Notes a small step of a function of the server, such as the conversion of one value.
+#[inline]
 pub(super) fn check() -> mlua::Result<()> {
-    match KILLS_BEFORE.get() {
-        Some(kills) if kills != KILLS.load(Ordering::SeqCst) => Err(Error::runtime(KILLED)),
-        Some(_) if is_time_over() => Err(Error::runtime(TIME_IS_OVER)),
-        Some(_) if STACK_BASE.get().abs_diff(stack_top()) > STACK => {
-            Err(Error::runtime("stack overflow"))
-        }
-        _ => Ok(()),
+    spend(4)
+}
+
+/// Does the same as [`check`] for a step that copies `bytes` bytes out of Lua.
+#[inline]
+pub(super) fn take(bytes: usize) -> mlua::Result<()> {
+    if bytes > 1_024 {
+        RUNNING.with(|limits| limits.check(0, bytes))
+    } else {
+        spend(4 + bytes as u64 / 32)
     }
 }
 
-/// Checks the size limit for an output of `length` bytes, and the script's time limit. Lua itself
-/// checks the time only between instructions.
+/// Does the same as [`check`] for a step that makes an output grow to `length` bytes.
 pub(super) fn check_output(length: usize) -> mlua::Result<()> {
     if length > LONGEST {
         return Err(Error::runtime(format!("a text is over the limit of {LONGEST} bytes")));
     }
-    check()
+    if length > GRANTS[0] { RUNNING.with(|limits| limits.check(0, length)) } else { check() }
+}
+
+/// Notes an error of the running script. If it says that Lua has no memory left, and another run
+/// can have more, it ends the script.
+pub(super) fn note_failure(text: &str) {
+    if !text.contains("not enough memory") && !text.contains(NO_MEMORY) {
+        return;
+    }
+    RUNNING.with(|limits| match limits.short() {
+        Some(meter) => {
+            meter.exhaust();
+            limits.halt();
+        }
+        None if limits.run.get() + 1 < GRANTS.len() => {
+            limits.stop.set(limits.stop.get().or(Some(Stop::Outgrown)));
+        }
+        None => {}
+    });
+}
+
+/// Returns true if the running script must end.
+pub(super) fn is_stopped() -> bool {
+    RUNNING.with(|limits| limits.stop.get().is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_gains_time_for_new_keys_and_records_only() {
+        let seconds = |key: fn(usize) -> usize, written: usize| {
+            let limits = Limits::new(None, Some(Duration::from_secs(4)), &|| false);
+            (0..101_000).for_each(|at| limits.note_command(&key(at).to_le_bytes(), written));
+            limits.allowed_time().unwrap().as_secs()
+        };
+        assert_eq!(
+            [seconds(|_| 7, 0), seconds(|at| at, 0), seconds(|_| 7, 1), seconds(|_| 7, 99)],
+            [4, 6, 6, 10]
+        );
+    }
 }

@@ -199,7 +199,7 @@ impl Matcher {
             self.work += 1;
             if self.work >= WORK {
                 self.work = 0;
-                limit::check()?;
+                limit::spend(WORK as u64 / 4)?;
             }
             let matched = self.match_item(next, text, at).map(|end| (next, end));
             // Captures need no undoing, because all items after a backtracking point are matched

@@ -1,9 +1,10 @@
 //! Scripts in Lua 5.1, with the functions and libraries that Redis gives them.
 //!
 //! A script is given a function by which it calls commands, so this module knows none of them. It
-//! reads the clock only to enforce a time limit, and is random only in `math.random`.
+//! reads the clock only to enforce a time limit.
 
 mod bits;
+mod compiler;
 mod engine;
 mod errors;
 mod header;
@@ -14,6 +15,7 @@ mod matcher;
 mod msgpack;
 mod pack;
 mod patterns;
+mod random;
 mod script;
 mod value;
 
@@ -21,7 +23,6 @@ pub use engine::sha1_of;
 pub(crate) use engine::{Ask, Script};
 pub use header::only_reads;
 pub use library::{Function as LibraryFunction, Library};
-pub(crate) use limit::Progress;
-pub use limit::kill;
+pub use limit::Limits;
 pub use script::check;
 pub(crate) use script::run;

@@ -51,6 +51,7 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
         }
         Value::Number(number) => drop(encode::write_f64(out, *number)),
         Value::String(text) => {
+            super::limit::take(text.as_bytes().len())?;
             drop(encode::write_str_len(out, text.as_bytes().len() as u32));
             out.extend_from_slice(&text.as_bytes());
         }
@@ -66,6 +67,7 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
     let mut last = 0;
     let mut is_array = true;
     table.for_each(|key: Value, _: Value| {
+        super::limit::check()?;
         count += 1;
         match key.as_i64() {
             Some(place) if place > 0 => last = last.max(place),
@@ -119,6 +121,7 @@ fn read_some(
 }
 
 fn read(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value> {
+    super::limit::check()?;
     let missing = || misuse(lua, "Missing bytes in input.");
     let bad = || misuse(lua, "Bad data format in input.");
     let marker = Marker::from_u8(*rest.first().ok_or_else(missing)?);

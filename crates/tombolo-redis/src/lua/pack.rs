@@ -42,6 +42,7 @@ impl<'a> Format<'a> {
     /// Returns the next item, its size, and the padding that aligns it at `position`.
     fn next(&mut self, position: usize) -> mlua::Result<Option<(Kind, usize, usize)>> {
         while let Some((option, rest)) = self.rest.split_first() {
+            super::limit::check()?;
             self.rest = rest;
             let (kind, size) = match option {
                 b'b' => (Kind::Signed, 1),
@@ -143,7 +144,7 @@ fn pack(lua: &Lua, (format, mut values): (LuaString, MultiValue)) -> mlua::Resul
     let mut out = Vec::new();
     let mut place = 1;
     while let Some((kind, size, padding)) = format.next(out.len())? {
-        check_output(out.len())?;
+        check_output(out.len() + padding)?;
         out.resize(out.len() + padding, 0);
         if kind == Kind::Padding {
             out.push(0);
@@ -193,7 +194,8 @@ fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> 
     let mut format = Format::new(lua, "unpack", &format);
     let data = data.as_bytes();
     let mut values = MultiValue::new();
-    let mut position = start.unwrap_or(1).saturating_sub(1);
+    let first = start.unwrap_or(1).checked_sub(1);
+    let mut position = first.ok_or_else(|| format.refuse(3, "offset must be 1 or greater"))?;
     while let Some((kind, mut size, padding)) = format.next(position)? {
         position += padding;
         if kind == Kind::Bytes && size == 0 {

@@ -29,6 +29,7 @@ impl Search {
     fn new(lua: &Lua, text: LuaString, pattern: &[u8]) -> mlua::Result<Search> {
         // In Lua 5.1 a pattern ends at a zero byte.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
+        limit::spend(4 * pattern.len() as u64)?;
         let unanchored = pattern.strip_prefix(b"^");
         let matcher = Matcher::parse(unanchored.unwrap_or(pattern));
         let matcher = matcher.map_err(|text| misuse(lua, text))?;
@@ -72,6 +73,7 @@ impl Search {
             Value::Table(table) => table.get(self.capture(lua, 0, whole)?)?,
             template => {
                 let template = string(lua, template.clone(), 3, "gsub")?.as_bytes();
+                limit::take(template.len())?;
                 let mut bytes = template.iter().copied();
                 while let Some(byte) = bytes.next() {
                     match (byte == b'%').then(|| bytes.next().unwrap_or(0)) {
@@ -227,7 +229,7 @@ mod tests {
             let call = || lua.load(CALLS).call::<String>((&*text, &*pattern, at)).unwrap();
             let expected = call();
             install(&lua, &lua.globals().get("string").unwrap()).unwrap();
-            prop_assert_eq!(call(), expected);
+            prop_assert_eq!(limit::Limits::new(None, None, &|| false).apply(call), expected);
         }
     }
 }

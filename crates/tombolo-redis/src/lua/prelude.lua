@@ -4,9 +4,21 @@
 local host = ...
 
 -- Scripts see replacements of these functions.
-local byte, concat, select, type, tostring = string.byte, table.concat, select, type, tostring
+local concat, select, type, tostring = table.concat, select, type, tostring
 local error, pcall_raw, xpcall_raw, resume_raw = error, pcall, xpcall, coroutine.resume
-local compile, setfenv, set_raw, set_meta = loadstring, setfenv, rawset, setmetatable
+local setfenv, set_raw, set_meta, collect = setfenv, rawset, setmetatable, collectgarbage
+
+-- Tables that scripts can only read.
+local protected = set_meta({}, { __mode = 'k' })
+
+local modified = 'Attempt to modify a readonly table'
+
+-- For the functions that write to a table without asking its metatable.
+local function check_writable(of)
+  if protected[of] then
+    error({ err = 'ERR ' .. modified })
+  end
+end
 
 -- Returns an error as a script sees it. Functions of the server raise objects.
 local function plain(failure)
@@ -28,7 +40,7 @@ local function pass(succeeded, ...)
   if succeeded then
     return true, ...
   end
-  host.check()
+  host.caught((...))
   local failure = plain((...))
   return false, reply_text(failure) or failure
 end
@@ -39,6 +51,10 @@ end
 
 function xpcall(run, handle)
   return pass(xpcall_raw(run, function(failure)
+    -- Lua calls the handler from within the hook that has ended the script, where no hook runs.
+    if host.is_stopped() then
+      return failure
+    end
     return handle(plain(failure))
   end))
 end
@@ -63,15 +79,26 @@ end
 
 string.gfind = string.gmatch
 
--- The time is only watched while Lua code runs. These two could stay in the library for minutes.
-local sort, rep = table.sort, string.rep
+-- The time is only watched while Lua code runs. These could stay in the library for minutes.
+local sort, rep, foreach = table.sort, string.rep, table.foreach
+
+-- Returns a function of Lua in the place of one that may be the library's.
+local function watched(visit)
+  return type(visit) == 'function' and function(one, other)
+    return (visit(one, other))
+  end or visit
+end
+
+function table.foreach(list, visit)
+  return foreach(list, watched(visit))
+end
 
 local function is_less(one, other)
   return one < other
 end
 
 function table.sort(list, order)
-  return sort(list, order or is_less)
+  return sort(list, watched(order) or is_less)
 end
 
 function string.rep(text, count)
@@ -86,8 +113,12 @@ local unpack_raw, insert, remove, tonumber = unpack, table.insert, table.remove,
 local function check_range(first, last, problem)
   first, last = tonumber(first), tonumber(last)
   -- The library refuses what is no number. NaN fails the comparisons.
-  if first and last and not (last - first < 2^24 and first^2 < 2^62 and last^2 < 2^62) then
-    error(problem, 3)
+  if first and last then
+    if not (last - first < 2^24 and first^2 < 2^62 and last^2 < 2^62) then
+      error(problem, 3)
+    elseif last - first > 64 then
+      host.spend(last - first)
+    end
   end
 end
 
@@ -102,23 +133,76 @@ function unpack(list, ...)
   return unpack_raw(list, ...)
 end
 
-function table.insert(list, ...)
-  if select('#', ...) == 2 then
-    check_range((...), length(list), 'too many elements to move')
+local get_meta, get_raw, whole = getmetatable, rawget, math.modf
+
+-- Moving one element can rebuild the whole table. So the library moves a few only, and more are moved
+-- here, where the time is watched. Each place from `first` to `last` takes the element `step` further.
+local function move(list, first, last, step)
+  check_range(math.min(first, last), math.max(first, last), 'too many elements to move')
+  if get_meta(list) == nil then
+    for at = first, last, step do
+      list[at] = list[at + step]
+    end
+  else
+    for at = first, last, step do
+      set_raw(list, at, get_raw(list, at + step))
+    end
   end
-  return insert(list, ...)
 end
 
-function table.remove(list, position)
-  check_range(position, length(list), 'too many elements to move')
-  return remove(list, position)
+-- Returns a position as a whole number, unless it is near the end of the list.
+local function far(list, position)
+  position = type(list) == 'table' and tonumber(position)
+  return position and not (#list - position <= 64 and position < 2^31) and (whole(position))
+end
+
+function table.insert(list, ...)
+  check_writable(list)
+  local position = select('#', ...) == 2 and far(list, (...))
+  if not position then
+    return insert(list, ...)
+  end
+  move(list, #list + 1, position + 1, -1)
+  set_raw(list, position, (select(2, ...)))
+end
+
+function table.remove(list, at)
+  local position = far(list, at)
+  if not position then
+    return remove(list, at)
+  elseif position >= 1 and position <= #list then
+    local last, removed = #list, get_raw(list, position)
+    move(list, position, last - 1, 1)
+    set_raw(list, last, nil)
+    return removed
+  end
 end
 
 local foreachi = table.foreachi
 
 function table.foreachi(list, visit)
   check_range(1, length(list), 'too many elements to visit')
-  return foreachi(list, visit)
+  return foreachi(list, watched(visit))
+end
+
+-- The collector serves all scripts of a thread, so none may tune it, or see the garbage of others.
+local tunings = { stop = 0, restart = 0, setpause = 200, setstepmul = 200 }
+
+function collectgarbage(option)
+  if option == 'count' then
+    return host.kibibytes()
+  elseif tunings[option] then
+    return tunings[option]
+  elseif option ~= nil and option ~= 'collect' and option ~= 'step' then
+    error("bad argument #1 to 'collectgarbage' (invalid option)", 2)
+  end
+  host.spend(2^14)
+  collect()
+  return option == 'step' or 0
+end
+
+function gcinfo()
+  return math.floor(host.kibibytes())
 end
 
 local function has_one_text(...)
@@ -127,8 +211,8 @@ end
 
 local wrong_arguments = 'ERR wrong number or type of arguments'
 
--- The server adds `call`, `pcall` and `acl_check_cmd` for each script.
 redis = {
+  call = host.call, pcall = host.pcall, acl_check_cmd = host.acl_check_cmd,
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
   REDIS_VERSION = host.version, REDIS_VERSION_NUM = host.version_number,
@@ -187,11 +271,6 @@ end
 
 function redis.debug() end
 
--- Tables that scripts can only read.
-local protected = set_meta({}, { __mode = 'k' })
-
-local modified = 'Attempt to modify a readonly table'
-
 local function refuse()
   error(modified, 2)
 end
@@ -208,16 +287,12 @@ end
 protected.meta = readonly({})
 
 function setmetatable(of, meta)
-  if protected[of] then
-    error({ err = 'ERR ' .. modified })
-  end
+  check_writable(of)
   return set_meta(of, meta)
 end
 
 function rawset(of, name, value)
-  if protected[of] then
-    error({ err = 'ERR ' .. modified })
-  end
+  check_writable(of)
   return set_raw(of, name, value)
 end
 
@@ -225,12 +300,8 @@ host.redis = redis
 local globals = _G
 local environment = readonly(globals)
 
--- Compiled Lua could read and write any memory of the server.
 function loadstring(text, name)
-  if byte(text, 1) == 27 then
-    return nil, 'compiled code is refused'
-  end
-  local compiled, failure = compile(text, name)
+  local compiled, failure = host.compile(text, name or text)
   return compiled and setfenv(compiled, environment), failure
 end
 
@@ -287,11 +358,6 @@ local function check(is_right, text)
   end
 end
 
-local known_flags = {
-  ['no-writes'] = true, ['allow-oom'] = true, ['allow-stale'] = true, ['no-cluster'] = true,
-  ['allow-cross-slot-keys'] = true,
-}
-
 local types_of_arguments = {
   function_name = 'string', description = 'string', callback = 'function', flags = 'table',
 }
@@ -312,9 +378,6 @@ local function named(arguments)
     end
     check(type(value) == wanted, text)
     found[name] = value
-  end
-  for _, flag in ipairs(found.flags or {}) do
-    check(known_flags[flag], 'unknown flag given')
   end
   check(found.function_name, 'redis.register_function must get a function name argument')
   check(found.callback, 'redis.register_function must get a callback argument')

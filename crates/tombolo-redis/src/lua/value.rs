@@ -89,7 +89,8 @@ pub(super) fn write(
     if depth > DEPTH {
         return Err(Error::runtime("reached lua stack limit"));
     }
-    super::limit::check()?;
+    let length = value.as_string().map_or(0, |text| text.as_bytes().len());
+    super::limit::take(length)?;
     // A reply can repeat one small table many times. The executor replaces it by an error.
     if reply.has_overflowed() {
         return Ok(());
@@ -110,6 +111,10 @@ pub(super) fn write(
     Ok(())
 }
 
+fn count_pairs(table: &Table) -> mlua::Result<usize> {
+    table.pairs::<Value, Value>().try_fold(0, |count, _| super::limit::check().map(|()| count + 1))
+}
+
 fn write_table(
     reply: &mut Reply,
     table: &Table,
@@ -117,12 +122,13 @@ fn write_table(
     depth: usize,
 ) -> mlua::Result<()> {
     if let Value::String(text) = table.raw_get("err")? {
+        super::limit::take(text.as_bytes().len())?;
         reply.error(&text.to_string_lossy());
         return Ok(());
     }
     if let Value::String(text) = table.raw_get("ok")? {
-        // A line break would end the status reply, and let a script forge further replies.
-        reply.simple(&text.to_string_lossy().replace(['\r', '\n'], " "));
+        super::limit::take(text.as_bytes().len())?;
+        reply.simple(&text.to_string_lossy());
         return Ok(());
     }
     if let Some(number) = table.raw_get::<Value>("double")?.as_f64() {
@@ -130,19 +136,20 @@ fn write_table(
         return Ok(());
     }
     if let Value::Table(map) = table.raw_get("map")? {
-        reply.map(map.pairs::<Value, Value>().count());
+        reply.map(count_pairs(&map)?);
         return map.for_each(|key: Value, value: Value| {
             write(reply, &key, protocol, depth + 1)?;
             write(reply, &value, protocol, depth + 1)
         });
     }
     if let Value::Table(set) = table.raw_get("set")? {
-        reply.set(set.pairs::<Value, Value>().count());
+        reply.set(count_pairs(&set)?);
         return set.for_each(|member: Value, _: Value| write(reply, &member, protocol, depth + 1));
     }
     let mut count = 0;
     // As in Redis, the array ends at the first nil. Lua's length operator may give another result.
     while !table.raw_get::<Value>(count + 1)?.is_nil() {
+        super::limit::check()?;
         count += 1;
     }
     reply.array(count);

@@ -49,6 +49,13 @@ impl<'a> Args<'a> {
         self.spans.get(index).map(|span| span.of(self.bytes))
     }
 
+    /// Number of bytes from the first word to the end of the last.
+    #[inline]
+    pub fn size(self) -> usize {
+        let ends = self.spans.first().zip(self.spans.last());
+        ends.map_or(0, |(first, last)| (last.start + last.length - first.start) as usize)
+    }
+
     /// The name of the command in lower case, for an error.
     pub(crate) fn name(self) -> String {
         String::from_utf8_lossy(self.at(0)).to_ascii_lowercase()
@@ -77,6 +84,12 @@ impl Command {
     pub fn push(&mut self, word: &[u8]) {
         self.spans.push(Span::new(self.bytes.len(), word.len()));
         self.bytes.extend_from_slice(word);
+    }
+
+    /// Removes all words.
+    pub fn clear(&mut self) {
+        self.bytes.clear();
+        self.spans.clear();
     }
 
     /// Sum of the lengths of the words.

@@ -46,6 +46,20 @@ pub enum Failure {
     WrongType,
     #[error("OOM command not allowed when used memory > 'maxmemory'.")]
     MemoryFull,
+    #[error(
+        "OOM the command takes more memory than this node can give to one client; nothing was \
+         written. Ask for less at a time"
+    )]
+    OverBudget,
+    #[error(
+        "ERR the command takes work out of proportion to its data; nothing was written. Name each \
+         key once, and choose smaller counts and simpler patterns"
+    )]
+    TooMuchWork,
+    /// The command has used up a fixed allowance of work. Run it again with a proportional one, on a
+    /// thread that may block. No client gets this error.
+    #[error("ERR the command takes too long for the thread that serves clients")]
+    Long,
     #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
     Paused,
     #[error("ERR this node has stopped and accepts no more writes")]
@@ -72,6 +86,14 @@ impl Failure {
     pub fn option(word: &[u8], known: &str) -> Failure {
         let word = quoted(word, 128);
         Failure::Other(format!("ERR syntax error at '{word}': expected {known}"))
+    }
+
+    /// Returns true if no further command of the same script or transaction may run.
+    pub(crate) fn ends_call(&self) -> bool {
+        matches!(
+            self,
+            Failure::Elsewhere(_) | Failure::Long | Failure::TooMuchWork | Failure::OverBudget
+        )
     }
 
     /// An error with this text, which begins with its code.

@@ -187,6 +187,11 @@ impl Parser {
         Args::new(if self.inline { &self.words } else { input }, &self.spans)
     }
 
+    /// Bytes of memory that the parser holds.
+    pub fn held(&self) -> usize {
+        self.spans.capacity() * size_of::<Span>() + self.words.capacity()
+    }
+
     /// Frees the memory that earlier commands needed.
     pub fn release(&mut self) {
         // An incomplete command still needs the spans of its first arguments.

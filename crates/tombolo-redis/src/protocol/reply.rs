@@ -35,6 +35,8 @@ pub struct Reply {
     pub protocol: Protocol,
     /// Length of the buffer beyond which the current command may add nothing more.
     most: usize,
+    /// The limit that `most` comes from.
+    limit: usize,
     /// True if the current command tried to exceed the length limit.
     overflowed: bool,
     /// True if the current command has written a push, which looks like any array in RESP2.
@@ -44,7 +46,14 @@ pub struct Reply {
 impl Reply {
     /// Creates an empty buffer, without allocating.
     pub fn new(protocol: Protocol) -> Reply {
-        Reply { bytes: Vec::new(), protocol, most: usize::MAX, overflowed: false, pushed: false }
+        Reply {
+            bytes: Vec::new(),
+            protocol,
+            most: usize::MAX,
+            limit: usize::MAX,
+            overflowed: false,
+            pushed: false,
+        }
     }
 
     /// Creates a buffer that appends RESP2 to `bytes`.
@@ -60,9 +69,15 @@ impl Reply {
         }
         let start = self.bytes.len();
         self.most = start.saturating_add(limit);
+        self.limit = limit;
         self.overflowed = false;
         self.pushed = false;
         start
+    }
+
+    /// The limit of the current command's reply, in bytes.
+    pub fn limit(&self) -> usize {
+        self.limit
     }
 
     /// True if the current command's reply exceeded its limit, and is therefore incomplete.
@@ -89,6 +104,11 @@ impl Reply {
     #[expect(clippy::len_without_is_empty, reason = "the length serves as an offset")]
     pub fn len(&self) -> usize {
         self.bytes.len()
+    }
+
+    /// Bytes of memory that the buffer holds.
+    pub fn held(&self) -> usize {
+        self.bytes.capacity()
     }
 
     /// Removes everything from `length` on, so that an error can replace a reply written in part.
@@ -118,16 +138,16 @@ impl Reply {
         self.bytes.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A status reply. `text` must not contain a line end.
+    /// A status reply. Line ends become spaces.
     pub fn simple(&mut self, text: &str) {
-        self.line(b'+', text.as_bytes());
+        if self.has_room() {
+            self.text_line(b'+', text);
+        }
     }
 
     /// An error reply. Line ends, which may come from quoted arguments, become spaces, as in Redis.
     pub fn error(&mut self, text: &str) {
-        self.bytes.push(b'-');
-        self.bytes.extend(text.bytes().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { b }));
-        self.bytes.extend_from_slice(b"\r\n");
+        self.text_line(b'-', text);
     }
 
     /// An integer reply.
@@ -269,7 +289,11 @@ impl Reply {
     pub fn number(&mut self, text: &str) {
         match self.protocol {
             Protocol::Resp2 => self.text(text),
-            Protocol::Resp3 => self.line(b',', text.as_bytes()),
+            Protocol::Resp3 => {
+                if self.has_room() {
+                    self.text_line(b',', text);
+                }
+            }
         }
     }
 
@@ -296,6 +320,13 @@ impl Reply {
     /// Appends a reply that was rendered earlier for the same protocol version.
     pub fn raw(&mut self, rendered: &[u8]) {
         self.bytes.extend_from_slice(rendered);
+    }
+
+    /// Writes a line of any text, so that nothing in it can pass for a further reply.
+    fn text_line(&mut self, kind: u8, text: &str) {
+        self.bytes.push(kind);
+        self.bytes.extend(text.bytes().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { b }));
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
     fn header(&mut self, kind: u8, length: usize) {

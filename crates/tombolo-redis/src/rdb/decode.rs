@@ -6,6 +6,7 @@ use super::{
     strings::{Input, read_length, read_string, take},
 };
 use crate::protocol::{Failure, parse_float, parse_i64};
+use tombolo_data::Meter;
 
 /// Latest time at which a field can expire, in milliseconds since the Unix epoch.
 const LATEST: u64 = i64::MAX as u64;
@@ -22,6 +23,7 @@ type See<'s> = &'s mut dyn FnMut(Item<'_>) -> Option<()>;
 /// If the dump is damaged, or the first error of `see`. Items may have been seen before.
 pub(crate) fn decode(
     dump: &[u8],
+    meter: Option<&Meter>,
 
     mut see: impl FnMut(Item<'_>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -32,7 +34,7 @@ pub(crate) fn decode(
             "ERR Bad data format: streams, modules and values of Redis before 2.6 are not read";
         return Err(Failure::other(text));
     }
-    let mut input = Input::new(rest);
+    let mut input = Input::new(rest, meter);
     // An empty collection is damage, too.
     let mut seen = Err(damaged());
     let read = read(*form, &mut input, &mut |item| {
@@ -49,8 +51,8 @@ pub(crate) fn decode(
 /// # Errors
 ///
 /// If the dump is damaged, too large, or holds something else.
-pub fn decode_libraries(dump: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
-    let mut input = Input::new(body(dump)?);
+pub fn decode_libraries(dump: &[u8], meter: Option<&Meter>) -> Result<Vec<Vec<u8>>, Failure> {
+    let mut input = Input::new(body(dump)?, meter);
     let mut size = 0;
     let mut sources = Vec::new();
     while let Some(form) = input.rest.split_off_first() {

@@ -1,6 +1,7 @@
 //! Strings and lengths. A string can also be a number or compressed.
 
 use tombolo_core::MAX_RECORD;
+use tombolo_data::Meter;
 
 use crate::protocol::{Failure, parse_i64};
 
@@ -11,11 +12,12 @@ pub(super) struct Input<'a> {
     pub(super) rest: &'a [u8],
     /// Size of a string that was not unpacked, because it is larger than any value.
     too_large: Option<usize>,
+    meter: Option<&'a Meter>,
 }
 
 impl<'a> Input<'a> {
-    pub(super) fn new(dump: &'a [u8]) -> Input<'a> {
-        Input { rest: dump, too_large: None }
+    pub(super) fn new(dump: &'a [u8], meter: Option<&'a Meter>) -> Input<'a> {
+        Input { rest: dump, too_large: None, meter }
     }
 
     /// Returns the error if reading has failed because of the size of a string.
@@ -79,7 +81,8 @@ pub(super) fn read_string(input: &mut Input<'_>) -> Option<Bytes> {
                 input.too_large = Some(length);
                 return None;
             }
-            return unpack(packed, length);
+            let is_allowed = input.meter.is_none_or(|meter| meter.take(length as u64 / 4, length));
+            return is_allowed.then(|| unpack(packed, length))?;
         }
         Prefix::Special(_) => return None,
     };

@@ -28,7 +28,7 @@ fn encode(content: &Content) -> Vec<u8> {
 
 fn decode(dump: &[u8]) -> Result<Content, String> {
     let mut content = None;
-    let done = super::decode(dump, |item| {
+    let done = super::decode(dump, None, |item| {
         let content = content.get_or_insert_with(|| match item {
             Item::String(value) => Content::String(value.into()),
             Item::Element(_) => Content::List(Vec::new()),

@@ -19,8 +19,6 @@ pub const FAST: u16 = 1 << 2;
 pub const NO_AUTH: u16 = 1 << 3;
 /// Flag: the command administers the server rather than accessing data.
 pub const ADMIN: u16 = 1 << 4;
-/// Flag: the command may take so long that it must run without the table's lock.
-pub const LONG: u16 = 1 << 5;
 /// Flag: the command must take effect only once in an island, so its route is [`Route::Leader`].
 pub(crate) const LEADER: u16 = 1 << 6;
 /// Flag: the command is available to a RESP2 client that has subscribed to channels.

@@ -79,7 +79,7 @@ fn reading_commands_count_their_hits_and_misses() {
 #[test]
 fn damaged_calls_and_answers_are_errors() {
     let mut database = Database::new();
-    let answer = database.transact(|at| serve(at, &TABLE, b"\xff"));
+    let answer = database.transact(|at| serve(at, &TABLE, b"\xff", &|| false));
     assert!(Answer::parse(&answer).unwrap_err().to_string().contains("cannot read the request"));
     for length in 0..answer.len() {
         assert!(Answer::parse(&answer[..length]).is_err());

@@ -63,7 +63,7 @@ fn table() -> impl Iterator<Item = &'static str> {
     include_str!("costs.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-fn flat_lines() -> impl Iterator<Item = &'static str> {
+pub fn flat_lines() -> impl Iterator<Item = &'static str> {
     table().filter(|line| !line.starts_with('~'))
 }
 
@@ -73,7 +73,7 @@ fn repeat(database: &mut Database, count: usize, calls: &str) {
     assert_eq!(database.run(&format!("eval \"{script}\" 0")), ":0 ");
 }
 
-fn filled(size: usize) -> Database {
+pub fn filled(size: usize) -> Database {
     let mut database = Database::new();
     let calls = "call('hset', 'bighash', i, i) call('sadd', 'bigset', i) \
         call('rpush', 'biglist', i) call('zadd', 'bigsorted', i, i) \

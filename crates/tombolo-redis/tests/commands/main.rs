@@ -1,9 +1,11 @@
 //! The commands on a real table, without sockets.
 
 mod calls;
+mod containment;
 mod costs;
 mod equality;
 mod keys;
+mod metering;
 mod order;
 mod restoring;
 mod scripts;

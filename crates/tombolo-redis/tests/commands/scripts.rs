@@ -19,7 +19,7 @@ fn a_script_that_fails_leaves_no_write_and_no_message() {
     assert!(replies[1].starts_with("-ERR"));
     assert_eq!(replies[2], "$1 1 ");
     assert_eq!(notes.messages.len(), 1);
-    assert_eq!(notes.ran, [("incr".to_owned(), 2), ("publish".to_owned(), 2)]);
+    assert_eq!(notes.ran, ["incr", "publish", "incr", "publish"].map(|name| (name.into(), 1)));
 }
 
 #[test]
@@ -72,16 +72,6 @@ fn a_script_is_ended_by_its_limits() {
     let header = Header { max_reply: 1_000, ..Header::default() };
     let huge = eval("local t = {1} for i = 1, 60 do t = {t, t} end return t");
     assert_eq!(database.execute(&header, &huge), format!("-{} ", Failure::ReplyTooLarge(1_000)));
-}
-
-#[test]
-fn a_script_gains_time_for_new_keys_and_records_only() {
-    let mut database = Database::new();
-    let header = Header { time_limit: Some(Duration::from_millis(50)), ..Header::default() };
-    let mut run = |script: &str| database.execute(&header, &eval(script));
-    assert_eq!(run("for i = 1, 30000 do redis.call('exists', i) end return 1"), ":1 ");
-    assert_eq!(run("for i = 1, 30000 do redis.call('sadd', 's', i) end return 1"), ":1 ");
-    assert!(run("while true do redis.call('incr', 'n') end").contains("took too long"));
 }
 
 /// Lua as it comes hashes every 32nd byte of these jobs, and compares each with all the others.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
-use tombolo_data::{Keyspace, Order, Outbox, Pressure, Rules, Transaction, Writer};
+use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
     Answer, Call, CommandTable, Ended, Executed, Header, Notes, execute,
     protocol::{Command, Failure, Reply, words},
@@ -58,6 +58,10 @@ pub struct Database {
     pub room: usize,
     /// The time of the next command.
     pub now: Millis,
+    /// The meter of the next transactions.
+    pub meter: Option<Meter>,
+    /// Number of transactions that have written.
+    pub writes: usize,
 }
 
 impl Database {
@@ -73,6 +77,8 @@ impl Database {
             keyspace: Keyspace::new(Rules::of(&declaration)),
             room: usize::MAX,
             now: NOW,
+            meter: None,
+            writes: 0,
         }
     }
 
@@ -86,10 +92,14 @@ impl Database {
             now: self.now,
             pressure: Pressure::None,
             room: self.room,
+            has_stalled: false,
         };
         let mut transaction = writer.begin();
+        self.meter.iter().for_each(|meter| transaction.set_meter(meter.clone()));
         let result = run(&mut transaction);
-        (result, writer.commit(transaction.finish(), Order::Table).unwrap().is_some())
+        let has_written = writer.commit(transaction.finish(), Order::Table).unwrap().is_some();
+        self.writes += usize::from(has_written);
+        (result, has_written)
     }
 
     pub fn transact<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> R {
@@ -127,7 +137,7 @@ impl Database {
     ) -> Result<(Vec<String>, Notes), Failure> {
         let mut call = Call::new(header);
         lines.iter().for_each(|line| call.push(command(line).args()));
-        let answer = self.transact(|at| serve(at, &TABLE, call.bytes()));
+        let answer = self.transact(|at| serve(at, &TABLE, call.bytes(), &|| false));
         let Answer { replies, notes } = Answer::parse(&answer)?;
         let replies = replies.map(|ended| match ended {
             Ended::Replied(reply) => show(reply),

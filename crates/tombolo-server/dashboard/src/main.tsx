@@ -19,6 +19,7 @@ const TONES = {
   joining: "busy",
   converging: "busy",
   apart: "busy",
+  stuck: "bad",
   down: "bad",
   split: "bad",
 };

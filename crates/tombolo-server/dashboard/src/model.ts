@@ -27,7 +27,7 @@ export interface Status {
   address: string;
   started: number;
   now: number;
-  verdict: "joining" | "alone" | "whole" | "converging" | "apart" | "down" | "split";
+  verdict: "joining" | "alone" | "whole" | "converging" | "apart" | "stuck" | "down" | "split";
   verdict_line: string;
   missing: string[];
   members: Member[];

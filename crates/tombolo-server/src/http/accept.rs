@@ -4,6 +4,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::HttpBody as _;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
 use axum::{Extension, Router, middleware};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -13,6 +17,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tombolo::Node;
+use tombolo::raw::Account;
 use tracing::debug;
 
 use super::access::Peer;
@@ -53,6 +59,7 @@ const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Replaces `axum::serve`, which has neither time limits nor a limit of connections.
 pub(super) async fn serve(
     listener: TcpListener,
+    node: Node,
     router: Router,
     tls: Option<Tls>,
     most: usize,
@@ -76,8 +83,11 @@ pub(super) async fn serve(
         };
         let end = CancellationToken::new();
         let connection = Connection::new(&idle, &end);
+        let ends = end.clone();
+        let account = Arc::new(node.account(move || ends.cancel()));
         let router = router
             .clone()
+            .layer(middleware::from_fn_with_state(account, count_memory))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(Peer(peer)))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), idle::keep));
@@ -102,6 +112,19 @@ pub(super) async fn serve(
             drop(permit);
         });
     }
+}
+
+/// Counts the latest answer of a connection for the budget of clients. It may never be read.
+async fn count_memory(
+    State(account): State<Arc<Account>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    request.extensions_mut().insert(Arc::clone(&account));
+    let response = next.run(request).await;
+    // An account that is closed has ended its connection.
+    let _ = account.hold(HEAD + 2 * response.body().size_hint().lower() as usize);
+    response
 }
 
 /// Accepts a connection and finds a slot for it. Further connections wait in the kernel's backlog
@@ -208,7 +231,8 @@ mod tests {
         });
         let router = Router::new().route("/", get(|| async { "at once" })).route("/slow", slow);
         let shutdown = CancellationToken::new();
-        tokio::spawn(serve(listener, router, None, 2, shutdown.clone()));
+        let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+        tokio::spawn(serve(listener, node, router, None, 2, shutdown.clone()));
 
         let mut served = ask(address, "/slow").await;
         asked.notified().await;

@@ -60,9 +60,9 @@ fn node(text: &mut Text, status: &Status) {
     let is_ready = u8::from(status.ready);
     text.single("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
     text.family("tombolo_verdict", "1 for the node's verdict on the cluster, else 0.");
-    use Verdict::{Alone, Apart, Converging, Down, Joining, Split, Whole};
+    use Verdict::{Alone, Apart, Converging, Down, Joining, Split, Stuck, Whole};
     // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
-    for verdict in [Joining, Alone, Whole, Converging, Apart, Down, Split] {
+    for verdict in [Joining, Alone, Whole, Converging, Apart, Stuck, Down, Split] {
         let value = u8::from(status.verdict == verdict);
         text.sample("tombolo_verdict", &[("verdict", &verdict)], value);
     }
@@ -80,12 +80,15 @@ fn node(text: &mut Text, status: &Status) {
         let fails = u8::from(snapshots.error.is_some());
         text.single("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
     }
-    let MemoryStatus { used, limit, evicted, .. } = status.memory;
-    let help = "Allocated bytes of the process, records included.";
+    let MemoryStatus { used, limit, evicted, clients, evicted_clients, .. } = status.memory;
+    let help = "Allocated bytes of the process, records included, without what clients hold.";
     text.single("tombolo_memory_used_bytes", help, used);
     let help = "Bytes from which on writes that grow are refused; +Inf without a limit.";
     let limit = limit.map_or("+Inf".to_owned(), |limit| limit.to_string());
     text.single("tombolo_memory_limit_bytes", help, limit);
+    text.single("tombolo_client_memory_bytes", "Bytes that clients make this node hold.", clients);
+    let help = "Clients that were refused or disconnected because they held too much memory.";
+    text.single("tombolo_evicted_clients_total", help, evicted_clients);
     let help = "Records that this node deleted because its memory was nearly full.";
     text.single("tombolo_evictions_total", help, evicted);
     let cuts = status.cuts.len();

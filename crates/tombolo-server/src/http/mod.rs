@@ -72,7 +72,7 @@ pub async fn run(
     // The dashboard shows a history as soon as it opens, so samples are recorded even without a
     // viewer.
     tokio::spawn(state.history.clone().record(state.node.clone(), shutdown.clone()));
-    accept::serve(listener, router(state), tls, most, shutdown).await
+    accept::serve(listener, state.node.clone(), router(state), tls, most, shutdown).await
 }
 
 fn router(state: Arc<ApiState>) -> Router {

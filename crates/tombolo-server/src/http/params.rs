@@ -1,13 +1,15 @@
 //! Parameters of a request: a JSON object in the body, or the query string.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::{self, Body};
+use axum::body::{self, Body, HttpBody as _};
 use axum::extract::{FromRequest, Query, Request};
 use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
+use tombolo::raw::Account;
 
 use super::response::{ApiError, bad};
 use super::rights::Caller;
@@ -26,6 +28,12 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Call<T> {
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         let (mut parts, body) = request.into_parts();
         let caller = parts.extensions.remove().expect("only public paths have no user");
+        if let Some(account) = parts.extensions.get::<Arc<Account>>() {
+            let size =
+                body.size_hint().upper().map_or(MOST_BYTES, |size| MOST_BYTES.min(size as usize));
+            // The body, its parameters, and the write. A closed account has ended its connection.
+            let _ = account.hold(4 * size);
+        }
         let body = read(body).await?;
         if body.is_empty() {
             return Ok(Call(caller, query_of(&parts.uri)?));

@@ -1,6 +1,7 @@
 //! Records: a search through a table, in pages of limited size.
 
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -39,8 +40,10 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
         return Err(bad(format!("limit is a number from 1 to {MOST}")));
     }
     let table = caller.filled_table(&query.table)?;
+    let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
     // The search takes milliseconds, in which this thread could not serve clients.
     let searched = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
         let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
         let mut page = Page::new(&table, &caller, pattern.as_bytes(), limit);
         let next = match table.kind() {

@@ -21,6 +21,8 @@ pub(super) struct ApiState {
     pub(super) users: Users,
     /// Admits one walk over a whole table at a time.
     pub(super) walk: Arc<Semaphore>,
+    /// Admits two searches at a time.
+    pub(super) searches: Arc<Semaphore>,
     /// Backups. If a client stops reading, its backup keeps the latest chunks in memory until the
     /// connection closes.
     pub(super) backups: Places,
@@ -42,6 +44,7 @@ impl ApiState {
             node,
             settings,
             walk: Arc::new(Semaphore::new(1)),
+            searches: Arc::new(Semaphore::new(2)),
             backups: Places::new(8, "backups are being made: try again when one has ended"),
             restores: Places::new(2, "restores are arriving: try again when one has ended"),
             viewers: Places::new(32, "clients follow the status already: close one"),

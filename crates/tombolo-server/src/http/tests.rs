@@ -76,7 +76,14 @@ fn status() -> Status {
         long_tasks: vec![],
         faults: vec![],
         snapshots: None,
-        memory: build!(MemoryStatus { used: 12, limit: Some(34), evicted: 5 }),
+        memory: build!(MemoryStatus {
+            used: 12,
+            limit: Some(34),
+            evicted: 5,
+            clients: 6,
+            reserved_for_clients: Some(7),
+            evicted_clients: 8
+        }),
         certificates: vec![build!(CertificateStatus {
             shown_to: "nodes".into(),
             file: "/c.pem".into(),

@@ -32,6 +32,7 @@ pub(crate) fn of_call(error: AtomicError, waited: Duration) -> Failure {
         AtomicError::Write(error) => of_write(error),
         AtomicError::Timeout(lacking) => unacknowledged(&lacking, waited),
         AtomicError::Refused(Refused::Memory) => Failure::MemoryFull,
+        AtomicError::Refused(Refused::TooLarge) => Failure::OverBudget,
         AtomicError::NoLeader => Failure::Other(format!("TRYAGAIN {error}")),
         AtomicError::Uncertain { .. } | AtomicError::Lost => {
             Failure::Other(format!("UNCERTAIN {error}"))

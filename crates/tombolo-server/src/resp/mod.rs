@@ -16,6 +16,7 @@ mod eviction;
 mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod kill;
 mod notify;
 mod numbering;
 mod own_tables;
@@ -39,7 +40,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tombolo::{CreateError, Node};
-use tombolo_redis::{PROCEDURE, serve as serve_call};
+use tombolo_redis::PROCEDURE;
 
 use self::acl::{AclFile, AclFileError};
 use self::clients::registry::ClientInfo;
@@ -86,7 +87,12 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
     // Every node registers the procedure for calls, because any node may become the leader.
-    node.set_procedure(PROCEDURE, |transaction, call| serve_call(transaction, &TABLE, call));
+    let kept = Arc::new(node.clone());
+    // The node owns its procedures, so they must not keep it running.
+    let weak = Arc::downgrade(&kept);
+    node.set_procedure(PROCEDURE, move |transaction, call| {
+        data::procedure(&weak, transaction, call)
+    });
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
     let evict = settings.maxmemory_policy.unwrap_or_default();
@@ -106,6 +112,7 @@ pub async fn run(
             _ = seconds.tick() => {
                 commands = shared.counters.end_second(commands);
                 shared.notifier.refresh();
+                shared.notifier.trim_caches();
                 // Users can be changed on any node, and idle connections do not notice that by
                 // themselves.
                 let latest = shared.users.refresh();
@@ -140,8 +147,8 @@ fn admit(
     connections: &mut JoinSet<()>,
 ) {
     shared.counters.connections.fetch_add(1, Ordering::Relaxed);
-    let client =
-        prepare(&stream).and_then(|()| ClientInfo::new(shared.registry.next_id(), &stream));
+    let client = prepare(&stream)
+        .and_then(|()| ClientInfo::new(shared.registry.next_id(), &stream, &shared.node));
     let client = match client {
         Ok(client) => client,
         Err(error) => {
@@ -171,7 +178,7 @@ fn admit(
         drop(entry);
     });
     // A kill before this line has no effect, as if the client had connected just after it.
-    let _ = known.task.set(task);
+    known.task.set(task);
 }
 
 async fn serve(

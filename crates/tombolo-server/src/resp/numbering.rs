@@ -1,6 +1,7 @@
 //! Database numbers that clients give to tables.
 
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
+use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
@@ -32,6 +33,11 @@ impl Shared {
     /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another
     /// table.
     pub(crate) async fn give_number(&self, database: u8, name: &str) -> Result<(), Failure> {
+        if name.starts_with(OWN_TABLES) {
+            return Err(Failure::other(
+                "ERR the server's own tables have no number; SELECT them by name",
+            ));
+        }
         let taken = |by: &str| {
             Failure::Other(format!(
                 "ERR the table is there, but database {database} is the table {by}: choose \

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
 use tombolo::raw::RawTable;
 use tombolo::{AtomicError, Node};
 use tombolo_redis::CommandTable;
@@ -18,14 +17,13 @@ use super::clients::client_pause::ClientPause;
 use super::clients::monitors::Monitors;
 use super::clients::pause_budget::PauseBudget;
 use super::clients::registry::Registry;
+use super::clients::turns::Turns;
 use super::failure;
 use super::notify::Notifier;
 use super::settings::Settings;
+use super::sources::Libraries;
 use super::statistics::Statistics;
 use super::tuning::Tuning;
-
-/// Number of long reads, such as read-only scripts, that run at the same time on this node.
-const READERS: usize = 4;
 
 pub(crate) struct Shared {
     pub(crate) node: Node,
@@ -50,8 +48,8 @@ pub(crate) struct Shared {
     pub(crate) pause_budget: PauseBudget,
 
     pub(crate) monitors: Monitors,
-    /// Admits the reads that take long, such as scripts.
-    pub(crate) readers: Semaphore,
+    pub(crate) turns: Turns,
+    pub(crate) libraries: Libraries,
 }
 
 /// Counters since the start of the server, or since CONFIG RESETSTAT.
@@ -128,6 +126,7 @@ impl Shared {
         let idle_timeout = settings.idle_timeout.map_or(0, |limit| limit.as_millis() as u64);
         let registry = Arc::<Registry>::default();
         Shared {
+            libraries: Libraries::new(node.clone()),
             notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
             node,
             commands,
@@ -148,7 +147,7 @@ impl Shared {
             pause_budget: PauseBudget::default(),
 
             monitors: Monitors::default(),
-            readers: Semaphore::new(READERS),
+            turns: Turns::default(),
         }
     }
 
@@ -179,6 +178,19 @@ impl Shared {
     /// Returns the reply to a request that the leader has not answered with success.
     pub(crate) fn failure_of(&self, error: AtomicError) -> Failure {
         failure::of_call(error, self.settings.ack_timeout)
+    }
+
+    /// Processor time of a script that works on few keys. An endless script holds up other writers
+    /// for less time than a silent peer does.
+    pub(crate) fn script_time(&self) -> Duration {
+        self.settings.ack_timeout * 4 / 5
+    }
+
+    /// Maximum size of the reply to one of the server's own commands. No meter watches it grow, so
+    /// it must fit the memory that clients always have.
+    pub(crate) fn max_own_reply(&self) -> usize {
+        let reserved = self.node.memory().reserved_for_clients;
+        self.settings.max_reply.min(reserved.map_or(usize::MAX, |bytes| bytes as usize / 2))
     }
 
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {

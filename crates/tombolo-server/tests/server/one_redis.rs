@@ -255,15 +255,6 @@ fn a_write_that_finds_no_room_fails_alone_in_its_pipeline() {
 }
 
 #[test]
-fn a_transaction_stops_growing_when_the_memory_is_full() {
-    let (_server, mut client) = server();
-    client.ask("set k v\r\nconfig set maxmemory 1\r\nmulti", "+OK|+OK|+OK|");
-    client.command(&[b"set", b"large", &vec![b'v'; 2 << 20]]);
-    assert!(client.line().starts_with("-OOM "));
-    client.refused("exec", &["EXECABORT"]);
-}
-
-#[test]
 fn an_operator_writes_and_resolves_through_a_follower() {
     let servers = pair();
     let [mut leader, mut follower] = servers.each_ref().map(Server::connect);

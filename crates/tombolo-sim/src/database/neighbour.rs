@@ -39,6 +39,7 @@ pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
         now: database.now,
         pressure: database.pressure,
         room: database.room,
+        has_stalled: false,
     };
     let put = other.put([(&b"key"[..], Some(&b"value"[..]))].into_iter(), None);
     assert!(matches!(put, Ok(Ok(_) | Err(Refusal::MemoryFull))), "{put:?}");

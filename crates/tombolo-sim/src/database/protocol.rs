@@ -21,7 +21,7 @@ const SCRIPT: &str = "local replies = {} \
 
 /// The procedure that executes the commands of clients.
 pub(crate) fn serve(transaction: &mut Transaction<'_>, call: &[u8]) -> Vec<u8> {
-    tombolo_redis::serve(transaction, &COMMANDS, call)
+    tombolo_redis::serve(transaction, &COMMANDS, call, &|| false)
 }
 
 /// Encodes commands as the argument of [`serve`].

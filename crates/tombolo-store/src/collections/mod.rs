@@ -20,13 +20,14 @@ use crate::page::Page;
 use crate::record::Record;
 use crate::walk;
 use foldhash::fast::RandomState;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use ranked::{Item, Ranked};
 use spread::Spread;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::Collection as _;
 use tombolo_data::encoding::{PartKey, Role};
@@ -77,6 +78,8 @@ struct State {
     shown: usize,
     /// The keys that have a deadline, sorted by it, including those of packed collections.
     due: BTreeSet<(Millis, Box<[u8]>)>,
+    /// The collections that a large batch is changing, as they were before it.
+    frozen: HashMap<Box<[u8]>, Option<Arc<Collection>>, RandomState>,
 }
 
 impl fmt::Debug for Collections {
@@ -242,8 +245,8 @@ impl Collections {
         if self.spread() == 0 {
             return None;
         }
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let found = state.find(key)?;
+        let state = self.state.read();
+        let found = state.frozen.get(key).map_or_else(|| state.find(key), Option::as_ref)?;
         let spread = found.spread()?;
         let now = spread.lifetime().map_or(Millis(0), |_| now());
         if spread.is_settled(now) {
@@ -253,6 +256,10 @@ impl Collections {
         // needs the write lock.
         drop(state);
         let mut state = self.write();
+        if let Some(frozen) = state.frozen.get_mut(key) {
+            Arc::make_mut(frozen.as_mut()?).spread_mut().settle(now);
+            return frozen.clone();
+        }
         state.change(key, self.pages.position(key), |collection| collection.settle(now));
         state.find(key).cloned()
     }
@@ -339,11 +346,11 @@ impl Collections {
     }
 
     fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.state.read())
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 }
 
@@ -369,6 +376,7 @@ impl Default for State {
             in_order: Ranked::default(),
             shown: 0,
             due: BTreeSet::new(),
+            frozen: HashMap::default(),
         }
     }
 }
@@ -422,13 +430,33 @@ fn map_of(key: &[u8]) -> usize {
     xxh3_64(key) as usize % MAPS
 }
 
-/// A write lock on the index of collections. Readers wait until the lock is dropped.
+/// A write lock on the index of collections. Readers see no change until it is dropped.
 pub(crate) struct Changing<'a> {
     collections: &'a Collections,
     state: RwLockWriteGuard<'a, State>,
 }
 
+impl Drop for Changing<'_> {
+    fn drop(&mut self) {
+        if !self.state.frozen.is_empty() {
+            self.state.frozen = HashMap::default();
+            self.collections.spread.store(self.state.in_order.len(), Ordering::Release);
+        }
+    }
+}
+
 impl Changing<'_> {
+    /// Lets the waiting readers pass, before the record `next` is changed. They see its collection
+    /// as it was when this was first called for it.
+    pub(crate) fn admit_readers(&mut self, next: &[u8]) {
+        let Some(PartKey { key, .. }) = PartKey::parse(next) else { return };
+        if !self.state.frozen.contains_key(key) {
+            let before = self.state.find(key).cloned();
+            self.state.frozen.insert(key.into(), before);
+        }
+        RwLockWriteGuard::bump(&mut self.state);
+    }
+
     /// Follows a change of the record `key`, which was `old`. `stored` reads the table's records as
     /// they are now. `cleared` gets those that must be freed.
     pub(crate) fn follow(
@@ -467,6 +495,8 @@ impl Changing<'_> {
                 collection.settle(ended.floor);
             }
         });
-        self.collections.spread.store(self.state.in_order.len(), Ordering::Release);
+        // Readers skip the index while this is 0, and a frozen collection may be its last.
+        let spread = self.state.in_order.len().max(self.state.frozen.len());
+        self.collections.spread.store(spread, Ordering::Release);
     }
 }

@@ -106,6 +106,19 @@ pub fn trim_elsewhere() {
     }
 }
 
+/// Has the system's allocator use `arenas` heaps at most, and map each block of `mapped_from` bytes
+/// or more on its own. Left alone, glibc keeps up to 64 MiB of free pages for each thread.
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
+pub(super) fn tune_elsewhere(arenas: i32, mapped_from: i32) {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: `mallopt` has no preconditions.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, arenas);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, mapped_from);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * mapped_from);
+    }
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::{HUGE, PAGE, map_huge, touch_ahead, unmap_huge};

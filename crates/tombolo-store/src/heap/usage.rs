@@ -21,6 +21,9 @@ thread_local! {
     /// Index of this thread's counter. The variable has no destructor, because the allocator is
     /// still called after destructors have run.
     static MINE: Cell<usize> = const { Cell::new(usize::MAX) };
+
+    /// Bytes that this thread has allocated, less those that it has freed. The count wraps around.
+    static NET: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns the number of allocated bytes of all tables' records.
@@ -37,6 +40,12 @@ pub fn allocated_elsewhere() -> usize {
     // The counters are read one by one, so the sum may include a free without its allocation, and
     // be negative.
     usize::try_from(sum.cast_signed()).unwrap_or(0)
+}
+
+/// Returns the number of bytes that this thread has allocated through [`CountedSystem`], less those
+/// that it has freed. Only the wrapping difference of two readings has a meaning.
+pub fn allocated_by_thread() -> usize {
+    NET.get()
 }
 
 pub(super) fn count_taken(layout: Layout) {
@@ -60,6 +69,7 @@ fn count(bytes: usize) {
     if MINE.get() == usize::MAX {
         MINE.set(NEXT.fetch_add(1, Relaxed) % COUNTERS);
     }
+    NET.set(NET.get().wrapping_add(bytes));
     REST[MINE.get()].0.fetch_add(bytes, Relaxed);
 }
 
@@ -69,6 +79,16 @@ fn count(bytes: usize) {
 /// `#[global_allocator]`.
 #[derive(Clone, Copy, Debug)]
 pub struct CountedSystem;
+
+impl CountedSystem {
+    /// Keeps the free memory that the system's allocator holds back small beside a limit of `limit`
+    /// bytes, in a program with `threads` busy threads. It concerns the whole process, and makes
+    /// blocks of more than a 256th of the limit slower to allocate.
+    pub fn fit(limit: u64, threads: usize) {
+        let arenas = 2 * threads.min(256) as i32 + 1;
+        super::pages::tune_elsewhere(arenas, (limit / 256).clamp(256 << 10, 32 << 20) as i32);
+    }
+}
 
 // Without `#[inline]`: the calls would be compiled with the program, which may not be optimised.
 // SAFETY: Every call is passed on to the system's allocator as it is.

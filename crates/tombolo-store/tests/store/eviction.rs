@@ -59,6 +59,7 @@ impl Cache {
         let outbox = &mut NoPeers;
         let room = usize::MAX;
         step(&mut Writer {
+            has_stalled: false,
             table,
             keyspace,
             records,

@@ -39,6 +39,7 @@ impl Database {
     fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
         let Database { table, reader: records, keyspace, outbox } = self;
         Writer {
+            has_stalled: false,
             table,
             keyspace,
             records,

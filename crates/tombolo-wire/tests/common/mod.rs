@@ -92,6 +92,8 @@ fn reply() -> impl Strategy<Value = Reply> {
     let refused = prop_oneof![
         Just(Refused::Changed),
         Just(Refused::Fragments),
+        Just(Refused::TooLarge),
+        Just(Refused::Overdue),
         Just(Refused::NoProcedure),
         Just(Refused::Panicked),
         Just(Refused::Contended),

@@ -1,12 +1,17 @@
 //! Execution of requests, for this node and for others (rule 12).
 
+use crate::clock::{millis, steady};
 use crate::engine::Engine;
 use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::shared::SharedTable;
+use crate::shared::oversight::overseen;
+use crate::shared::queue::Job;
+use std::convert::Infallible;
 use std::sync::Arc;
-use tombolo_core::{Incarnation, Refused, Reply, Request, Served, TableId};
-use tombolo_data::{Call, Draft, Transaction};
+use std::time::Duration;
+use tombolo_core::{Incarnation, Millis, Refused, Reply, Request, Served, TableId};
+use tombolo_data::{Call, Draft, Halt, Transaction};
 
 impl Engine {
     /// Executes a request after the earlier ones of its table, and replies to the node `asker`. The
@@ -17,27 +22,70 @@ impl Engine {
         // Neither a long call nor a resolver of the program may hold up this thread.
         let is_long = call.as_ref().is_some_and(|call| call.is_long) || table.asks_the_program();
         if !is_long && !table.queue.is_busy() {
-            return self.answer_served(
-                &table,
-                asker,
-                &request,
-                self.execute(&table, &request, call),
-            );
+            let served = self.execute(&table, &request, None, call);
+            return self.answer_served(&table, asker, &request, served);
         }
-        if table.queue.push((asker, request)) {
+        let job = Job::new(asker, request, &self.memory);
+        if table.queue.push(&job) {
+            table.note_if_queued();
             let engine = Arc::clone(self);
-            self.runtime.spawn_blocking(move || {
-                while let Some((asker, request)) = table.queue.next() {
-                    let served = engine.execute(&table, &request, Call::decode(&request.call));
-                    engine.answer_served(&table, asker, &request, served);
-                }
-            });
+            self.runtime.spawn_blocking(move || engine.work_through(&table, job));
         }
     }
 
-    fn execute(&self, table: &SharedTable, request: &Request, call: Option<Call<'_>>) -> Served {
+    /// Executes the jobs of a table from `first` on, until there are none or one is given up.
+    fn work_through(self: &Arc<Self>, table: &Arc<SharedTable>, first: Arc<Job>) {
+        let mut job = first;
+        loop {
+            let Job { asker, ref request, .. } = *job;
+            let served = self.execute(table, request, Some(&job), Call::decode(&request.call));
+            // The next job is taken first, so that the asker's next request finds an empty queue.
+            let next = table.queue.after(&job);
+            self.answer_served(table, asker, request, served);
+            match next {
+                Some(next) => job = next,
+                None if job.is_abandoned() => return self.note_overdue(table),
+                None => return,
+            }
+        }
+    }
+
+    /// Gives up the jobs that hang. The leader then steps down, and other nodes execute the jobs
+    /// that waited. `paused` is the time since the last call.
+    pub(crate) fn abandon_overdue_jobs(self: &Arc<Self>, paused: Duration) {
+        // A process that has stood still cannot have made progress.
+        let patience = millis(self.detector.overdue_after() + paused);
+        let since = Millis(steady().0.saturating_sub(patience));
+        for table in self.registry.tables(&self.lists.queued.take()) {
+            let mut jobs = table.abandon_job(since);
+            if let Some(Job { asker, request, .. }) = jobs.pop_front().as_deref() {
+                tracing::error!(table = table.name, "a call hangs: it is given up");
+                self.note_overdue(&table);
+                let refusal = Served::Reply(Reply::Refused(Refused::Overdue));
+                self.answer_served(&table, *asker, request, refusal);
+            }
+            jobs.into_iter().for_each(|job| self.serve(table.id, job.asker, job.request.clone()));
+            table.note_if_queued();
+        }
+    }
+
+    /// Tells the node machine whether a job of the table hangs.
+    fn note_overdue(self: &Arc<Self>, table: &SharedTable) {
+        let Ok(()) = self.command::<Infallible>(|node, now| {
+            Ok(node.set_overdue(now, table.id, table.queue.hangs_since().is_some()))
+        });
+    }
+
+    fn execute(
+        &self,
+        table: &SharedTable,
+        request: &Request,
+        job: Option<&Arc<Job>>,
+        call: Option<Call<'_>>,
+    ) -> Served {
         let Some(call) = call else { return Served::Reply(Reply::Refused(Refused::NoProcedure)) };
-        table.serve(request, &call, &|transaction, _| self.run_procedure(table, &call, transaction))
+        let run = |at: &mut Transaction<'_>, _: &[u8]| self.run_procedure(table, &call, job, at);
+        table.serve(request, job.map(Arc::as_ref), &call, &run)
     }
 
     /// Runs an encoded call on a blocking thread, for a leader that lacks its procedure. The result
@@ -51,7 +99,8 @@ impl Engine {
         let table = Arc::clone(table);
         let proposed = self.runtime.spawn_blocking(move || {
             let call = Call::decode(&encoded).expect("this node has encoded the call");
-            let run = |at: &mut Transaction<'_>, _: &[u8]| engine.run_procedure(&table, &call, at);
+            let run =
+                |at: &mut Transaction<'_>, _: &[u8]| engine.run_procedure(&table, &call, None, at);
             table.propose(|transaction| Ok(call.run(transaction, &run)?))
         });
         proposed.await.or(Err(WriteError::Stopped))
@@ -61,8 +110,12 @@ impl Engine {
         &self,
         table: &SharedTable,
         call: &Call<'_>,
+        job: Option<&Arc<Job>>,
         transaction: &mut Transaction<'_>,
     ) -> Result<Vec<u8>, Refused> {
+        if call.is_long {
+            transaction.set_meter(overseen(&self.memory, job));
+        }
         let answer = match call.built_in() {
             Some(procedure) => procedure(transaction, call.argument)?,
             None => {
@@ -76,6 +129,8 @@ impl Engine {
             }
         };
         // The asker would close a link that brings more than its memory holds.
-        if answer.len() <= self.memory.room() { Ok(answer) } else { Err(Refused::Memory) }
+        let fits = answer.len() <= self.memory.room();
+        let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(Halt::Denied));
+        if fits && !is_denied { Ok(answer) } else { Err(Refused::TooLarge) }
     }
 }

@@ -38,6 +38,7 @@ pub(crate) async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         let paused = last.elapsed();
         last = Instant::now();
         watch_links(&engine, paused);
+        engine.abandon_overdue_jobs(paused);
         if last_fresh.elapsed() >= FRESH {
             last_fresh = last;
             engine.refresh_ages();

@@ -1,10 +1,10 @@
 //! Input buffer of a link's connection.
 
 use crate::clock::steady;
+use crate::memory::{Account, Memory};
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::mesh::noise::{Forged, MAX_CLEAR};
 use crate::mesh::security::Opener;
-use crate::shared::memory::Memory;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -63,6 +63,8 @@ pub(crate) struct Input {
     opening: Option<Opening>,
     /// The memory limit of the node, which is also the limit of a packet.
     memory: Arc<Memory>,
+    /// The memory of a large packet, and of the copy that is decoded from it.
+    account: Account,
     bytes: Vec<u8>,
     /// Normal size of the buffer, to which it shrinks after a large packet.
     usual: usize,
@@ -89,7 +91,8 @@ impl Input {
             _ = opener.open(&[], &mut bytes, &mut end);
             Opening { opener, sealed: Vec::new() }
         });
-        Input { stream, opening, memory, bytes, usual, start: 0, end }
+        let account = Account::of_peers(&memory);
+        Input { stream, opening, memory, account, bytes, usual, start: 0, end }
     }
 
     /// Reads once from the socket. The buffer grows only for a packet that does not fit, up to the
@@ -116,6 +119,7 @@ impl Input {
             if self.bytes.len() > self.usual && self.end < self.usual {
                 self.bytes.truncate(self.usual);
                 self.bytes.shrink_to_fit();
+                let _ = self.account.hold(0);
             }
         }
         // Decryption grows the buffer by itself, so it must never find the buffer nearly full.
@@ -152,6 +156,7 @@ impl Input {
         }
         let grown = size.saturating_add(self.usual).min(2 * self.bytes.len());
         let more = grown.saturating_sub(self.bytes.len());
+        let _ = self.account.hold_and_promise(grown, grown);
         self.bytes.try_reserve_exact(more).map_err(|_| LaneError::TooLarge(size))?;
         self.bytes.resize(self.bytes.len() + more, 0);
         Ok(())

@@ -51,6 +51,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         // Measure often only while tables change, because they are what makes memory grow.
         rounds::next(look, rest, engine.lists.unkept.filled()).await;
         is_joining = is_joining && engine.node.lock().join_state() != JoinState::Joined;
+        engine.measure_memory();
         let memory = engine.memory_status();
         let elsewhere = tombolo_store::allocated_elsewhere();
         let limit = memory.limit.map_or(usize::MAX, |limit| limit as usize);
@@ -71,7 +72,9 @@ pub(crate) async fn run(engine: Arc<Engine>) {
             // That is the part of the limit that `Memory::is_very_short` requires to be free.
             engine.caches.evict(limit / 128);
         }
-        engine.gives_up();
+        if is_joining {
+            engine.gives_up();
+        }
     }
 }
 
@@ -146,9 +149,19 @@ impl Alarm {
 }
 
 impl Engine {
+    fn measure_memory(&self) {
+        let links = self.mesh.links();
+        let queued: u64 = links.iter().map(|it| it.data.waiting() + it.topics.waiting()).sum();
+        self.memory.look(queued as usize);
+    }
+
     pub(crate) fn memory_status(&self) -> MemoryStatus {
+        let reserved = self.memory.reserved_for_clients() as u64;
         MemoryStatus {
-            used: self.memory.look(),
+            clients: self.memory.held() as u64,
+            reserved_for_clients: self.memory.limit().map(|_| reserved),
+            evicted_clients: self.memory.closed_accounts(),
+            used: self.memory.used(),
             limit: self.memory.limit(),
             evicted: self.memory.evicted(),
         }
@@ -157,6 +170,7 @@ impl Engine {
     /// Stops the node if it has not joined its cluster and cannot hold the tables. Returns true if
     /// it has stopped.
     pub(crate) fn gives_up(&self) -> bool {
+        self.measure_memory();
         let memory = self.memory_status();
         let over = memory.percent().is_some_and(|percent| percent >= GIVES_UP_AT);
         if over && self.node.lock().join_state() != JoinState::Joined {
@@ -170,7 +184,7 @@ impl Engine {
     pub(crate) fn expected_memory(&self, progress: &ProgressStatus) -> Option<u64> {
         let ProgressStatus { expected, received, .. } = *progress;
         let telling = received > 0 && received >= expected / TELLING;
-        let all = u128::from(self.memory.look()) * u128::from(expected.max(received));
+        let all = u128::from(self.memory.used()) * u128::from(expected.max(received));
         telling.then(|| (all / u128::from(received)) as u64)
     }
 }

@@ -37,16 +37,17 @@ use crate::engine::input::LaneError;
 use crate::engine::procedures::Procedures;
 use crate::engine::refusals::Refusals;
 use crate::engine::registry::{Host, Registry};
+use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::model::latencies::Latencies;
 use crate::model::node::Refusal;
+use crate::patience::PatientMutex;
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
 use crate::shared::lists::Lists;
-use crate::shared::memory::Memory;
 use crate::shared::{Common, SharedTable};
 use crate::swim::detector::Detector;
 use crate::swim::{Output, Swim, SwimError, Token};
@@ -78,7 +79,9 @@ pub(crate) struct Engine {
     pub(crate) lists: Lists,
     /// Publish/subscribe state of this node and its peers.
     pub(crate) topics: Arc<Topics>,
-    pub(crate) node: Mutex<Node<Host>>,
+    pub(crate) node: PatientMutex<Node<Host>>,
+    /// Admits one caller at a time to the wait for `node`, so that no other blocks a thread.
+    asking: tokio::sync::Mutex<()>,
     pub(crate) swim: Mutex<Swim>,
     pub(crate) events: Events,
     /// Callers that wait for the replies of leaders.
@@ -150,13 +153,14 @@ impl Engine {
         let engine = Engine {
             me: parts.local.id.clone(),
             local: parts.local,
-            topics: Arc::new(Topics::new(Arc::clone(&parts.common.mesh))),
+            topics: Arc::new(Topics::new(&parts.common.mesh, &parts.common.memory)),
             mesh: parts.common.mesh,
             memory: parts.common.memory,
             caches: parts.common.caches,
             registry: parts.registry,
             lists: parts.common.lists,
-            node: Mutex::new(parts.node),
+            node: PatientMutex::new(parts.node),
+            asking: tokio::sync::Mutex::default(),
             swim: Mutex::new(swim),
             callers: parts.common.callers,
             procedures: Procedures::default(),

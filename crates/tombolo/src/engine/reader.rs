@@ -6,6 +6,7 @@ use crate::engine::input::{Input, LaneError};
 use crate::engine::rounds::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::mesh::packets::Packet;
+use crate::patience::aside;
 use crate::shared::SharedTable;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,6 +19,9 @@ use tombolo_wire::{Frame, LENGTH_BYTES};
 
 /// Largest number of ops that are applied under one hold of a table's lock.
 const BATCH: usize = 64;
+
+/// Number of ops beyond which a batch takes milliseconds.
+const LARGE_BATCH: usize = 4_096;
 
 /// Returns the frames of all complete packets at the front of `bytes`, and the length of these
 /// packets.
@@ -205,7 +209,8 @@ fn take_in_batch(
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
     // More records would displace each other from the cache before they are used.
     table.records.touch(ops.iter().take(BATCH).map(|op| op.key));
-    let arrival = table.take_in_batch(link.incarnation, ops);
+    let apply = || table.take_in_batch(link.incarnation, ops);
+    let arrival = if ops.len() > LARGE_BATCH { aside(apply) } else { apply() };
     arrived(engine, link, &table, arrival);
     Some(table)
 }

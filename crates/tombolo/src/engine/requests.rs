@@ -47,6 +47,7 @@ impl Engine {
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let asking = Asking { call, copies, timeout, after: table.written() };
         let (id, answer, crowd) = {
+            let _turn = self.asking.lock().await;
             let mut node = self.node.lock();
             let (id, effects) = node.request(steady(), table.id, asking);
             let Some((answer, crowd)) = self.callers.join(id) else {

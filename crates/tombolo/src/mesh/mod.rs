@@ -21,12 +21,13 @@ use lane::Flushed;
 use link::Link;
 use packets::Packet;
 use socket2::TcpKeepalive;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
-use tombolo_core::Incarnation;
+use tombolo_core::{Incarnation, Millis};
 use tombolo_wire::Ops;
 
 /// Longest time for which a writer with `Ack::Local` is held up.
@@ -71,6 +72,11 @@ pub(crate) struct Mesh {
     pub(crate) drained: Notify,
     /// Holds while this node or a linked peer is busy.
     excuse: Excuse,
+    /// Time by the steady clock after which the process counts as stalled; 0 before the first beat
+    /// of the pulse, which moves it on.
+    awake_until: AtomicU64,
+    /// Names of the peers that were linked since the pulse has looked.
+    newly_linked: parking_lot::Mutex<BTreeSet<String>>,
     /// True once the node has ended. Links that close after that say nothing about what the peers
     /// have.
     ended: AtomicBool,
@@ -83,6 +89,13 @@ impl Mesh {
 
     pub(crate) fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the process has stood still for so long that its peers may have given it up,
+    /// and has not heard from them since.
+    #[inline]
+    pub(crate) fn has_stalled(&self, now: Millis) -> bool {
+        (1..now.0).contains(&self.awake_until.load(Ordering::Relaxed))
     }
 
     /// Notes that one end of `link` is busy. For `span`, its late answers break no link and end no
@@ -128,6 +141,7 @@ impl Mesh {
         // No change is lost between load and store: links are added and removed under
         // `Gate::linking`.
         let mut links = self.links().as_ref().clone();
+        self.newly_linked.lock().insert(link.peer.name.clone());
         links.push(link);
         self.links.store(Arc::new(links));
     }

@@ -3,11 +3,16 @@
 //! A large transaction holds its table's lock, and often the only thread of the runtime, for
 //! seconds. The node then reads nothing and answers no ping. This thread notices that, and tells
 //! the peers. It stops with the process, so a frozen node is silent.
+//!
+//! By its own late beat the thread also notices that the process has stood still. The node then
+//! executes nothing as a leader until it knows whether the others have replaced it.
 
 use super::Mesh;
 use super::excuse::LONGEST;
-use crate::clock::steady;
+use super::link::Link;
+use crate::clock::{millis, steady};
 use crate::swim::detector::Detector;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -15,6 +20,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use tombolo_core::Millis;
+
+/// Interval of the pings after a stall.
+const ASKS_EVERY: Duration = Duration::from_millis(10);
 
 /// Handle of the thread, which ends when the handle is dropped.
 pub(crate) struct Pulse {
@@ -28,11 +36,28 @@ impl Pulse {
     pub(crate) fn start(mesh: Arc<Mesh>, detector: Detector) -> io::Result<Pulse> {
         let round = Arc::new(AtomicU64::new(steady().0));
         let (alive, ended) = mpsc::channel();
+        mesh.awake_until.store(steady().plus(millis(detector.longest_stall())).0, Relaxed);
         let pulse = Pulse { round: Arc::clone(&round), _alive: alive };
         std::thread::Builder::new().name("tombolo-pulse".to_owned()).spawn(move || {
+            let mut peers = BTreeSet::new();
             while ended.recv_timeout(detector.beat()) == Err(RecvTimeoutError::Timeout) {
                 let stalled = Duration::from_millis(steady().since(Millis(round.load(Relaxed))));
                 beat(&mesh, &detector, stalled);
+                // A node that was busy for too long has told its peers nothing, like a frozen one.
+                if stalled >= LONGEST {
+                    continue;
+                }
+                // The links are read before the clock, because a stall breaks them.
+                let mut linked = std::mem::take(&mut *mesh.newly_linked.lock());
+                linked.extend(mesh.links().iter().map(|link| link.peer.name.clone()));
+                let now = steady();
+                if mesh.has_stalled(now) {
+                    peers.extend(linked);
+                    hear_from(&mesh, &detector, peers.clone());
+                } else {
+                    peers = linked;
+                    mesh.awake_until.store(now.plus(millis(detector.longest_stall())).0, Relaxed);
+                }
             }
         })?;
         Ok(pulse)
@@ -42,6 +67,27 @@ impl Pulse {
     pub(crate) fn note_round(&self) {
         self.round.store(steady().0, Relaxed);
     }
+}
+
+/// Ends a stall once each of `peers` has answered a ping, or after the silence timeout.
+///
+/// An answer on an old link shows that the peer has not given this node up. One on a new link comes
+/// after the peer's declarations, so the tables then wait for its lease.
+fn hear_from(mesh: &Mesh, detector: &Detector, mut peers: BTreeSet<String>) {
+    let woken = steady();
+    tracing::warn!("this process has stood still; it leads again once it has heard its peers");
+    let mut ends = woken;
+    while !peers.is_empty() && ends.since(woken) < millis(detector.silence_timeout) {
+        for link in peers.iter().filter_map(|name| mesh.named(name)) {
+            link.ask_fresh();
+            mesh.flush_data(&link);
+        }
+        std::thread::sleep(ASKS_EVERY);
+        ends = steady();
+        let has_answered = |link: Arc<Link>| link.counters.fresh.load(Relaxed) >= woken.0;
+        peers.retain(|name| !mesh.named(name).is_some_and(has_answered));
+    }
+    mesh.awake_until.store(ends.plus(millis(detector.longest_stall())).0, Relaxed);
 }
 
 /// Tells the peers if the node is busy. `stalled` is the time since its last round.

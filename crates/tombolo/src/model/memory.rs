@@ -9,14 +9,20 @@ const WARNS_AT: u64 = 80;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemoryStatus {
-    /// Allocated bytes: the records of all tables, and the rest of the process if its allocator is
-    /// [`CountedSystem`](crate::CountedSystem).
+    /// Bytes of the data: the records of all tables, and the rest of the process without `clients`
+    /// if its allocator is [`CountedSystem`](crate::CountedSystem).
     pub used: u64,
     /// Memory limit in bytes, at which writes that need more memory are refused. `None` without a
     /// limit.
     pub limit: Option<u64>,
     /// Number of records that this node has evicted.
     pub evicted: u64,
+    /// Bytes that clients make the node hold: requests, replies, transactions, subscriptions.
+    pub clients: u64,
+    /// Bytes that clients may hold even if the data is at the limit. `None` without a limit.
+    pub reserved_for_clients: Option<u64>,
+    /// Number of clients that were refused or disconnected because they held too much.
+    pub evicted_clients: u64,
 }
 
 impl MemoryStatus {
@@ -64,7 +70,8 @@ mod tests {
     #[test]
     fn a_node_warns_long_before_its_memory_is_full() {
         let warning = |used: u64| {
-            MemoryStatus { used: used << 20, limit: Some(200 << 20), evicted: 0 }.warning()
+            MemoryStatus { used: used << 20, limit: Some(200 << 20), ..MemoryStatus::default() }
+                .warning()
         };
         assert_eq!(warning(159), None);
         let text = "memory is 80 % full (160 of 200 MiB): delete records";
@@ -73,6 +80,9 @@ mod tests {
             Some(text.into())
         );
         assert!(warning(201).is_some_and(|text| text.ends_with("writes that grow are refused")));
-        assert_eq!(MemoryStatus { used: u64::MAX, limit: None, evicted: 0 }.warning(), None);
+        assert_eq!(
+            MemoryStatus { used: u64::MAX, limit: None, ..MemoryStatus::default() }.warning(),
+            None
+        );
     }
 }

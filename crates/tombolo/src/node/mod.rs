@@ -12,6 +12,7 @@ use crate::codec::field::Path;
 use crate::database::Database;
 use crate::engine::Engine;
 use crate::engine::handle::Handle;
+use crate::memory::Account;
 use crate::model::debug_as;
 use crate::model::error::{StopReason, WriteError};
 use crate::model::memory::MemoryStatus;
@@ -363,6 +364,12 @@ impl Node {
     /// Returns the memory in use and its limit. Much cheaper than [`Node::status`].
     pub fn memory(&self) -> MemoryStatus {
         self.engine().memory_status()
+    }
+
+    /// Opens an account for the memory that a client of a server makes this node hold. `on_close`
+    /// is called, by any thread, if the account is closed; it must make the client free its memory.
+    pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
+        Account::open(&self.engine().memory, on_close)
     }
 
     /// Leaves the cluster. Waits until the peers have this node's writes, and says goodbye, so that

@@ -30,7 +30,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`PublishError`]: the message is larger than a record may be.
+    /// [`PublishError`]: the message is larger than a record may be, or the topic too long.
     pub fn publish(
         &self,
         topic: impl AsRef<[u8]>,

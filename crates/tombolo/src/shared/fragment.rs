@@ -115,6 +115,10 @@ impl Records for Fragments<'_> {
         Records::any_key(&self.whole()[(dice >> 48) as usize % self.readers.len()], dice, now)
     }
 
+    fn version(&self) -> Option<u64> {
+        None
+    }
+
     fn keys(&self) -> usize {
         self.whole().iter().map(Records::keys).sum()
     }

@@ -20,6 +20,8 @@ pub(crate) struct Lists {
     pub(crate) used: List,
     /// Tables with writers that wait and may need a timer.
     pub(crate) awaited: List,
+    /// Tables with a long call, which may become overdue.
+    pub(crate) queued: List,
 }
 
 /// A list of tables.

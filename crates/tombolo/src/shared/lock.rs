@@ -1,7 +1,8 @@
 //! Lock of a table's state machine. It notifies the table's hub when a step has left changes for
 //! watchers.
 
-use parking_lot::{Mutex, MutexGuard};
+use crate::patience::{Congestion, PatientMutex};
+use parking_lot::MutexGuard;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -9,18 +10,23 @@ use tokio::sync::Notify;
 /// Mutex that notifies a waiting task when it is unlocked and its contents have changes to report.
 /// So no code path that writes a table can forget the watchers.
 pub(crate) struct BellLock<T> {
-    inner: Mutex<T>,
+    inner: PatientMutex<T>,
     has_news: fn(&mut T) -> bool,
     bell: Notify,
 }
 
 impl<T> BellLock<T> {
     pub(crate) fn new(inner: T, has_news: fn(&mut T) -> bool) -> BellLock<T> {
-        BellLock { inner: Mutex::new(inner), has_news, bell: Notify::new() }
+        BellLock { inner: PatientMutex::new(inner), has_news, bell: Notify::new() }
     }
 
     pub(crate) fn lock(&self) -> BellGuard<'_, T> {
         self.guard(self.inner.lock())
+    }
+
+    #[inline]
+    pub(crate) fn congestion(&self) -> &Congestion {
+        &self.inner.congestion
     }
 
     /// Locks the mutex, unless that takes longer than `patience`.

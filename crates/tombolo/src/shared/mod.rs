@@ -9,9 +9,9 @@ pub(crate) mod hub;
 mod lines;
 pub(crate) mod lists;
 mod lock;
-pub(crate) mod memory;
 mod numbers;
-mod queue;
+pub(crate) mod oversight;
+pub(crate) mod queue;
 pub(crate) mod span;
 pub(crate) mod turnstile;
 pub(crate) mod unanswered;
@@ -21,17 +21,18 @@ mod write;
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
 use crate::clock::{now, steady};
+use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use crate::model::table::SyncStatus;
+use crate::patience::Congestion;
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
 use crate::shared::hub::Hub;
 use crate::shared::lines::Lines;
 use crate::shared::lists::{Entrance, Lists};
 use crate::shared::lock::BellLock;
-use crate::shared::memory::Memory;
 use crate::shared::queue::Queue;
 use crate::shared::turnstile::Turnstile;
 use crate::shared::unanswered::Unanswered;
@@ -130,6 +131,9 @@ pub(crate) struct SharedTable {
     awaited: Entrance,
     /// Requests that wait behind a long call.
     pub(crate) queue: Queue,
+    queued: Entrance,
+    /// The answer of the machine to [`SharedTable::leads`], as of the last release of its lock.
+    leads: Arc<AtomicBool>,
     writable: AtomicBool,
     /// True if the table was dropped, or if another node's has replaced it before it was ever open.
     withdrawn: AtomicBool,
@@ -160,6 +164,7 @@ struct Machine {
     keyspace: Keyspace,
     /// True while the table is among the [`Caches`].
     is_cache: bool,
+    leads: Arc<AtomicBool>,
     lines: Lines,
     collected: Entrance,
     records: Reader,
@@ -170,6 +175,9 @@ struct Machine {
 impl Machine {
     /// Runs before each release of the lock. Returns true if there are changes for watchers.
     fn note_changes(&mut self) -> bool {
+        if self.leads.load(Ordering::Relaxed) != self.table.leads() {
+            self.leads.store(self.table.leads(), Ordering::Release);
+        }
         if self.table.take_stirred() {
             self.stirred.enter();
             self.unkept.enter();
@@ -203,6 +211,7 @@ impl SharedTable {
         let judge = Arc::new(Judge::new(name, declaration, &functions));
         records.set_view(Arc::clone(&judge) as _);
         let table_of = table.me();
+        let leads = Arc::<AtomicBool>::default();
         let machine = Machine {
             table,
             links: Vec::new(),
@@ -210,6 +219,7 @@ impl SharedTable {
             outgoing: Ops::default(),
             keyspace: Keyspace::new(rules(declaration)),
             is_cache: false,
+            leads: Arc::clone(&leads),
             lines: Lines::default(),
             collected: lists.collected.entrance(id),
             records: records.clone(),
@@ -248,6 +258,8 @@ impl SharedTable {
             unanswered: Unanswered::default(),
             awaited: lists.awaited.entrance(id),
             queue: Queue::default(),
+            queued: lists.queued.entrance(id),
+            leads,
             writable: AtomicBool::new(false),
             withdrawn: AtomicBool::new(false),
             became_writable: Notify::new(),
@@ -327,6 +339,11 @@ impl SharedTable {
         // Any step may have recorded one more copy of a write.
         self.for_some.release_all();
         result
+    }
+
+    #[inline]
+    pub(crate) fn congestion(&self) -> &Congestion {
+        self.machine.congestion()
     }
 
     /// Runs a short step on the machine that cannot end the wait of any writer.
@@ -451,9 +468,11 @@ impl SharedTable {
         machine.links.iter().map(|link| (link.peer.name.clone(), has(link))).collect()
     }
 
-    /// Returns true if this node may execute atomic operations of the table now.
+    /// Returns true if this node may execute atomic operations of the table. Takes no lock, so the
+    /// commit has to check again.
+    #[inline]
     pub(crate) fn leads(&self) -> bool {
-        self.peek(|table| table.leads())
+        self.leads.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_writable(&self) -> bool {
@@ -525,6 +544,13 @@ impl SharedTable {
         if for_all || for_some {
             // Newer writers are still waiting, so list the table for the next nudge.
             self.awaited.enter();
+        }
+    }
+
+    /// Lists the table for the next look at long calls, if it has one.
+    pub(crate) fn note_if_queued(&self) {
+        if self.queue.is_busy() {
+            self.queued.enter();
         }
     }
 

@@ -1,14 +1,18 @@
 //! The write path of a table: the lock, the clock and the links around the rules of `tombolo-data`.
 
 use super::fragment::Fragments;
+use super::oversight::overseen;
+use super::queue::Job;
 use super::{Machine, SharedTable};
 use crate::callback::prepared::{self, Prepared};
-use crate::clock::{now, now_and_nanos};
+use crate::clock::now_and_nanos;
 use crate::mesh::link::Link;
 use crate::mesh::send_ops;
 use crate::model::error::WriteError;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tombolo_core::{Millis, OpRef, Refused, Reply, Request, Served, TableId};
 use tombolo_data::{
     Call, Draft, Order, Outbox, Pressure, Procedure, Records, Refusal, Start, Transaction,
@@ -19,6 +23,9 @@ use tombolo_wire::Ops;
 /// Number of runs without the lock before a transaction takes it, so that a busy key cannot starve
 /// the transaction.
 const FREE_RUNS: usize = 4;
+
+/// Number of runs of a long read.
+const LONG_RUNS: usize = 2;
 
 pub(crate) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
@@ -78,7 +85,8 @@ impl SharedTable {
         let mut outbox = Links { table: self.id, links, ops: outgoing, last: None };
         let pressure = self.pressure();
         let room = self.memory.room();
-        let now = now();
+        let (now, steady) = now_and_nanos();
+        let has_stalled = self.mesh.has_stalled(Millis(steady / 1_000_000));
         let result = step(&mut Writer {
             table,
             keyspace,
@@ -88,6 +96,7 @@ impl SharedTable {
             now,
             pressure,
             room,
+            has_stalled,
         });
         let Some(seq) = outbox.last else { return result };
         self.memory.count_evictions(keyspace.take_evicted());
@@ -134,12 +143,16 @@ impl SharedTable {
         order: Order,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<u64>, R), E> {
+        // A request that waits behind a long call must not be overtaken.
+        let is_leaders = order == Order::Leader || self.rules().is_ordered;
+        let is_busy = || is_leaders && self.queue.is_busy();
+        // Asked without the lock first, which a large transaction may hold for seconds.
+        if is_leaders && !self.leads() && self.turnstile.is_free() || is_busy() {
+            return Err(WriteError::NotLeader.into());
+        }
         let admit = |writer: &Writer<'_, '_>| {
-            // A request that waits behind a long call must not be overtaken.
-            let is_leaders = order == Order::Leader || writer.keyspace.rules().is_ordered;
             let may_write = writer.may_write(order).map_err(WriteError::from);
-            let is_busy = is_leaders && self.queue.is_busy();
-            let refusal = may_write.err().or(is_busy.then_some(WriteError::NotLeader));
+            let refusal = may_write.err().or(is_busy().then_some(WriteError::NotLeader));
             refusal.map(|refusal| Err(refusal.into()))
         };
         self.run(false, admit, run, |writer, draft, result| match result {
@@ -154,23 +167,42 @@ impl SharedTable {
         })
     }
 
-    /// Executes a request, if this node leads.
-    pub(crate) fn serve(&self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> Served {
+    /// Executes a request, if this node leads. `job` stands for it if it has waited in the queue.
+    pub(crate) fn serve(
+        &self,
+        request: &Request,
+        job: Option<&Job>,
+        call: &Call<'_>,
+        run: &Procedure<'_>,
+    ) -> Served {
         // Checked under the lock, so that the request cannot take effect after a later write of a
         // caller that has given up.
         let given_up = || {
             let is_ours = request.id.origin == self.me;
-            (is_ours && !self.callers.wait_for(request.id)).then_some(Served::Stale)
+            let is_abandoned = job.is_some_and(|job| !job.goes_on());
+            (is_abandoned || is_ours && !self.callers.wait_for(request.id)).then_some(Served::Stale)
         };
         self.run(
             call.is_long,
             |writer| given_up().or_else(|| writer.early_result(request, call)),
             |transaction| call.run(transaction, run),
             |writer, draft, answer| match answer {
-                Some(answer) => given_up().or_else(|| writer.answer(request, call, draft, answer)),
+                Some(answer) => {
+                    let served = given_up().or_else(|| writer.answer(request, call, draft, answer));
+                    // A long commit is progress too, and its job must not be given up after it.
+                    job.map(Job::goes_on);
+                    served
+                }
                 None => Some(Served::Reply(Reply::Refused(Refused::Fragments))),
             },
         )
+    }
+
+    /// Gives up the running job if it has made no progress since `since`, so that it writes
+    /// nothing. Returns it, followed by the jobs that waited.
+    pub(crate) fn abandon_job(&self, since: Millis) -> VecDeque<Arc<Job>> {
+        let unless_committing = self.machine.try_lock_for(Duration::ZERO);
+        unless_committing.map(|_locked| self.queue.abandon(since)).unwrap_or_default()
     }
 
     /// Runs a transaction whose writes the leader is to make. `None` if it used a key of another
@@ -204,17 +236,36 @@ impl SharedTable {
         if is_undisturbed && batches.is_some() && self.records.batches() == batches {
             return result;
         }
-        for _ in 0..FREE_RUNS {
-            let mut transaction = Transaction::optimistic(&self.records, self.reading());
-            let (mut verdicts, result) = prepared::prepare(|| look(&mut transaction));
-            let draft = transaction.finish();
-            let holds = || self.peek(|_| draft.holds(&self.records));
-            if prepared::without_asking(&mut verdicts, holds) == (true, true) {
-                return result;
-            }
+        if let Some(result) = (0..FREE_RUNS).find_map(|_| self.look_freely(&mut look)) {
+            return result;
         }
         let locked = || self.peek(|_| look(&mut Transaction::new(&self.records, self.reading())));
         prepared::without_asking(&mut Prepared::default(), locked).0
+    }
+
+    /// Does the same as [`SharedTable::look`] for a `look` that may take long, and so is overseen
+    /// and never gets the lock. `None` if writers have come in between at every run.
+    pub(crate) fn look_long<R>(
+        &self,
+        mut look: impl FnMut(&mut Transaction<'_>) -> R,
+    ) -> Option<R> {
+        let mut overseen = |transaction: &mut Transaction<'_>| {
+            transaction.set_meter(overseen(&self.memory, None));
+            look(transaction)
+        };
+        (0..LONG_RUNS).find_map(|_| self.look_freely(&mut overseen))
+    }
+
+    /// Calls `look` once, without the lock. `None` if it has not seen one state of the table.
+    fn look_freely<R>(&self, look: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        let mut transaction = Transaction::optimistic(&self.records, self.reading());
+        let (mut verdicts, result) = prepared::prepare(|| look(&mut transaction));
+        if transaction.saw_one_moment() {
+            return Some(result);
+        }
+        let draft = transaction.finish();
+        let holds = || self.peek(|_| draft.holds(&self.records));
+        (prepared::without_asking(&mut verdicts, holds) == (true, true)).then_some(result)
     }
 
     /// Returns the conditions of a transaction that reads the table now.

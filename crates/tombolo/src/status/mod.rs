@@ -77,6 +77,7 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
+    let judged = stuck(engine).or(judged);
     let (verdict, mut verdict_line) = judged.unwrap_or_else(|| joining(&engine.me.name));
     verdict_line += &(wrong_clocks(&clocks, &engine.me.name) + &engine.memory_status().remark());
     let Summary { available, unavailable, joined, peer_tables } =
@@ -116,6 +117,19 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
         memory: engine.memory_status(),
         certificates: security::certificates(&engine.local),
     }
+}
+
+/// Returns the verdict of a node on which a call hangs.
+fn stuck(engine: &Engine) -> Option<(Verdict, String)> {
+    let tables = engine.registry.all();
+    let (table, since) = tables.iter().find_map(|it| Some((&it.name, it.queue.hangs_since()?)))?;
+    let seconds = crate::clock::steady().since(since) / 1_000;
+    let me = &engine.me.name;
+    let line = format!(
+        "stuck: a call on table {table} has made no progress for {seconds} s, so {me} leads it \
+         only while no other node can; restart {me} if that lasts"
+    );
+    Some((Verdict::Stuck, line))
 }
 
 /// Returns the start time of a process, in whole milliseconds like every time of the status.

@@ -76,6 +76,16 @@ impl Detector {
         self.silence_timeout - self.clock_interval() - self.rest()
     }
 
+    /// Returns the time for which the process may stand still without being given up by a peer.
+    pub(crate) fn longest_stall(&self) -> Duration {
+        self.answer_timeout().max(self.ping_interval)
+    }
+
+    /// Returns the time without progress after which a leader gives up a long call.
+    pub(crate) fn overdue_after(&self) -> Duration {
+        5 * self.silence_timeout
+    }
+
     /// Returns the time after which the system gives up a connection on which nothing is
     /// acknowledged.
     pub(crate) fn tcp_timeout(&self) -> Duration {

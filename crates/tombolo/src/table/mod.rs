@@ -388,6 +388,11 @@ impl RawTable {
         self.parts().iter().map(|part| part.with(|table| table.len())).sum()
     }
 
+    /// Returns the number of deleted records that are remembered until every member knows of them.
+    pub fn tombstones(&self) -> usize {
+        self.parts().iter().map(|part| part.with(|table| table.tombstones())).sum()
+    }
+
     /// Returns the number of expired values that this process has removed.
     pub fn expired(&self) -> u64 {
         self.parts().iter().map(|part| part.with(|table| table.expired())).sum()

@@ -89,6 +89,20 @@ impl RawTable {
         PauseGuard { table: self.clone() }
     }
 
+    /// True if a large transaction keeps a thread waiting for the table's lock. Each further writer
+    /// would occupy another thread, unless it waits for [`RawTable::decongested`] first.
+    #[inline]
+    pub fn is_congested(&self) -> bool {
+        self.parts().iter().any(|part| part.congestion().is_there())
+    }
+
+    /// Waits until a [congested](RawTable::is_congested) table has let a thread through.
+    pub async fn decongested(&self) {
+        for part in self.parts() {
+            part.congestion().eased().await;
+        }
+    }
+
     /// True if a writer has to wait: the table is paused, or writers that waited for the end of a
     /// pause have not all written yet. It costs one load of an atomic.
     pub fn is_paused(&self) -> bool {

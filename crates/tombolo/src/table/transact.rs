@@ -23,9 +23,10 @@ pub struct Call<'a> {
     pub procedure: &'a str,
     /// The argument of the procedure.
     pub argument: &'a [u8],
-    /// True if the procedure may block, take long, or end its process. It then runs on a thread of
-    /// its own, and the call is not sent to another leader if the first one ends. Otherwise it runs
-    /// under the table's lock, on a thread that serves links.
+    /// True if the procedure may block or take long. It then runs on a thread of its own, within
+    /// the [budget of clients](crate::raw::Account). If it does not use its transaction for five
+    /// times the silence timeout, the leader gives it up with [`Refused::Overdue`], and steps down
+    /// until it returns. Otherwise it runs under the table's lock, on a thread that serves links.
     pub long: bool,
     /// Keys of this table that must not have changed, or the call gets [`Refused::Changed`].
     pub unless_changed: &'a [&'a KeyWatch],
@@ -45,6 +46,16 @@ impl RawTable {
         let Some(parts) = &self.fragments else { return self.shared.look(look) };
         let readers: Vec<_> = parts.iter().map(|part| part.records.clone()).collect();
         look(&mut Transaction::new(&Fragments::all(&readers), self.shared.reading()))
+    }
+
+    /// Does the same as [`RawTable::look`], for a `look` that may take long. Call it on a thread
+    /// that may block. It never holds up writers, and its memory counts for the
+    /// [budget of clients](crate::raw::Account): the transaction's meter halts if that is used up.
+    ///
+    /// Returns `None` if writers keep changing what it reads, or the table has several fragments.
+    /// A [call](RawTable::call) to the leader is not disturbed so.
+    pub fn look_long<R>(&self, look: impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        self.fragments.is_none().then(|| self.shared.look_long(look))?
     }
 
     /// Reads and changes several keys on this node, at once: no other write comes between, and

@@ -1,8 +1,9 @@
 //! Messages that wait for one subscriber.
 
-use parking_lot::Mutex;
+use crate::memory::{Account, Memory};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 /// Bookkeeping overhead of each queued message, in bytes.
@@ -25,12 +26,15 @@ pub struct Published {
 pub(super) struct Inbox {
     limit: usize,
     state: Mutex<Waiting>,
+    account: Account,
 }
 
 #[derive(Default)]
 struct Waiting {
     messages: VecDeque<Published>,
     bytes: usize,
+    /// Sum of the weights of the subscriptions.
+    weight: usize,
     /// True if the inbox accepts no more messages.
     ended: bool,
     /// True if the inbox ended because it exceeded its limit.
@@ -39,28 +43,63 @@ struct Waiting {
 }
 
 impl Inbox {
-    pub(super) fn new(limit: usize) -> Inbox {
-        Inbox { limit, state: Mutex::default() }
+    pub(super) fn new(limit: usize, memory: &Arc<Memory>) -> Arc<Inbox> {
+        Arc::new_cyclic(|inbox: &Weak<Inbox>| {
+            let inbox = Weak::clone(inbox);
+            let close = move || inbox.upgrade().iter().for_each(|inbox| inbox.cut_off());
+            Inbox { limit, state: Mutex::default(), account: Account::open(memory, close) }
+        })
     }
 
-    /// Adds a message. If the inbox would exceed its limit, drops all messages and accepts no more.
-    /// Returns the waker of the subscriber, which must be woken while no lock is held.
-    pub(super) fn offer(&self, message: Published) -> Option<Waker> {
+    /// Sum of the weights of the subscriptions; `None` once the subscriber is cut off.
+    pub(super) fn weight(&self) -> Option<usize> {
+        let waiting = self.state.lock();
+        (!waiting.cut_off).then_some(waiting.weight)
+    }
+
+    /// Adds to the weight of the subscriptions, or subtracts from it.
+    pub(super) fn add_weight(&self, weight: isize) {
+        let mut waiting = self.state.lock();
+        waiting.weight = waiting.weight.saturating_add_signed(weight);
+        self.settle(waiting);
+    }
+
+    /// Brings the account up to date, after releasing the lock: that may cut off any inbox.
+    fn settle(&self, waiting: MutexGuard<'_, Waiting>) {
+        let bytes = waiting.bytes + waiting.weight;
+        drop(waiting);
+        // A closed account cuts its inbox off by itself.
+        let _ = self.account.hold(bytes);
+    }
+
+    /// Drops all messages, and accepts no more.
+    pub(super) fn cut_off(&self) {
+        let mut waiting = self.state.lock();
+        waiting.messages = VecDeque::new();
+        waiting.bytes = 0;
+        waiting.cut_off = true;
+        self.settle(waiting);
+        self.end();
+    }
+
+    /// Adds a message, or cuts the inbox off if it would exceed its limit. The caller must hold no
+    /// lock, because the subscriber is woken.
+    pub(super) fn offer(&self, message: Published) {
         let mut waiting = self.state.lock();
         if waiting.ended {
-            return None;
+            return;
         }
         let size = message.topic.len() + message.message.len() + OVERHEAD;
         // An empty inbox accepts a message of any size, because its subscriber is keeping up.
         if waiting.bytes + size > self.limit && !waiting.messages.is_empty() {
-            waiting.messages = VecDeque::new();
-            waiting.ended = true;
-            waiting.cut_off = true;
-        } else {
-            waiting.messages.push_back(message);
-            waiting.bytes += size;
+            drop(waiting);
+            return self.cut_off();
         }
-        waiting.waker.take()
+        waiting.messages.push_back(message);
+        waiting.bytes += size;
+        let waker = waiting.waker.take();
+        self.settle(waiting);
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Closes the inbox for new messages. Queued messages can still be read.
@@ -77,6 +116,7 @@ impl Inbox {
         let mut waiting = self.state.lock();
         if let Some(message) = waiting.messages.pop_front() {
             waiting.bytes -= message.topic.len() + message.message.len() + OVERHEAD;
+            self.settle(waiting);
             return Poll::Ready(Some(message));
         }
         if waiting.ended {
@@ -91,6 +131,7 @@ impl Inbox {
         let mut waiting = self.state.lock();
         let message = waiting.messages.pop_front()?;
         waiting.bytes -= message.topic.len() + message.message.len() + OVERHEAD;
+        self.settle(waiting);
         Some(message)
     }
 
@@ -120,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_subscriber_that_does_not_read_is_cut_off() {
-        let inbox = Inbox::new(1_000);
+        let inbox = Inbox::new(1_000, &Arc::new(Memory::new(None)));
         inbox.offer(message(5_000));
         assert_eq!(inbox.take(), Some(message(5_000)), "an empty inbox takes any size");
         inbox.offer(message(500));

@@ -1,5 +1,7 @@
 //! Subscriptions by topic and by pattern.
 
+use crate::patience::{PATIENCE, aside};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::HashMap;
 use std::sync::Arc;
 use tombolo_core::glob;
@@ -7,11 +9,45 @@ use tombolo_core::glob;
 /// Longest name of a topic or pattern that can be subscribed to.
 const NAME_LIMIT: usize = 4 * 1024;
 
-/// Limit of the bytes of all names on one node. Every linked node keeps them, too.
-const NAMES_LIMIT: usize = 64 << 20;
+/// Highest limit of the [weights](weight) of all subscriptions on one node. Every linked node keeps
+/// their names, too.
+pub(super) const WEIGHT_LIMIT: usize = 64 << 20;
 
-/// Bookkeeping overhead of each subscribed name, in bytes.
-const OVERHEAD: usize = 64;
+/// Weight of a subscription beside its name, which is about its memory in bytes.
+const OVERHEAD: usize = 256;
+
+/// Length of a topic's name up to which all patterns that a node admits are matched against it.
+const USUAL_NAME: usize = 128;
+
+/// Number of comparisons for which one message may be matched: some tenths of a second.
+const WORK: usize = USUAL_NAME * 2 * WEIGHT_LIMIT / OVERHEAD;
+
+/// Number of comparisons beyond which matching is done aside.
+const LITTLE_WORK: usize = 1 << 19;
+
+/// False if a star may be in a class or after a backslash, where it has no special meaning.
+fn is_plain(pattern: &[u8]) -> bool {
+    !pattern.iter().any(|byte| matches!(byte, b'[' | b'\\'))
+}
+
+/// Returns the most comparisons that a name takes for each byte of a topic.
+fn steps(pattern: bool, name: &[u8]) -> usize {
+    // Only the part after a star is tried again at every byte.
+    let longest = || name.split(|byte| *byte == b'*').skip(1).map(<[u8]>::len).max();
+
+    let after_first = || name.iter().position(|byte| *byte == b'*').map(|at| name.len() - at);
+    match pattern {
+        false => 0,
+        true => 1 + if is_plain(name) { longest() } else { after_first() }.unwrap_or(0),
+    }
+}
+
+/// Returns the cost of a subscription: its memory, and the work of matching its pattern.
+pub(super) fn weight(pattern: bool, name: &[u8]) -> usize {
+    // In a usual name, a try of a plain pattern ends after half of the name on average.
+    let most = if is_plain(name) { USUAL_NAME / 2 + 1 } else { usize::MAX };
+    2 * name.len() + OVERHEAD * steps(pattern, name).clamp(1, most)
+}
 
 /// Error of subscribing to a topic. Earlier subscriptions are unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -20,21 +56,38 @@ pub enum SubscribeError {
     /// The topic or pattern is too long.
     #[error("the name of a topic has {0} bytes, and at most {NAME_LIMIT} are allowed")]
     TooLong(usize),
-    /// The node has too many topics with subscribers.
-    #[error("this node listens to too many topics; unsubscribe from some, or use another node")]
+    /// The node has too many subscriptions, and no other subscriber has more than this one.
+    #[error("this node listens to too many topics and patterns; unsubscribe from some")]
     TooMany,
+}
+
+pub(super) fn check_name(name: &[u8]) -> Result<(), SubscribeError> {
+    if name.len() > NAME_LIMIT { Err(SubscribeError::TooLong(name.len())) } else { Ok(()) }
+}
+
+/// Locks an index for reading. A change may be waiting for a long reader.
+pub(super) fn read<S>(index: &RwLock<Index<S>>) -> RwLockReadGuard<'_, Index<S>> {
+    index.try_read_for(PATIENCE).unwrap_or_else(|| aside(|| index.read()))
+}
+
+/// Locks an index for a change. Readers may be matching patterns, which takes long.
+pub(super) fn write<S>(index: &RwLock<Index<S>>) -> RwLockWriteGuard<'_, Index<S>> {
+    index.try_write_for(PATIENCE).unwrap_or_else(|| aside(|| index.write()))
 }
 
 /// One value of the type `S` for each topic, and for each pattern.
 pub(super) struct Index<S> {
     topics: HashMap<Arc<[u8]>, S>,
     patterns: HashMap<Arc<[u8]>, S>,
-    bytes: usize,
+    /// Sum of the weights of the names.
+    pub(super) weight: usize,
+    /// Sum of the steps of the patterns.
+    steps: usize,
 }
 
 impl<S> Default for Index<S> {
     fn default() -> Index<S> {
-        Index { topics: HashMap::new(), patterns: HashMap::new(), bytes: 0 }
+        Index { topics: HashMap::new(), patterns: HashMap::new(), weight: 0, steps: 0 }
     }
 }
 
@@ -52,14 +105,14 @@ impl<S> Index<S> {
     where
         S: Default,
     {
-        if name.len() > NAME_LIMIT {
-            return Err(SubscribeError::TooLong(name.len()));
-        }
+        check_name(name)?;
         if !self.all(pattern).contains_key(name) {
-            if self.bytes > NAMES_LIMIT {
+            // Subscribers that were cut off keep their names for a moment.
+            if self.weight + weight(pattern, name) > 2 * WEIGHT_LIMIT {
                 return Err(SubscribeError::TooMany);
             }
-            self.bytes += name.len() + OVERHEAD;
+            self.weight += weight(pattern, name);
+            self.steps += steps(pattern, name);
         }
         Ok(self.all_mut(pattern).entry(name.into()).or_default())
     }
@@ -70,24 +123,32 @@ impl<S> Index<S> {
 
     pub(super) fn remove(&mut self, pattern: bool, name: &[u8]) {
         if self.all_mut(pattern).remove(name).is_some() {
-            self.bytes -= name.len() + OVERHEAD;
+            self.weight -= weight(pattern, name);
+            self.steps -= steps(pattern, name);
         }
     }
 
-    /// Calls `found` with the value of the topic, and with those of all patterns that match it.
+    /// Returns true if the patterns can be matched against `topic` within the limit of work.
+    pub(super) fn can_match(&self, topic: &[u8]) -> bool {
+        topic.len() <= USUAL_NAME || self.steps * topic.len() <= WORK
+    }
+
+    /// Calls `found` with the value of the topic, and with those of all patterns that match it, if
+    /// they [can be matched](Index::can_match).
     pub(super) fn find(&self, topic: &[u8], mut found: impl FnMut(Option<&Arc<[u8]>>, &S)) {
         if let Some(exact) = self.topics.get(topic) {
             found(None, exact);
         }
         // Patterns do not match private topics, which are for programs that know their names.
-        if topic.first() == Some(&0) {
+        if topic.first() == Some(&0) || !self.can_match(topic) {
             return;
         }
-        for (pattern, value) in &self.patterns {
-            if glob::matches(pattern, topic) {
-                found(Some(pattern), value);
-            }
-        }
+        let mut match_all = || {
+            let matching =
+                self.patterns.iter().filter(|(pattern, _)| glob::matches(pattern, topic));
+            matching.for_each(|(pattern, value)| found(Some(pattern), value));
+        };
+        if self.steps * (topic.len() + 1) > LITTLE_WORK { aside(match_all) } else { match_all() }
     }
 }
 
@@ -120,11 +181,12 @@ mod tests {
         let mut index = Index::<u32>::default();
         let long = vec![b'n'; NAME_LIMIT + 1];
         assert_eq!(index.entry(false, &long), Err(SubscribeError::TooLong(NAME_LIMIT + 1)));
-        index.bytes = NAMES_LIMIT;
+        let nearly = 2 * WEIGHT_LIMIT - weight(false, b"a");
+        index.weight = nearly;
         assert!(index.entry(false, b"a").is_ok());
         assert_eq!(index.entry(false, b"b"), Err(SubscribeError::TooMany));
         assert!(index.entry(false, b"a").is_ok(), "it is known");
         index.remove(false, b"a");
-        assert_eq!(index.bytes, NAMES_LIMIT);
+        assert_eq!(index.weight, nearly);
     }
 }

@@ -18,23 +18,30 @@ pub use inbox::Published;
 pub use index::SubscribeError;
 pub use subscriber::Subscriber;
 
+use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use inbox::Inbox;
-use index::Index;
+use index::{Index, WEIGHT_LIMIT, check_name, read, weight, write};
 use parking_lot::{Mutex, RwLock};
 use peer::Peer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::task::Waker;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use tombolo_wire::MAX_RECORD;
 
-/// Error of publishing: the topic and the message have more bytes than a record may have. Nothing
-/// was sent.
+/// Error of publishing. Nothing was sent.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a message of {0} bytes is over the limit of {MAX_RECORD}")]
-pub struct PublishError(pub usize);
+#[non_exhaustive]
+pub enum PublishError {
+    /// The topic and the message have more bytes than a record may have.
+    #[error("a message of {0} bytes is over the limit of {MAX_RECORD}")]
+    TooLarge(usize),
+    /// Matching the subscribed patterns against a topic of this length would take too long. That
+    /// never happens up to 128 bytes.
+    #[error("a topic of {0} bytes is too long for the patterns that are subscribed; shorten it")]
+    TooLong(usize),
+}
 
 /// Inboxes of the subscribers of one topic or pattern, by their numbers.
 type Inboxes = BTreeMap<u64, Arc<Inbox>>;
@@ -42,9 +49,11 @@ type Inboxes = BTreeMap<u64, Arc<Inbox>>;
 /// The subscriptions of this node and of its peers.
 ///
 /// Lock order: `local`, then `peers`, then the queue of a link or an inbox.
-#[derive(Default)]
 pub(crate) struct Topics {
     mesh: Arc<Mesh>,
+    memory: Arc<Memory>,
+    /// Sum of the weights of the subscriptions on this node.
+    weight: AtomicUsize,
     local: RwLock<Index<Inboxes>>,
     peers: RwLock<Vec<Arc<Peer>>>,
     /// The inboxes of all subscribers, also of those without a topic.
@@ -54,8 +63,16 @@ pub(crate) struct Topics {
 }
 
 impl Topics {
-    pub(crate) fn new(mesh: Arc<Mesh>) -> Topics {
-        Topics { mesh, ..Topics::default() }
+    pub(crate) fn new(mesh: &Arc<Mesh>, memory: &Arc<Memory>) -> Topics {
+        Topics {
+            mesh: Arc::clone(mesh),
+            memory: Arc::clone(memory),
+            weight: 0.into(),
+            local: RwLock::default(),
+            peers: RwLock::default(),
+            subscribers: Mutex::default(),
+            latest: 0.into(),
+        }
     }
 
     /// Publishes a message on all linked nodes. Returns the number of subscribers that it is sent
@@ -63,11 +80,16 @@ impl Topics {
     pub(crate) fn publish(&self, topic: &[u8], message: &[u8]) -> Result<usize, PublishError> {
         let size = topic.len() + message.len();
         if size > MAX_RECORD {
-            return Err(PublishError(size));
+            return Err(PublishError::TooLarge(size));
+        }
+        let can_match = read(&self.local).can_match(topic);
+        let peers = self.peers.read().clone();
+        if !can_match || !peers.iter().all(|peer| peer.can_match(topic)) {
+            return Err(PublishError::TooLong(topic.len()));
         }
         let mut there = 0;
         let mut packet = Vec::new();
-        for peer in self.peers.read().iter() {
+        for peer in peers {
             let count = peer.subscribers(topic);
             if count == 0 {
                 continue;
@@ -89,29 +111,28 @@ impl Topics {
 
     /// Publishes a message on this node only. Returns the number of its subscribers here.
     pub(crate) fn publish_here(&self, topic: &[u8], message: &[u8]) -> usize {
-        let mut count = 0;
-        let mut shared: Option<[Arc<[u8]>; 2]> = None;
-        let mut wakers: Vec<Waker> = Vec::new();
-        self.local.read().find(topic, |pattern, inboxes| {
-            let [topic, message] = shared.get_or_insert_with(|| [topic.into(), message.into()]);
-            count += inboxes.len();
-            for inbox in inboxes.values() {
-                wakers.extend(inbox.offer(Published {
-                    topic: Arc::clone(topic),
-                    pattern: pattern.cloned(),
-                    message: Arc::clone(message),
-                }));
-            }
+        let mut receivers = Vec::new();
+        read(&self.local).find(topic, |pattern, inboxes| {
+            receivers.extend(inboxes.values().map(|inbox| (pattern.cloned(), Arc::clone(inbox))));
         });
-        // Wake after releasing the lock: a waker may run user code, which may subscribe.
-        wakers.into_iter().for_each(Waker::wake);
+        let count = receivers.len();
+        let mut shared: Option<[Arc<[u8]>; 2]> = None;
+        // Offer after releasing the lock: a waker may run user code, which may subscribe.
+        for (pattern, inbox) in receivers {
+            let [topic, message] = shared.get_or_insert_with(|| [topic.into(), message.into()]);
+            inbox.offer(Published {
+                topic: Arc::clone(topic),
+                pattern,
+                message: Arc::clone(message),
+            });
+        }
         count
     }
 
     /// Returns the topics or patterns that have subscribers on this node or a linked one, each with
     /// its number of subscribers.
     pub(crate) fn census(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
-        let local = self.local.read();
+        let local = read(&self.local);
         let here = local.all(patterns).iter();
         let mut all: BTreeMap<_, _> =
             here.map(|(name, inboxes)| (Arc::clone(name), inboxes.len())).collect();
@@ -121,7 +142,7 @@ impl Topics {
 
     /// Returns the number of subscribers to the topic by its name, here and on linked nodes.
     pub(crate) fn subscribers(&self, topic: &[u8]) -> usize {
-        let here = self.local.read().all(false).get(topic).map_or(0, BTreeMap::len);
+        let here = read(&self.local).all(false).get(topic).map_or(0, BTreeMap::len);
         let there = self.peers.read().iter().map(|peer| peer.by_name(topic)).sum::<usize>();
         here + there
     }
@@ -133,15 +154,40 @@ impl Topics {
         pattern: bool,
         name: &[u8],
     ) -> Result<(), SubscribeError> {
-        let mut local = self.local.write();
+        check_name(name)?;
+        let weight = weight(pattern, name);
+        self.make_room(inbox, weight)?;
+        let mut local = write(&self.local);
         let inboxes = local.entry(pattern, name)?;
         inboxes.insert(number, Arc::clone(inbox));
         self.tell(pattern, name, inboxes.len());
+        drop(local);
+        self.weight.fetch_add(weight, Relaxed);
+        inbox.add_weight(weight.cast_signed());
         Ok(())
     }
 
-    fn unsubscribe(&self, number: u64, pattern: bool, name: &[u8]) {
-        let mut local = self.local.write();
+    /// Cuts off the heaviest subscriber if there is no room for a subscription of `asking`.
+    fn make_room(&self, asking: &Inbox, weight: usize) -> Result<(), SubscribeError> {
+        let limit = WEIGHT_LIMIT.min(self.memory.reserved_for_clients() / 2);
+        let own = asking.weight().ok_or(SubscribeError::TooMany)? + weight;
+        if self.weight.load(Relaxed) + weight <= limit {
+            return Ok(());
+        }
+        let inboxes: Vec<_> = self.subscribers.lock().values().cloned().collect();
+        let weighed = inboxes.iter().filter_map(|inbox| Some((inbox.weight()?, inbox)));
+        if weighed.clone().map(|(weight, _)| weight).sum::<usize>() + weight <= limit {
+            return Ok(());
+        }
+        let heaviest = weighed.max_by_key(|(weight, _)| *weight).filter(|(most, _)| *most > own);
+        heaviest.map(|(_, inbox)| inbox.cut_off()).ok_or(SubscribeError::TooMany)
+    }
+
+    fn unsubscribe(&self, number: u64, inbox: &Inbox, pattern: bool, name: &[u8]) {
+        let weight = weight(pattern, name);
+        self.weight.fetch_sub(weight, Relaxed);
+        inbox.add_weight(-weight.cast_signed());
+        let mut local = write(&self.local);
         let Some(inboxes) = local.get_mut(pattern, name) else { return };
         inboxes.remove(&number);
         let left = inboxes.len();
@@ -165,8 +211,8 @@ impl Topics {
     pub(crate) fn linked(&self, link: &Arc<Link>) {
         // This lock is held until the peer is listed. Otherwise the peer could miss a change of a
         // subscription.
-        let local = self.local.read();
-        let peer = Arc::new(Peer::new(Arc::clone(link)));
+        let local = read(&self.local);
+        let peer = Arc::new(Peer::new(Arc::clone(link), &self.memory));
         for pattern in [false, true] {
             let all = local.all(pattern).iter();
             all.for_each(|(name, inboxes)| peer.tell(pattern, name, inboxes.len()));

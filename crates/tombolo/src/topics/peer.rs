@@ -1,6 +1,7 @@
 //! Subscriptions of a linked node, as it has reported them.
 
-use super::index::Index;
+use super::index::{Index, read, write};
+use crate::memory::{Account, Memory};
 use crate::mesh::link::Link;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
@@ -14,6 +15,8 @@ pub(crate) struct Peer {
     pub(super) link: Arc<Link>,
     /// Number of the peer's subscribers for each topic and pattern.
     index: RwLock<Index<usize>>,
+    /// The memory of `index`.
+    account: Account,
     /// Number of the latest ping that asks the peer to confirm this node's subscriptions.
     asked: AtomicU64,
     /// Number of the latest subscription ping that the peer has answered.
@@ -21,26 +24,32 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(link: Arc<Link>) -> Peer {
+    pub(super) fn new(link: Arc<Link>, memory: &Arc<Memory>) -> Peer {
+        let account = Account::of_peers(memory);
         let answered = watch::Sender::new(0);
-        Peer { link, index: RwLock::default(), asked: AtomicU64::new(0), answered }
+        Peer { link, index: RwLock::default(), account, asked: AtomicU64::new(0), answered }
     }
 
     /// Returns the number of the peer's subscribers that get a message to this topic.
     pub(super) fn subscribers(&self, topic: &[u8]) -> usize {
         let mut count = 0;
-        self.index.read().find(topic, |_, there| count += there);
+        read(&self.index).find(topic, |_, there| count += there);
         count
+    }
+
+    /// Returns true if the peer's patterns can be matched against `topic` within the limit of work.
+    pub(super) fn can_match(&self, topic: &[u8]) -> bool {
+        read(&self.index).can_match(topic)
     }
 
     /// Returns the number of the peer's subscribers to the topic by its name.
     pub(super) fn by_name(&self, topic: &[u8]) -> usize {
-        self.index.read().all(false).get(topic).copied().unwrap_or(0)
+        read(&self.index).all(false).get(topic).copied().unwrap_or(0)
     }
 
     /// Adds the peer's subscribers to those of other nodes.
     pub(super) fn add_to(&self, patterns: bool, all: &mut BTreeMap<Arc<[u8]>, usize>) {
-        for (name, count) in self.index.read().all(patterns) {
+        for (name, count) in read(&self.index).all(patterns) {
             *all.entry(Arc::clone(name)).or_default() += count;
         }
     }
@@ -54,12 +63,15 @@ impl Peer {
     /// Records the peer's subscriber count for a topic or pattern. The peer enforces the same
     /// limits, so only a peer that breaks the protocol exceeds them. The excess names are ignored.
     fn on_subscribers(&self, told: Subscribers<'_>) {
-        let mut index = self.index.write();
+        let mut index = write(&self.index);
         if told.count == 0 {
             index.remove(told.pattern, told.name);
         } else if let Ok(count) = index.entry(told.pattern, told.name) {
             *count = usize::try_from(told.count).unwrap_or(usize::MAX);
         }
+        let weight = index.weight;
+        drop(index);
+        let _ = self.account.hold(weight);
     }
 
     /// Takes in a frame of the topics lane that is not a published message. Returns false if it

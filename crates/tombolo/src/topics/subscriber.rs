@@ -16,7 +16,9 @@ const SETTLING: Duration = Duration::from_millis(500);
 /// Stream of the messages that are published to some topics, on this node and on linked ones.
 ///
 /// The subscriber has a bounded queue. If the program does not read, and the queue reaches its
-/// limit, all messages are dropped and the stream ends. [`is_cut_off`](Subscriber::is_cut_off)
+/// limit, all messages are dropped and the stream ends. So it does if the node has no room for more
+/// subscriptions or buffers, and this subscriber has the most.
+/// [`is_cut_off`](Subscriber::is_cut_off)
 /// distinguishes that from a stopped node. A subscriber does not keep the node running.
 pub struct Subscriber {
     topics: Arc<Topics>,
@@ -30,7 +32,7 @@ debug_as!(Subscriber, it, topics: it.names[0].len(), patterns: it.names[1].len()
 
 impl Subscriber {
     pub(crate) fn new(topics: &Arc<Topics>, limit: usize) -> Subscriber {
-        let inbox = Arc::new(Inbox::new(limit));
+        let inbox = Inbox::new(limit, &topics.memory);
         let number = topics.enter(&inbox);
         Subscriber { topics: Arc::clone(topics), inbox, number, names: Default::default() }
     }
@@ -85,7 +87,7 @@ impl Subscriber {
     fn remove(&mut self, pattern: bool, name: &[u8]) -> bool {
         let known = self.names[usize::from(pattern)].remove(name);
         if known {
-            self.topics.unsubscribe(self.number, pattern, name);
+            self.topics.unsubscribe(self.number, &self.inbox, pattern, name);
         }
         known
     }
@@ -150,7 +152,9 @@ impl Drop for Subscriber {
     fn drop(&mut self) {
         for pattern in [false, true] {
             let names = std::mem::take(&mut self.names[usize::from(pattern)]);
-            names.iter().for_each(|name| self.topics.unsubscribe(self.number, pattern, name));
+            names
+                .iter()
+                .for_each(|name| self.topics.unsubscribe(self.number, &self.inbox, pattern, name));
         }
         self.topics.subscribers.lock().remove(&self.number);
     }

@@ -1,6 +1,6 @@
 //! Procedures: a call reaches the one that it names, whichever node leads.
 
-use crate::common::{PATIENCE, cluster, transact, until, value};
+use crate::common::{PATIENCE, builder, cluster, tables, transact, until, value, whole};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -107,4 +107,36 @@ async fn a_long_call_ends_although_its_key_changes_all_the_time() {
     answer.unwrap();
     let total = 1_000_000 + writer.await.unwrap();
     assert_eq!(value(&tables[0], b"k"), Some(total.to_string().into_bytes()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
+    let quick = |name| {
+        builder(name)
+            .ping_interval(Duration::from_millis(100))
+            .silence_timeout(Duration::from_secs(1))
+    };
+    let a = quick("a").start().await.unwrap();
+    let b = quick("b").join([a.status().address]).start().await.unwrap();
+    let nodes = [a, b];
+    whole(&nodes).await;
+    let tables = tables(&nodes, "t").await;
+    let (open, gate) = mpsc::channel::<()>();
+    let gate = Mutex::new(gate);
+    nodes[0].set_procedure("hangs", move |at, _| {
+        at.add(b"never", 1).unwrap();
+        let _ = gate.lock().unwrap().recv();
+        Vec::new()
+    });
+    for (node, name) in nodes.iter().zip(["a", "b"]) {
+        node.set_procedure("who", move |_, _| name.into());
+    }
+    assert_eq!(call(&tables[1], "who", false).await, Ok("a".into()));
+    assert_eq!(call(&tables[1], "hangs", true).await, Err(Refused::Overdue.into()));
+    assert_eq!(call(&tables[1], "who", false).await, Ok("b".into()));
+    let line = nodes[0].status().verdict_line;
+    assert!(line.starts_with("stuck: a call on table t"), "{line}");
+    drop(open);
+    whole(&nodes).await;
+    assert_eq!(value(&tables[0], b"never"), None);
 }

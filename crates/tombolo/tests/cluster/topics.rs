@@ -117,3 +117,19 @@ async fn a_subscriber_without_a_topic_or_of_an_ended_node_ends_too() {
         assert_eq!(next.expect("it ends"), None);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn costly_patterns_cost_their_subscriber_its_place_and_nobody_else() {
+    let (nodes, _) = crate::common::cluster(2).await;
+    let mut greedy = nodes[0].subscriber(1 << 20);
+    let pattern = |number: usize| format!("*{}{number}", "a".repeat(2_000));
+    let refused = (0..10_000).find(|number| greedy.subscribe_matching(pattern(*number)).is_err());
+    assert!(refused.is_some());
+    greedy.settled().await;
+    let long = "a".repeat(10_000);
+    assert_eq!(nodes[1].publish(&long, "m"), Err(tombolo::PublishError::TooLong(10_000)));
+    assert_eq!(nodes[1].publish(&long[..128], "m"), Ok(0));
+    let mut honest = nodes[0].subscriber(1 << 20);
+    (0..10_000).for_each(|number| assert_eq!(honest.subscribe(number.to_string()), Ok(true)));
+    assert!(greedy.is_cut_off());
+}

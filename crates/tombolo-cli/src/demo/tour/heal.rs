@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 
 use super::split::TOLD;
 use super::stage::{Tour, are_equal, default_table, tell};
-use crate::text::{Grid, Tone, grouped, measured, print_line, wants_colours};
+use crate::terminal::{Page, Tone, wants_colours};
+use crate::text::{Grid, grouped, measured};
 
 /// Time limit for tombstones to be dropped. After it, the tour continues.
 const STABLE_WITHIN: Duration = Duration::from_secs(10);
@@ -50,7 +51,7 @@ fn tell_fates(tour: &Tour<'_>) {
         .column(&headings[1], |fate| fate.sides[1].as_deref().unwrap_or("-"))
         .toned("NOW", |fate| fate.now.map_or(("deleted", Tone::Busy), |now| (now, Tone::Good)))
         .column("WHY", |fate| &fate.why);
-    print_line(format!("\n{}", grid.render("   ", wants_colours())));
+    Page::new(false).gap().add("", &grid.render("   ", wants_colours())).gap().print();
 }
 
 /// Waits until all deletes are stable and their tombstones are dropped.

@@ -6,7 +6,7 @@ use tombolo_server::http::view::ConflictsView;
 use super::policies::{CASES, Case, KEY};
 use super::stage::{Tour, table, tell};
 use crate::conflicts::render;
-use crate::text::{print_line, wants_colours};
+use crate::terminal::{Page, print_line, wants_colours};
 
 /// The table that keeps the newest value.
 const BY_TIME: &Case = &CASES[0];
@@ -22,8 +22,8 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     })?;
     let view: ConflictsView = tour.api(0).get("conflicts")?;
     let text = render(&view, std::time::SystemTime::now(), "", wants_colours());
-    tell(format!("tombolo conflicts, asked on {}:\n", tour.name(0)));
-    text.lines().for_each(|line| print_line(format!("     {line}").trim_end()));
+    tell(format!("tombolo conflicts, asked on {}:", tour.name(0)));
+    Page::new(false).gap().add("     ", &text).print();
     resolve(tour, &view)?;
     undo(tour)
 }

@@ -17,7 +17,8 @@ use anyhow::Result;
 
 use super::cluster::Cluster;
 use super::interrupt::INTERRUPTED;
-use crate::text::{Tone, measured, print_line, wants_colours};
+use crate::terminal::{Page, Tone, print_line, wants_colours};
+use crate::text::measured;
 use stage::Tour;
 use story::Story;
 
@@ -42,11 +43,15 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
     let colours = wants_colours();
     for (index, (title, step)) in STEPS.iter().enumerate() {
         let number = index + 1;
-        print_line(format!("\n{}", Tone::Strong.paint(&format!("{number}. {title}"), colours)));
+        Page::new(colours).gap().toned(Tone::Strong, format!("{number}. {title}")).print();
         let step_began = Instant::now();
         if let Err(error) = step(&mut tour) {
             let failed = format!("step {number} ({title}) did not hold: {error:#}");
-            print_line(format!("   {}", Tone::Bad.paint(&failed, colours)));
+            let mut page = Page::new(colours);
+            failed
+                .lines()
+                .fold(&mut page, |page, line| page.toned(Tone::Bad, format!("   {line}")))
+                .print();
             print_line(format!("   the logs are in {}", tour.cluster.folder().display()));
             // A signal also makes the step fail, but gets a different exit status.
             return if tour.cluster.is_interrupted() {
@@ -55,11 +60,11 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
                 ExitCode::FAILURE
             };
         }
-        let held = Tone::Good.paint("held", colours);
-        print_line(format!("   {held}, {} for the step", measured(step_began.elapsed())));
+        let took = format!(", {} for the step", measured(step_began.elapsed()));
+        Page::new(colours).part(Tone::Plain, "   ").part(Tone::Good, "held").line(took).print();
     }
     let held = format!("all {} steps held, {}", STEPS.len(), measured(began.elapsed()));
-    print_line(format!("\n{}", Tone::Good.paint(&held, colours)));
+    Page::new(colours).gap().toned(Tone::Good, held).print();
     tour.cluster.end();
     ExitCode::SUCCESS
 }

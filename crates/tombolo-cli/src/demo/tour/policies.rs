@@ -9,7 +9,8 @@ use super::split;
 use super::stage::{Tour, tell};
 use crate::client::Reply;
 use crate::demo::cluster::PATIENCE;
-use crate::text::{Grid, Tone, measured, print_line, wants_colours};
+use crate::terminal::{Page, Tone, wants_colours};
+use crate::text::{Grid, measured};
 
 /// The key that both sides write, in every table.
 pub(super) const KEY: &str = "colour";
@@ -130,7 +131,7 @@ fn heal(tour: &mut Tour<'_>) -> Result<()> {
         .column(&headings[1], |case| case.sides[1])
         .toned("NOW", |case| (case.now, Tone::Good))
         .column("WHY", |case| case.why);
-    print_line(format!("\n{}", grid.render("   ", wants_colours())));
+    Page::new(false).gap().add("", &grid.render("   ", wants_colours())).gap().print();
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use tombolo::Status;
 use super::policies::PRESENCE;
 use super::stage::{Tour, table, tell};
 use crate::demo::cluster::is_whole;
+use crate::terminal::Page;
 use crate::text::measured;
 use crate::verify::verify;
 
@@ -54,8 +55,8 @@ pub(super) fn compare(tour: &mut Tour<'_>) -> Result<()> {
     let addresses: Vec<String> =
         tour.cluster.nodes().iter().map(|node| node.plan.http.clone()).collect();
     let report = verify(&addresses, None, EQUAL_WITHIN)?;
-    let text = report.render(crate::text::wants_colours());
+    let text = report.render(crate::terminal::wants_colours());
     ensure!(report.is_equal(), "tombolo verify does not say equal:\n{text}");
-    text.lines().filter(|line| !line.is_empty()).for_each(tell);
+    Page::new(false).add("   ", &text).print();
     Ok(())
 }

@@ -9,7 +9,8 @@ use super::story::Op;
 use super::write;
 use crate::client::Reply;
 use crate::status::verdict_line;
-use crate::text::{grouped, measured, wants_colours};
+use crate::terminal::{Page, wants_colours};
+use crate::text::{grouped, measured};
 
 /// The keys whose outcome is listed after the heal. Each is written or deleted on one side or both.
 pub(super) const TOLD: [&str; 10] = [
@@ -41,7 +42,9 @@ pub(super) fn cut(tour: &mut Tour<'_>) -> Result<()> {
     tell(format!("{} | {}: cut in {}", sides[0], sides[1], measured(cut)));
     tell(format!("every node says so after {}:", measured(noticed)));
     for view in tour.cluster.statuses()? {
-        tell(format!("  {} | {}", view.name, verdict_line(&view, wants_colours())));
+        Page::new(false)
+            .add(&format!("     {} | ", view.name), &verdict_line(&view, wants_colours()))
+            .print();
     }
     Ok(())
 }

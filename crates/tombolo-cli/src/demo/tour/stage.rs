@@ -9,7 +9,8 @@ use tombolo::status::TableStatus;
 use super::story::{Op, Story};
 use crate::client::{Api, Client, Reply};
 use crate::demo::cluster::{Cluster, PATIENCE};
-use crate::text::{grouped, print_line};
+use crate::terminal::print_line;
+use crate::text::grouped;
 
 /// Commands per pipeline; see [`Client::pipeline`].
 const BATCH: usize = 500;

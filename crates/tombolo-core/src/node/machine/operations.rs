@@ -44,6 +44,12 @@ impl<T: Tables> Node<T> {
         self.lead_anew(now)
     }
 
+    /// Makes this node lead `table` only while no other can, or ends that.
+    pub fn set_overdue(&mut self, now: Millis, table: TableId, is_overdue: bool) -> Vec<Effect> {
+        self.leaders.set_overdue(table, is_overdue);
+        self.lead_anew(now)
+    }
+
     /// Updates the leadership of all tables, and returns the effects. After a merge, the leader of
     /// one island must not lead both, even briefly, before it holds the leases of the other.
     fn lead_anew(&mut self, now: Millis) -> Vec<Effect> {

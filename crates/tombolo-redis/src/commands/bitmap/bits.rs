@@ -5,7 +5,7 @@ use std::ops::Range;
 use tombolo_data::Transaction;
 
 use crate::{
-    commands::arguments::{check_length, parse_integer, ranks},
+    commands::arguments::{parse_integer, ranks},
     protocol::{Args, Failure, Reply, parse_i64},
     spec::Done,
 };
@@ -44,21 +44,28 @@ pub(super) fn set_bit(value: &mut [u8], index: usize, bit: bool) {
 pub(super) fn setbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let index = parse_offset(args.at(2))?;
     let new = parse_bit(args.at(3), "ERR bit is not an integer or out of range")?;
-    check_length(index / 8 + 1)?;
-    let old = at.update(args.at(1), |value| {
-        let old = bit(value, index);
-        // The string grows to include the addressed bit, even if that bit is set to 0.
-        value.resize(value.len().max(index / 8 + 1), 0);
-        set_bit(value, index, new);
-        old
-    })?;
+
+    let old = at.update(
+        args.at(1),
+        |_| index / 8..index / 8 + 1,
+        |value| {
+            let old = bit(value, index);
+
+            set_bit(value, index, new);
+            old
+        },
+    )?;
     reply.integer(old.into());
     Ok(())
 }
 
 pub(super) fn getbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let index = parse_offset(args.at(2))?;
-    let is_set = at.string(args.at(1), |text| text.is_some_and(|text| bit(text.bytes(), index)))?;
+    let is_set = at.string_part(
+        args.at(1),
+        |_| 1,
+        |text| text.is_some_and(|text| bit(text.bytes(), index)),
+    )?;
     reply.integer(is_set.into());
     Ok(())
 }
@@ -85,23 +92,26 @@ fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
 }
 
 pub(super) fn bitcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.string(args.at(1), |text| text.map_or(Ok(0), |it| count(it.bytes(), args)))??);
+    let used = |length| counted(length, args).map_or(0, |bits| bits.len() / 8);
+    let count = |value: &[u8]| counted(value.len(), args).map(|bits| count_ones(value, bits));
+    reply.count(
+        at.string_part(args.at(1), used, |text| text.map_or(Ok(0), |it| count(it.bytes())))??,
+    );
     Ok(())
 }
 
-/// Returns the answer of BITCOUNT for a string.
-fn count(value: &[u8], args: Args<'_>) -> Result<usize, Failure> {
-    let within = match args.len() {
-        2 => 0..value.len() * 8,
+/// Returns the bits that BITCOUNT counts in a string of `length` bytes.
+fn counted(length: usize, args: Args<'_>) -> Result<Range<usize>, Failure> {
+    Ok(match args.len() {
+        2 => 0..length * 8,
         // The optional fifth word, BYTE or BIT, gives the unit of the range.
         4 | 5 => {
             let start = parse_integer(args.at(2))?;
             let end = parse_integer(args.at(3))?;
-            bits(start, end, counts_bits(args.get(4))?, value.len())
+            bits(start, end, counts_bits(args.get(4))?, length)
         }
         _ => return Err(Failure::Syntax),
-    };
-    Ok(count_ones(value, within))
+    })
 }
 
 fn count_ones(value: &[u8], within: Range<usize>) -> usize {
@@ -116,16 +126,28 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
 
 pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
-    reply.integer(at.string(args.at(1), |text| match text {
-        Some(text) => find(text.bytes(), wanted, args),
-        // A missing key counts as a string of zero bits.
-        None => Ok(if wanted { -1 } else { 0 }),
-    })??);
+    let meter = at.meter().cloned();
+    // The search mostly ends early, so it is charged afterwards.
+    let charge = |bits: usize| meter.iter().for_each(|meter| _ = meter.spend(bits as u64 / 64));
+    reply.integer(at.string_part(
+        args.at(1),
+        |_| 0,
+        |text| match text {
+            Some(text) => find(text.bytes(), wanted, args, charge),
+            // A missing key counts as a string of zero bits.
+            None => Ok(if wanted { -1 } else { 0 }),
+        },
+    )??);
     Ok(())
 }
 
-/// Returns the answer of BITPOS for a string.
-fn find(value: &[u8], wanted: bool, args: Args<'_>) -> Result<i64, Failure> {
+/// Returns the answer of BITPOS for a string. `passed` gets the number of bits that were searched.
+fn find(
+    value: &[u8],
+    wanted: bool,
+    args: Args<'_>,
+    passed: impl Fn(usize),
+) -> Result<i64, Failure> {
     if args.len() > 6 {
         return Err(Failure::Syntax);
     }
@@ -141,6 +163,7 @@ fn find(value: &[u8], wanted: bool, args: Args<'_>) -> Result<i64, Failure> {
         let is_skipped = index.is_multiple_of(8) && value[index / 8] == skipped;
         index += if is_skipped { 8 } else { 1 };
     }
+    passed(index - within.start);
     Ok(match index < end_of_value {
         true => index as i64,
         // If no end is given, the string counts as padded with zeros.
@@ -167,6 +190,7 @@ pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         let mut value = at.get(key)?.unwrap_or_default();
         // The shorter operand is padded with zeros.
         let length = result.len().max(value.len());
+        at.charge(length as u64 / 8, length)?;
         result.resize(length, 0);
         value.resize(length, 0);
         result.iter_mut().zip(value).for_each(|(one, other)| *one = operation(*one, other));

@@ -4,7 +4,7 @@ use tombolo_data::Transaction;
 
 use super::bits::{bit, parse_offset, set_bit};
 use crate::{
-    commands::arguments::{check_length, parse_integer},
+    commands::arguments::parse_integer,
     protocol::{Args, Failure, Reply, parse_i64},
     spec::{Access, Done},
 };
@@ -149,19 +149,20 @@ pub(super) fn bitfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
     let operations = parse(args)?;
     // As in Redis, the string also grows for an operation that then fails by an overflow.
     let written = operations.iter().filter(|operation| !matches!(operation.step, Step::Get));
+    let start = written.clone().map(|it| it.offset / 8).min().unwrap_or(0);
     let end = written.map(|it| (it.offset + it.kind.width as usize).div_ceil(8)).max();
     reply.array(operations.len());
     let Some(end) = end else {
-        return Ok(at.string(args.at(1), |text| {
-            let value = text.map_or(&[][..], |text| text.bytes());
-            operations.iter().for_each(|it| reply.integer(it.kind.read(value, it.offset)));
-        })?);
+        return Ok(at.string_part(
+            args.at(1),
+            |_| 0,
+            |text| {
+                let value = text.map_or(&[][..], |text| text.bytes());
+                operations.iter().for_each(|it| reply.integer(it.kind.read(value, it.offset)));
+            },
+        )?);
     };
-    check_length(end)?;
-    Ok(at.update(args.at(1), |value| {
-        value.resize(value.len().max(end), 0);
-        apply(operations, value, reply);
-    })?)
+    Ok(at.update(args.at(1), |_| start..end, |value| apply(operations, value, reply))?)
 }
 
 /// Executes operations on a string that is long enough for them, and writes their replies.

@@ -12,8 +12,8 @@ use crate::{
 };
 
 /// Returns what DUMP replies for a key. `None` if the key is missing.
-pub fn dump_of(at: &mut Transaction<'_>, key: &[u8]) -> Option<Vec<u8>> {
-    at.value(key, |value| {
+fn dump_of(at: &mut Transaction<'_>, key: &[u8]) -> Option<Vec<u8>> {
+    at.whole_value(key, |value| {
         let items: Vec<Item<'_>> = match &value {
             Value::Missing => Vec::new(),
             Value::String(text) => vec![Item::String(text.bytes())],
@@ -58,13 +58,14 @@ pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     Ok(())
 }
 
-/// Decodes a dump straight into the transaction, whose memory limit ends one with too many members.
+/// Decodes a dump straight into the transaction, whose meter ends one with too many members.
 fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8]) -> Done {
     let now = millis(at.now());
     // The collection is opened only once, because reading it again would copy it.
+    let meter = at.meter().cloned();
     let mut unopened = Some(at);
     let mut open = None;
-    rdb::decode(dump, |item| {
+    rdb::decode(dump, meter.as_ref(), |item| {
         if let Some(at) = unopened.take() {
             open = Some(match item {
                 Item::String(value) => return Ok(at.put(key, value, None)?),

@@ -9,11 +9,9 @@ mod sort;
 
 use super::deadline::Expiry;
 use crate::spec::{
-    ALL, Access, BOTH, Category, FAST, Group, Keys, LEADER, LONG, NONE, ONE, READ, Run::Data,
-    Scope, Spec, Store, WRITE, row,
+    ALL, Access, BOTH, Category, FAST, Group, Keys, LEADER, NONE, ONE, READ, Run::Data, Scope,
+    Spec, Store, WRITE, row,
 };
-
-pub use dump::dump_of;
 
 /// ACL categories of SORT and SORT_RO.
 const SORTING: &[Category] =
@@ -48,7 +46,7 @@ pub(super) const ROWS: &[Spec] = &[
         .scope(|_| Scope::All),
     row("dump", 2, READ, ONE, "key", "A value in the format of Redis's data files.",
         Data(dump::dump)),
-    row("restore", -4, WRITE | LONG, ONE,
+    row("restore", -4, WRITE, ONE,
         "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
         "Creates a key from what DUMP returned.", Data(dump::restore))
         .routed_by(dump::restore_route)
@@ -78,7 +76,7 @@ pub(super) const ROWS: &[Spec] = &[
         Data(expiry::persist)),
     row("scan", -2, READ, NONE, "cursor [MATCH pattern] [COUNT count] [TYPE type]",
         "Some of the keys, and a cursor for the next call.", Data(scan::scan)),
-    row("keys", 2, READ | LONG, NONE, "pattern", "All keys that match a pattern.",
+    row("keys", 2, READ, NONE, "pattern", "All keys that match a pattern.",
         Data(scan::keys)).listed_in(&[Category::Keyspace, Category::Dangerous]),
     row("randomkey", 1, READ, NONE, "", "A random key.", Data(scan::randomkey)),
     row("sort", -2, WRITE, ONE,

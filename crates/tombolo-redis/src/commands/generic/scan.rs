@@ -1,30 +1,24 @@
 //! Commands that search keys: SCAN, KEYS and RANDOMKEY.
 
-use tombolo_core::glob::Matcher;
 use tombolo_data::Transaction;
 
 use super::keys::type_name;
 use crate::{
-    commands::paging::{Options, begin_page},
-    protocol::{Args, Failure, Reply},
+    commands::paging::{Options, Pattern, begin_page},
+    protocol::{Args, Reply},
     spec::Done,
 };
 
-/// Number of keys after which the work limit of a pattern begins anew.
-const STEP: usize = 256;
-
 pub(super) fn scan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let Options { cursor, pattern, count, wanted, .. } = Options::parse(args, None)?;
-    let mut matcher = pattern.map(Matcher::new);
+    let mut pattern = Pattern::new(at, pattern);
     let mut keys = Vec::new();
     let next = at.scan(cursor, count, |key| {
-        if matcher.as_mut().is_none_or(|matcher| matcher.matches(key)) {
+        if pattern.matches(key) {
             keys.push(key.to_vec());
         }
     });
-    if matcher.is_some_and(|matcher| matcher.gave_up()) {
-        return Err(Failure::Pattern);
-    }
+    pattern.finish()?;
     if let Some(wanted) = wanted {
         keys.retain(|key| wanted.eq_ignore_ascii_case(at.value(key, type_name).as_bytes()));
     }
@@ -35,26 +29,15 @@ pub(super) fn scan(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
 
 pub(super) fn keys(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let start = reply.len();
-    let mut matcher = Matcher::new(args.at(1));
-    let mut seen = 0_usize;
+    let mut pattern = Pattern::new(at, Some(args.at(1)));
     let mut count = 0;
     at.for_each_key(|key| {
-        seen += 1;
-        if matcher.gave_up() {
-            return;
-        }
-        // The work is limited for each step, so that a table of any size can be searched.
-        if seen.is_multiple_of(STEP) {
-            matcher.go_on();
-        }
-        if matcher.matches(key) {
+        if pattern.matches(key) {
             reply.bulk(key);
             count += 1;
         }
     });
-    if matcher.gave_up() {
-        return Err(Failure::Pattern);
-    }
+    pattern.finish()?;
     reply.put_before(start, |reply| reply.array(count));
     Ok(())
 }

@@ -41,6 +41,7 @@ impl LookUps<'_, '_> {
     /// Looks up the key that `pattern` names for an element, and counts the result against the
     /// memory limit.
     fn find(&mut self, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+        self.at.charge(pattern.len() as u64 / 8 + 2, element.len())?;
         let found = look_up(self.at, pattern, element);
         self.size += size_of_val(&found) + found.as_ref().map_or(0, Vec::len);
         // A pattern may name the same large value for every element.
@@ -135,6 +136,7 @@ impl<'a> Request<'a> {
             });
         }
         let mut elements: Vec<Vec<u8>> = members.iter().map(text).collect();
+        others.at.charge(len as u64 * u64::from(len.max(1).ilog2()), 0)?;
         if sorts {
             let weighed = elements.into_iter().map(|it| Ok((self.weight(others, &it)?, it)));
             let mut weighed: Vec<(Weight, Vec<u8>)> = weighed.collect::<Result<_, Failure>>()?;
@@ -173,7 +175,7 @@ fn look_up(at: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<V
     let arrow = arrow.filter(|arrow| arrow + 2 < rest.len());
     let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
 
-    at.value(&key, |value| match (value, arrow) {
+    at.whole_value(&key, |value| match (value, arrow) {
         (Value::String(text), None) => Some(text.bytes().to_vec()),
         (Value::Hash(fields), Some(arrow)) => {
             fields.get(&rest[arrow + 2..]).map(|field| field.value().to_vec())

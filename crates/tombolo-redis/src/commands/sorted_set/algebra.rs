@@ -104,10 +104,16 @@ impl Request {
     }
 
     /// The result, in the order of the scores and names.
-    fn combine(&self, operation: Operation) -> Vec<(&[u8], f64)> {
-        let mut all: BTreeMap<&[u8], Option<f64>> =
-            operation.apply(&self.sets, usize::MAX).into_iter().map(|name| (name, None)).collect();
+    fn combine(&self, at: &Transaction<'_>, operation: Operation) -> Vec<(&[u8], f64)> {
+        let mut all: BTreeMap<&[u8], Option<f64>> = operation
+            .apply(at, &self.sets, usize::MAX)
+            .into_iter()
+            .map(|name| (name, None))
+            .collect();
         for (set, weight) in self.sets.iter().zip(&self.weights) {
+            if at.charge(16 * set.len().min(all.len()) as u64, 0).is_err() {
+                break;
+            }
             let add = |member: Member<'_>, sum: &mut Option<f64>| {
                 let score = weighted(set, member, *weight);
                 *sum = Some(sum.map_or(score, |sum| self.aggregate.of(sum, score)));
@@ -144,7 +150,7 @@ pub(super) fn reply_with(
     operation: Operation,
 ) -> Done {
     let request = Request::parse(at, args, 1, operation)?;
-    let members = request.combine(operation);
+    let members = request.combine(at, operation);
     begin_pairs(members.len(), request.with_scores, reply);
     for (name, score) in members {
         reply_pair(name, score, request.with_scores, reply);
@@ -159,7 +165,7 @@ pub(super) fn store_with(
     operation: Operation,
 ) -> Done {
     let request = Request::parse(at, args, 2, operation)?;
-    let members = request.combine(operation);
+    let members = request.combine(at, operation);
     reply.count(members.len());
     store(at, args.at(1), members.into_iter())
 }
@@ -171,6 +177,6 @@ pub(super) fn zintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut R
     }
     let (keys, most) = parse_intercard(args)?;
     let sets = args.from(2).take(keys).map(|key| held(at, key)).collect::<Result<Vec<_>, _>>()?;
-    reply.count(Operation::Intersection.apply(&sets, most).len());
+    reply.count(Operation::Intersection.apply(at, &sets, most).len());
     Ok(())
 }

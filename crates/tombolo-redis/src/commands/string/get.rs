@@ -15,7 +15,7 @@ pub(super) fn get(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -
 pub(super) fn mget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(args.len() - 1);
     for key in args.from(1) {
-        at.value(key, |value| match value {
+        at.whole_value(key, |value| match value {
             Value::String(text) => reply.bulk(text.bytes()),
             // As in Redis, a key of another type counts as missing.
             _ => reply.null(),
@@ -25,7 +25,11 @@ pub(super) fn mget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
 }
 
 pub(super) fn strlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.string(args.at(1), |text| text.map_or(0, |text| text.bytes().len()))?);
+    reply.count(at.string_part(
+        args.at(1),
+        |_| 0,
+        |text| text.map_or(0, |text| text.bytes().len()),
+    )?);
     Ok(())
 }
 

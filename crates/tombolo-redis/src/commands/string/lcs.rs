@@ -56,6 +56,8 @@ pub(super) fn lcs(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -
             "ERR the values are too long to compare: the product of their lengths may be {WORK}"
         )));
     }
+    let cells = (one.len() + 1) * (other.len() + 1);
+    at.charge(cells as u64 / 8, cells * size_of::<u32>())?;
     let common = Common::of(one, other);
     if options.only_length {
         reply.count(common.length());

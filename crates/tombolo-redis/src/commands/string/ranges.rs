@@ -4,7 +4,7 @@ use tombolo_data::Transaction;
 
 use super::get::strlen;
 use crate::{
-    commands::arguments::{check_length, parse_integer},
+    commands::arguments::parse_integer,
     protocol::{Args, Failure, Reply},
     spec::Done,
 };
@@ -12,22 +12,24 @@ use crate::{
 pub(super) fn getrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let start = parse_integer(args.at(2))?;
     let end = parse_integer(args.at(3))?;
-    Ok(at.string(args.at(1), |text| {
-        reply.bulk(text.map_or(&[], |it| part(it.bytes(), start, end)))
+    let used = |length| part(length, start, end).len();
+    Ok(at.string_part(args.at(1), used, |text| {
+        let value = text.map_or(&[][..], |text| text.bytes());
+        reply.bulk(&value[part(value.len(), start, end)]);
     })?)
 }
 
 /// The bytes from `start` to `end`, both included. Negative numbers count from the end.
-fn part(value: &[u8], start: i64, end: i64) -> &[u8] {
+fn part(length: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     // Check before clamping: if both offsets lie before the first byte, both would become 0.
     if start < 0 && end < 0 && start > end {
-        return &[];
+        return 0..0;
     }
-    let length = value.len() as i64;
+    let length = length as i64;
     let from_front = |place: i64| if place < 0 { (length + place).max(0) } else { place };
     let start = from_front(start);
     let end = from_front(end).min(length - 1);
-    if start > end { &[] } else { &value[start as usize..=end as usize] }
+    if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
 pub(super) fn setrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -39,20 +41,20 @@ pub(super) fn setrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
         return strlen(at, args, reply);
     }
     let end = offset.saturating_add(bytes.len());
-    check_length(end)?;
-    reply.count(at.update(args.at(1), |value| {
-        value.resize(value.len().max(end), 0);
-        value[offset..end].copy_from_slice(bytes);
-        value.len()
-    })?);
+
+    reply.count(at.update(
+        args.at(1),
+        |_| offset..end,
+        |value| {
+            value[offset..end].copy_from_slice(bytes);
+            value.len()
+        },
+    )?);
     Ok(())
 }
 
 pub(super) fn append(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.update(args.at(1), |value| {
-        value.extend_from_slice(args.at(2));
-        value.len()
-    })?);
+    reply.count(at.append(args.at(1), args.at(2))?);
     Ok(())
 }
 
@@ -75,9 +77,9 @@ mod tests {
             (i64::MIN, i64::MAX, "This is a string"),
         ];
         for (start, end, expected) in cases {
-            let found = part(b"This is a string", start, end);
+            let found = &b"This is a string"[part(16, start, end)];
             assert_eq!(found, expected.as_bytes(), "{start} {end}");
         }
-        assert_eq!(part(b"", 0, -1), b"");
+        assert!(part(0, 0, -1).is_empty());
     }
 }

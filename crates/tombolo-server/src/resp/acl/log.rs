@@ -95,6 +95,7 @@ impl Log {
 
     pub(crate) fn add(&self, mut new: Entry) {
         new.object.truncate(OBJECT_BYTES);
+        new.object.shrink_to_fit();
         // A client that fails to authenticate can give any name.
         new.user = quoted(new.user.as_bytes(), OBJECT_BYTES);
         let mut entries = lock(&self.entries);

@@ -6,3 +6,4 @@ pub(super) mod monitors;
 pub(super) mod pause_budget;
 pub(super) mod registry;
 pub(super) mod stale;
+pub(super) mod turns;

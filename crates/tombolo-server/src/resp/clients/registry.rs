@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
+use tombolo::Node;
+use tombolo::raw::{Account, OverBudget};
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::Protocol;
 
@@ -112,7 +114,30 @@ pub(crate) struct ClientInfo {
     /// Ends the wait of the client's blocking command, if there is one.
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Task that serves the connection.
-    pub(crate) task: OnceLock<AbortHandle>,
+    pub(crate) task: Task,
+}
+
+/// The task of a connection, once it is spawned.
+#[derive(Clone, Default)]
+pub(crate) struct Task(Arc<OnceLock<AbortHandle>>);
+
+impl Task {
+    pub(crate) fn set(&self, task: AbortHandle) {
+        let _ = self.0.set(task);
+    }
+
+    fn abort(&self) {
+        self.0.get().inspect(|task| task.abort());
+    }
+
+    /// Opens an account that ends the task if the budget of clients closes it.
+    fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
+        let task = self.clone();
+        node.account(move || {
+            tracing::warn!("closed the Redis connection of {address}: {OverBudget}");
+            task.abort();
+        })
+    }
 }
 
 /// End of a client's wait by CLIENT UNBLOCK.
@@ -166,12 +191,14 @@ impl Details {
 }
 
 impl ClientInfo {
-    pub(crate) fn new(id: u64, stream: &TcpStream) -> io::Result<ClientInfo> {
+    pub(crate) fn new(id: u64, stream: &TcpStream, node: &Node) -> io::Result<ClientInfo> {
         let now = unix_millis();
         let details = Details { user: DEFAULT_USER.to_owned(), ..Details::default() };
+        let address = stream.peer_addr()?;
+        let task = Task::default();
         Ok(ClientInfo {
             id,
-            address: stream.peer_addr()?,
+            address,
             local_address: stream.local_addr()?,
             descriptor: stream.as_raw_fd(),
             created: now,
@@ -180,9 +207,9 @@ impl ClientInfo {
             command: AtomicU16::new(u16::MAX),
             has_ended: AtomicBool::new(false),
             details: Mutex::new(details),
-            stale: Stale::default(),
+            stale: Stale::new(task.open_account(node, address)),
             unblock: Mutex::default(),
-            task: OnceLock::new(),
+            task,
         })
     }
 
@@ -193,9 +220,12 @@ impl ClientInfo {
 
     /// Closes the connection, whatever it is doing.
     pub(crate) fn kill(&self) {
-        if let Some(task) = self.task.get() {
-            task.abort();
-        }
+        self.task.abort();
+    }
+
+    /// Opens an account for the connection, which is closed if the account is.
+    pub(crate) fn open_account(&self, node: &Node) -> Account {
+        self.task.open_account(node, self.address)
     }
 
     /// Marks the next reply as the connection's last.

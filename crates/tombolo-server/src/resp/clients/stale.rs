@@ -4,6 +4,7 @@ use std::mem::take;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use tombolo::raw::Account;
 use tombolo_redis::protocol::{Protocol, Reply};
 
 use crate::lock::lock;
@@ -18,8 +19,10 @@ const OVERHEAD: usize = 64;
 pub(crate) const CHANNEL: &str = "__redis__:invalidate";
 
 /// The stale keys of one client.
-#[derive(Default)]
-pub(crate) struct Stale(Mutex<Waiting>);
+pub(crate) struct Stale {
+    waiting: Mutex<Waiting>,
+    account: Account,
+}
 
 #[derive(Default)]
 struct Waiting {
@@ -40,6 +43,10 @@ impl Waiting {
 }
 
 impl Stale {
+    pub(crate) fn new(account: Account) -> Stale {
+        Stale { waiting: Mutex::default(), account }
+    }
+
     /// Queues one invalidation message for these keys.
     pub(crate) fn add(&self, keys: Vec<Arc<[u8]>>) {
         self.change(|waiting| {
@@ -65,22 +72,28 @@ impl Stale {
     }
 
     fn change(&self, change: impl FnOnce(&mut Waiting)) {
-        let mut waiting = lock(&self.0);
+        let mut waiting = lock(&self.waiting);
         change(&mut waiting);
         if waiting.all {
             // One message now says that everything has changed, so single keys are not needed.
             waiting.messages = Vec::new();
             waiting.bytes = 0;
         }
+        self.hold(waiting.bytes);
         let waker = waiting.waker.take();
         drop(waiting);
         // Wake after releasing the lock, because the connection takes that lock first.
         waker.into_iter().for_each(Waker::wake);
     }
 
+    fn hold(&self, bytes: usize) {
+        // An account that is closed has ended its connection.
+        let _ = self.account.hold(bytes);
+    }
+
     /// Resolves when a message is waiting to be sent.
     pub(crate) fn poll_any(&self, context: &Context<'_>) -> Poll<()> {
-        let mut waiting = lock(&self.0);
+        let mut waiting = lock(&self.waiting);
         if !waiting.is_empty() {
             return Poll::Ready(());
         }
@@ -93,7 +106,7 @@ impl Stale {
     /// Writes the queued messages. A RESP2 client gets them only while it `listens` to channels,
     /// because it would mistake them for replies.
     pub(crate) fn write(&self, listens: bool, reply: &mut Reply) {
-        let mut waiting = lock(&self.0);
+        let mut waiting = lock(&self.waiting);
         if waiting.is_empty() {
             return;
         }
@@ -101,6 +114,7 @@ impl Stale {
         let all = take(&mut waiting.all);
         let lost_redirect = take(&mut waiting.lost_redirect);
         waiting.bytes = 0;
+        self.hold(0);
         drop(waiting);
         // The size limit of the last reply does not apply to push messages.
         reply.begin(usize::MAX);
@@ -141,15 +155,20 @@ mod tests {
     use super::{LIMIT, Protocol, Reply, Stale};
     use std::sync::Arc;
 
+    async fn stale() -> Stale {
+        let node = tombolo::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
+        Stale::new(node.await.unwrap().account(|| ()))
+    }
+
     fn told(stale: &Stale, protocol: Protocol, listens: bool) -> String {
         let mut reply = Reply::new(protocol);
         stale.write(listens, &mut reply);
         String::from_utf8(reply.bytes().to_vec()).unwrap().replace("\r\n", "|")
     }
 
-    #[test]
-    fn keys_are_told_in_the_form_of_the_protocol() {
-        let stale = Stale::default();
+    #[tokio::test]
+    async fn keys_are_told_in_the_form_of_the_protocol() {
+        let stale = stale().await;
         let [key, other] = [&b"k"[..], b"l"].map(Arc::from);
         stale.add(vec![Arc::clone(&key), other]);
         assert_eq!(told(&stale, Protocol::Resp3, false), ">2|$10|invalidate|*2|$1|k|$1|l|");
@@ -164,9 +183,9 @@ mod tests {
         assert_eq!(told(&stale, Protocol::Resp3, false), message);
     }
 
-    #[test]
-    fn a_message_after_a_reply_over_its_limit_is_whole() {
-        let stale = Stale::default();
+    #[tokio::test]
+    async fn a_message_after_a_reply_over_its_limit_is_whole() {
+        let stale = stale().await;
         stale.add(vec![Arc::from(&b"k"[..])]);
         let mut reply = Reply::new(Protocol::Resp3);
         reply.begin(0);
@@ -176,9 +195,9 @@ mod tests {
         assert_eq!(&reply.bytes()[start..], b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n");
     }
 
-    #[test]
-    fn too_many_keys_become_everything() {
-        let stale = Stale::default();
+    #[tokio::test]
+    async fn too_many_keys_become_everything() {
+        let stale = stale().await;
         let key: Arc<[u8]> = Arc::from(vec![b'k'; LIMIT / 4]);
         (0..100).for_each(|_| stale.add(vec![Arc::clone(&key)]));
         let message = told(&stale, Protocol::Resp3, false);

@@ -16,10 +16,11 @@ pub(super) const ROWS: &[Row] = &[
     now(cat, Spec::server("acl|cat", -2, 0, Group::Server, "[category]",
         "The categories of commands, or the commands of one.")),
     later(boxed!(deluser), Spec::server("acl|deluser", -3, ADMIN, Group::Server,
-        "username [username ...]", "Deletes users, and closes their connections.")),
+        "username [username ...]", "Deletes users, and closes their connections."))
+        .takes_mib(1),
     now(dryrun, Spec::server("acl|dryrun", -4, ADMIN, Group::Server,
         "username command [arg [arg ...]]", "Says if a user may execute a command."))
-        .secret_from(|_| Some(4)),
+        .secret_from(|_| Some(4)).takes_mib(1),
     now(genpass, Spec::server("acl|genpass", -2, 0, Group::Server, "[bits]",
         "A random password, of 256 bits by default.")),
     now(getuser, Spec::server("acl|getuser", 3, ADMIN, Group::Server, "username",
@@ -34,7 +35,7 @@ pub(super) const ROWS: &[Row] = &[
         "Writes the users to the ACL file of this node.")),
     later(boxed!(setuser), Spec::server("acl|setuser", -3, ADMIN, Group::Server,
         "username [rule [rule ...]]", "Changes the rights of a user, or creates it."))
-        .secret_from(|_| Some(2)),
+        .secret_from(|_| Some(2)).takes_mib(1),
     now(users, Spec::server("acl|users", 2, ADMIN, Group::Server, "", "The names of the users.")),
     now(whoami, Spec::server("acl|whoami", 2, WHILE_JOINING, Group::Server, "",
         "The user of this connection.")),

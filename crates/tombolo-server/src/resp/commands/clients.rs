@@ -33,7 +33,8 @@ pub(super) const ROWS: &[Row] = &[
          seconds] [SKIPME YES|NO]", "Closes connections.")),
     now(tracking::tracking, Spec::server("client|tracking", -3, WHILE_JOINING, Group::Connection,
         "ON|OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] \
-         [OPTOUT] [NOLOOP]", "Tells the client when keys change that it has read.")),
+         [OPTOUT] [NOLOOP]", "Tells the client when keys change that it has read."))
+        .takes_mib(1),
     now(tracking::caching, Spec::server("client|caching", 3, WHILE_JOINING, Group::Connection,
         "YES|NO", "Chooses if the client is told of the keys of the next command.")),
     now(tracking::getredir, Spec::server("client|getredir", 2, WHILE_JOINING, Group::Connection,
@@ -49,7 +50,7 @@ pub(super) const ROWS: &[Row] = &[
     now(unpause, Spec::server("client|unpause", 2, ADMIN, Group::Connection, "",
         "Ends the pause.")),
     now(on_off, Spec::server("client|no-evict", 3, ADMIN, Group::Connection, "ON|OFF",
-        "Accepted without effect: no client is evicted.")),
+        "Accepted without effect: every client can be evicted.")),
     now(on_off, Spec::server("client|no-touch", 3, WHILE_JOINING, Group::Connection, "ON|OFF",
         "Accepted without effect: all reads count as use.")),
     help(Spec::help("client|help", Group::Connection)),
@@ -192,8 +193,8 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// NO-EVICT and NO-TOUCH: accepted without effect. No connection is closed to save memory, and
-/// every read counts as a use of its key.
+/// NO-EVICT and NO-TOUCH: accepted without effect. The budget of clients spares nobody, and every
+/// read counts as a use of its key.
 fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if !args.at(2).eq_ignore_ascii_case(b"on") && !args.at(2).eq_ignore_ascii_case(b"off") {
         return Err(Failure::Syntax);

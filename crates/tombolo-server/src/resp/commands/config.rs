@@ -103,7 +103,7 @@ const SETTINGS: &[Setting] = &[
         }),
     },
     fixed("cluster-enabled", |_| "no".to_owned()),
-    fixed("io-threads", |_| "1".to_owned()),
+    fixed("io-threads", |_| tokio::runtime::Handle::current().metrics().num_workers().to_string()),
     fixed("latency-tracking", |_| "yes".to_owned()),
     fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".to_owned()),
     Setting {

@@ -17,12 +17,12 @@ pub(super) const ROWS: &[Row] = &[
         "[TABLE table] [LIMIT count]", "Writes that merges discarded, and undecided conflicts.")
         .listed_in(&[Category::Read]).scope(|_| Scope::All).needs_on_all(|_| Some(Access::READ))),
     now(siblings, Spec::server("tombolo|siblings", 3, READ, Group::Server, "key",
-        "All values of a key.").keys(Keys(2, 2, 1))),
+        "All values of a key.").keys(Keys(2, 2, 1))).takes_mib(1),
     later(boxed!(resolve), Spec::server("tombolo|resolve", -5, 0, Group::Server,
         "table key TAKE dot|VALUE value|DELETE",
         "Resolves a conflict: decides what the key holds.").keys(Keys(3, 3, 1))
         .needs(Access::WRITE, Access::WRITE).listed_in(&[Category::Write])
-        .scope(|_| Scope::Named(2))),
+        .scope(|_| Scope::Named(2))).takes_mib(128),
     later(boxed!(undo), Spec::server("tombolo|undo", 3, 0, Group::Server, "id",
         "Reverts the outcome of a merge.").listed_in(&[Category::Write]).scope(|_| Scope::All)
         .needs_on_all(|_| Some(Access::BOTH))),

@@ -1,11 +1,12 @@
 //! FLUSHALL.
 
+use tombolo_redis::check_flush_mode;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Scope, Spec, WRITE};
 
 use super::row::{Row, boxed, later};
 use crate::databases::has_keys;
-use crate::resp::data::write_to;
+use crate::resp::data::flush;
 use crate::resp::failure;
 use crate::resp::session::Session;
 
@@ -19,9 +20,7 @@ pub(super) const ROWS: &[Row] = &[
 /// Empties the selected table and all tables with a database number, each in one transaction. Other
 /// tables stay, because they may belong to programs that do not use the Redis protocol.
 async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    if args.len() > 2 || !args.get(1).is_none_or(is_mode) {
-        return Err(Failure::Syntax);
-    }
+    check_flush_mode(args)?;
     let others = session.shared.databases().into_iter().filter(|name| name != session.table.name());
     let others = others.filter_map(|name| session.shared.node.raw_table(&name));
     let tables: Vec<_> = others.chain([session.table.clone()]).filter(has_keys).collect();
@@ -31,9 +30,7 @@ async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> D
     }
     for table in tables {
         drop(table.unpaused().await.map_err(failure::of_write)?);
-        session.shared.notifier.flushes(&table);
-        let flushed = write_to(session, &table, &[b"flushdb"], &[]).await;
-        flushed.map_err(|error| session.shared.failure_of(error))??;
+        flush(session, &table).await?;
     }
     reply.ok();
     Ok(())

@@ -1,13 +1,19 @@
 //! FUNCTION: the libraries whose functions FCALL can name.
 
+use std::sync::Arc;
+use std::time::Instant;
+
+use tombolo::raw::RawTable;
+use tombolo_data::{Allowance, Meter};
 use tombolo_redis::lua::{Library, LibraryFunction};
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
+use tombolo_redis::rdb;
 use tombolo_redis::spec::{Category, Done, Group, Spec};
-use tombolo_redis::{glob, rdb};
 
 use super::flush::is_mode;
 use super::row::{Row, boxed, help, later, now};
-use super::scripts;
+use super::{keep_matching, scripts};
+use crate::resp::data::on_a_thread;
 use crate::resp::session::Session;
 use crate::resp::sources::{Libraries, Loaded};
 
@@ -15,7 +21,8 @@ use crate::resp::sources::{Libraries, Loaded};
 pub(super) const ROWS: &[Row] = &[
     help(Spec::container("function", Group::Scripting, "Libraries of functions in Lua.")),
     later(boxed!(load), Spec::server("function|load", -3, 0, Group::Scripting,
-        "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING)),
+        "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING))
+        .takes_mib(32),
     later(boxed!(delete), Spec::server("function|delete", 3, 0, Group::Scripting, "library-name",
         "Deletes a library.").listed_in(CHANGING)),
     later(boxed!(flush), Spec::server("function|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
@@ -26,33 +33,36 @@ pub(super) const ROWS: &[Row] = &[
         "All libraries, for RESTORE here or in Redis.")),
     later(boxed!(restore), Spec::server("function|restore", -3, 0, Group::Scripting,
         "serialized-value [FLUSH|APPEND|REPLACE]", "Loads what DUMP returned.")
-        .listed_in(CHANGING)),
+        .listed_in(CHANGING)).takes_mib(32),
     now(scripts::kill, Spec::server("function|kill", 2, 0, Group::Scripting, "",
-        "Ends the functions and scripts that run on this node.")),
+        "Ends the functions and scripts that run on any node.")),
     now(stats, Spec::server("function|stats", 2, 0, Group::Scripting, "",
         "The numbers of libraries and functions.")),
     help(Spec::help("function|help", Group::Scripting)),
 ];
-
-/// Maximum number of libraries in a cluster.
-const MOST: usize = 1_000;
 
 /// Categories of the subcommands that change libraries.
 const CHANGING: &[Category] = &[Category::Write, Category::Scripting];
 
 /// Change of the libraries on all nodes.
 struct Change {
-    /// Sources of the libraries to load.
-    sources: Vec<Vec<u8>>,
-    /// Names of the libraries to delete.
+    /// The libraries to load.
+    texts: Option<Texts>,
+    /// Names of the libraries to delete, sorted.
     gone: Vec<String>,
     replaces: bool,
     replies_with_name: bool,
 }
 
+/// Libraries as a client sends them.
+enum Texts {
+    Source(Vec<u8>),
+    Dump(Vec<u8>),
+}
+
 impl Change {
     fn deleting(gone: Vec<String>) -> Change {
-        Change { sources: Vec::new(), gone, replaces: true, replies_with_name: false }
+        Change { texts: None, gone, replaces: true, replies_with_name: false }
     }
 }
 
@@ -66,16 +76,16 @@ async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
         }
         replaces = true;
     }
-    let sources = vec![args.at(args.len() - 1).to_vec()];
-    let change = Change { sources, gone: Vec::new(), replaces, replies_with_name: true };
+    let texts = Some(Texts::Source(args.at(args.len() - 1).to_vec()));
+    let change = Change { texts, gone: Vec::new(), replaces, replies_with_name: true };
     apply(session, change, reply).await
 }
 
 async fn delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = Libraries(&session.shared.node).all();
+    let libraries = session.shared.libraries.all();
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
     let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
-    apply(session, Change::deleting(vec![found.library.name]), reply).await
+    apply(session, Change::deleting(vec![found.library.name.clone()]), reply).await
 }
 
 async fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -85,8 +95,9 @@ async fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     if !args.get(2).is_none_or(is_mode) {
         return Err(Failure::other("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     }
-    let libraries = Libraries(&session.shared.node).all().into_iter();
-    apply(session, Change::deleting(libraries.map(|it| it.library.name).collect()), reply).await
+    let libraries = session.shared.libraries.all().into_iter();
+    apply(session, Change::deleting(libraries.map(|it| it.library.name.clone()).collect()), reply)
+        .await
 }
 
 async fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -102,10 +113,10 @@ async fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
         b"flush" => (true, true),
         _ => return Err(Failure::other(text)),
     };
-    let sources = rdb::decode_libraries(args.at(2)).map_err(|it| Failure::Other(it.to_string()))?;
-    let libraries = if flushes { Libraries(&session.shared.node).all() } else { Vec::new() };
-    let gone = libraries.into_iter().map(|it| it.library.name).collect();
-    let change = Change { sources, gone, replaces, replies_with_name: false };
+    let texts = Some(Texts::Dump(args.at(2).to_vec()));
+    let libraries = if flushes { session.shared.libraries.all() } else { Vec::new() };
+    let gone = libraries.into_iter().map(|it| it.library.name.clone()).collect();
+    let change = Change { texts, gone, replaces, replies_with_name: false };
     apply(session, change, reply).await
 }
 
@@ -116,16 +127,11 @@ fn wrong_arguments(args: Args<'_>) -> Failure {
 }
 
 async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Result<(), Failure> {
-    let Change { sources, gone, replaces, replies_with_name } = change;
-    // Load on a blocking thread: a library's code may run long, and other clients must be served.
-    let load = |source: Vec<u8>| Ok(Loaded { library: Library::load(&source)?, source });
-    let load_all = move || sources.into_iter().map(load).collect::<Result<Vec<_>, String>>();
-    let loaded = tokio::task::spawn_blocking(load_all).await;
-    // The blocking task is cancelled only when the runtime shuts down.
-    let new = loaded.map_err(|_| Failure::Stopped)?.map_err(Failure::Other)?;
-    let table = Libraries(&session.shared.node).table().await?;
-    let mut kept = Libraries(&session.shared.node).all();
-    kept.retain(|known| !gone.contains(&known.library.name));
+    let Change { texts, gone, replaces, replies_with_name } = change;
+    let table = session.shared.libraries.table().await?;
+    let new = load_all(session, &table, texts).await?;
+    let mut kept = session.shared.libraries.all();
+    kept.retain(|known| gone.binary_search(&known.library.name).is_err());
     let is_new = |known: &Loaded| new.iter().any(|it| it.library.name == known.library.name);
     if let Some(known) = kept.iter().find(|known| is_new(known) && !replaces) {
         let name = &known.library.name;
@@ -133,9 +139,8 @@ async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Resu
         return Err(Failure::Other(format!("ERR Library {name} already exists")));
     }
     kept.retain(|known| !is_new(known));
-    check_names(&kept, &new)?;
-    if kept.len() + new.len() > MOST {
-        return Err(Failure::Other(format!("ERR the nodes keep {MOST} libraries; delete others")));
+    if !new.is_empty() {
+        session.shared.libraries.check(kept.iter().map(Arc::as_ref).chain(&new))?;
     }
     if let Some(receipt) = Libraries::replace(&table, &gone, &new)? {
         session.writes.wrote(&table, receipt);
@@ -147,17 +152,38 @@ async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Resu
     Ok(())
 }
 
-/// Checks that no function of a new library has the same name as a function of another library.
-fn check_names(kept: &[Loaded], new: &[Loaded]) -> Result<(), Failure> {
-    for (place, loaded) in new.iter().enumerate() {
-        for LibraryFunction { name, .. } in &loaded.library.functions {
-            let mut others = kept.iter().chain(&new[..place]);
-            if others.any(|other| other.function(name).is_some()) {
-                return Err(Failure::Other(format!("ERR Function {name} already exists")));
+/// Runs the code of libraries, on a thread of its own. Refuses more than the nodes could keep.
+async fn load_all(
+    session: &mut Session,
+    table: &RawTable,
+    texts: Option<Texts>,
+) -> Result<Vec<Loaded>, Failure> {
+    let Some(texts) = texts else { return Ok(Vec::new()) };
+    let (Texts::Source(bytes) | Texts::Dump(bytes)) = &texts;
+    session.hold(bytes.len())?;
+    let shared = Arc::clone(&session.shared);
+    let table = table.clone();
+    let load = move |meter: Option<&Meter>| {
+        meter.inspect(|meter| meter.begin(Allowance::LONG));
+        let sources = match &texts {
+            Texts::Source(source) => vec![source.clone()],
+            Texts::Dump(dump) => rdb::decode_libraries(dump, meter)?,
+        };
+        let began = Instant::now();
+        let mut new = Vec::new();
+        for source in sources {
+            if began.elapsed() > shared.script_time() {
+                return Err(Failure::other("ERR FUNCTION LOAD timeout"));
             }
+            let library = Library::load(&source, meter.cloned()).map_err(Failure::Other)?;
+            new.push(Loaded { library, source });
+            shared.libraries.check(new.iter())?;
         }
-    }
-    Ok(())
+        Ok(new)
+    };
+    on_a_thread(session, move || table.look_long(|at| load(at.meter())))
+        .await?
+        .ok_or(Failure::Loading)?
 }
 
 fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -177,22 +203,20 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             }
         }
     }
-    let mut found = Libraries(&session.shared.node).all();
+    let mut found = session.shared.libraries.all();
     // Redis compares the names of libraries without regard to case.
-    found.retain(|loaded| {
-        let name = loaded.library.name.to_ascii_lowercase();
-        let matches =
-            |pattern: &[u8]| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes());
-        pattern.is_none_or(matches)
-    });
+    let pattern = pattern.map(<[u8]>::to_ascii_lowercase);
+    keep_matching(&mut found, pattern.as_deref(), |it| {
+        it.library.name.to_ascii_lowercase().into_bytes()
+    })?;
     reply.array(found.len());
-    for Loaded { library, source } in found {
+    for Loaded { library, source } in found.iter().map(Arc::as_ref) {
         reply.map(if with_code { 4 } else { 3 });
         reply.field("library_name").text(&library.name);
         reply.field("engine").text("LUA");
         reply.field("functions").each(&library.functions, describe);
         if with_code {
-            reply.field("library_code").bulk(&source);
+            reply.field("library_code").bulk(source);
         }
     }
     Ok(())
@@ -207,13 +231,13 @@ fn describe(reply: &mut Reply, function: &LibraryFunction) {
 }
 
 fn dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = Libraries(&session.shared.node).all();
+    let libraries = session.shared.libraries.all();
     reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
     Ok(())
 }
 
 fn stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let (libraries, functions) = Libraries(&session.shared.node).counts();
+    let (libraries, functions) = session.shared.libraries.counts();
     reply.map(2);
     // Report no running script, because functions may run on another node, the leader.
     reply.field("running_script").null();

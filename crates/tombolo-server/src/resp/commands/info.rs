@@ -14,7 +14,7 @@ use super::row::{Row, now};
 use crate::resp::session::Session;
 use crate::resp::session::listening::Listens;
 use crate::resp::shared::Shared;
-use crate::resp::sources::{Libraries, Scripts};
+use crate::resp::sources::Scripts;
 use crate::time::unix_millis;
 
 #[rustfmt::skip]
@@ -108,10 +108,11 @@ fn memory(shared: &Shared, text: &mut String) -> fmt::Result {
     {
         write!(text, "{name}:{bytes}\r\n{name}_human:{}\r\n", for_people(bytes))?;
     }
+    write!(text, "mem_clients_normal:{}\r\n", memory.clients)?;
     write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
     let policy = shared.default_table.declaration().evict;
     write!(text, "maxmemory_policy:{policy}\r\n")?;
-    let (libraries, functions) = Libraries(&shared.node).counts();
+    let (libraries, functions) = shared.libraries.counts();
     write!(text, "number_of_cached_scripts:{}\r\n", Scripts(&shared.node).count())?;
     write!(text, "number_of_functions:{functions}\r\nnumber_of_libraries:{libraries}\r\n")
 }
@@ -171,7 +172,9 @@ fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
         write!(text, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
     let expired: u64 = databases(shared).map(|(_, table)| table.expired()).sum();
-    write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", shared.node.memory().evicted)?;
+    let memory = shared.node.memory();
+    write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", memory.evicted)?;
+    write!(text, "evicted_clients:{}\r\n", memory.evicted_clients)?;
     let topics = shared.node.topics();
     let count = |kind: Listens| topics.keys().filter_map(|topic| kind.channel(topic)).count();
     write!(text, "pubsub_channels:{}\r\n", count(Listens::Channel))?;

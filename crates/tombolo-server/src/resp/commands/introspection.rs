@@ -1,11 +1,12 @@
 //! COMMAND and the HELP subcommands: the command table as clients query it.
 
+use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Args, Command, Failure, Reply};
 use tombolo_redis::spec::{
     ADMIN, Category, Done, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
 };
-use tombolo_redis::{CommandTable, glob};
 
+use super::keep_matching;
 use super::row::{Row, help, now};
 use crate::resp::session::Session;
 
@@ -22,7 +23,7 @@ pub(super) const ROWS: &[Row] = &[
     now(list, Spec::server("command|list", -2, WHILE_JOINING, Group::Server,
         "[FILTERBY MODULE name|ACLCAT category|PATTERN pattern]", "The names of the commands.")),
     now(get_keys, Spec::server("command|getkeys", -4, WHILE_JOINING, Group::Server,
-        "command [arg [arg ...]]", "The keys in a command.")),
+        "command [arg [arg ...]]", "The keys in a command.")).takes_mib(1),
     help(Spec::help("command|help", Group::Server)),
 ];
 
@@ -76,25 +77,24 @@ fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let table = session.shared.commands;
-    let filter: fn(&Spec, &[u8]) -> bool = match (args.get(2), args.get(3), args.len()) {
-        (None, ..) => |_, _| true,
+    let mut names: Vec<&Spec> = table.all().iter().collect();
+    match (args.get(2), args.get(3), args.len()) {
+        (None, ..) => {}
         (Some(by), Some(what), 5) if by.eq_ignore_ascii_case(b"filterby") => {
+            let value = args.at(4).to_ascii_lowercase();
             match what.to_ascii_lowercase().as_slice() {
                 // The server has no modules, so no command belongs to one.
-                b"module" => |_, _| false,
+                b"module" => names.clear(),
                 b"aclcat" => {
-                    |spec, value| Category::find(value).is_some_and(|wanted| spec.is_in(wanted))
+                    let wanted = Category::find(&value);
+                    names.retain(|spec| wanted.is_some_and(|wanted| spec.is_in(wanted)));
                 }
-                b"pattern" => {
-                    |spec, value| glob::matches(&value.to_ascii_lowercase(), spec.name.as_bytes())
-                }
+                b"pattern" => keep_matching(&mut names, Some(&value), |spec| spec.name)?,
                 _ => return Err(Failure::Syntax),
             }
         }
         _ => return Err(Failure::Syntax),
-    };
-    let value = args.get(4).unwrap_or_default();
-    let names: Vec<_> = table.all().iter().filter(|spec| filter(spec, value)).collect();
+    }
     reply.each(names.iter(), |reply, spec| reply.text(spec.name));
     Ok(())
 }

@@ -19,7 +19,7 @@ pub(super) const ROWS: &[Row] = &[
     now(watch, Spec::server("watch", -2, READ | FAST | AT_ONCE | WHILE_JOINING,
         Group::Transactions, "key [key ...]",
         "Lets the next EXEC do nothing if one of the keys changes before.").keys(Keys(1, -1, 1))
-        .needs(Access::NEITHER, Access::NEITHER)),
+        .needs(Access::NEITHER, Access::NEITHER)).takes_mib(16),
     now(unwatch, Spec::server("unwatch", 1, FAST | WHILE_JOINING, Group::Transactions, "",
         "Forgets the watched keys.")),
 ];

@@ -14,15 +14,17 @@ use crate::resp::session::Session;
 pub(super) const ROWS: &[Row] = &[
     later(boxed!(range), Spec::server("tombolo|range", -4, READ, Group::Server,
         "from to [REV] [LIMIT count]", "Records of an ordered table by their keys.")
-        .needs_on_all(|_| Some(Access::READ))),
+        .needs_on_all(|_| Some(Access::READ))).takes_mib(1),
     now(first, Spec::server("tombolo|first", 2, READ, Group::Server, "",
         "The record with the lowest key.").needs_on_all(|_| Some(Access::READ))),
     now(last, Spec::server("tombolo|last", 2, READ, Group::Server, "",
         "The record with the greatest key.").needs_on_all(|_| Some(Access::READ))),
     now(next, Spec::server("tombolo|next", 3, READ, Group::Server, "key",
-        "The record with the next greater key.").needs_on_all(|_| Some(Access::READ))),
+        "The record with the next greater key.").needs_on_all(|_| Some(Access::READ)))
+        .takes_mib(1),
     now(previous, Spec::server("tombolo|previous", 3, READ, Group::Server, "key",
-        "The record with the next lower key.").needs_on_all(|_| Some(Access::READ))),
+        "The record with the next lower key.").needs_on_all(|_| Some(Access::READ)))
+        .takes_mib(1),
 ];
 
 /// Default limit of records in a range.
@@ -117,7 +119,8 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
         // position.
         let end = if range.back { &mut range.to } else { &mut range.from };
         *end = Bound::Excluded(last);
-        tokio::task::yield_now().await;
+        session.hold(reply.held())?;
+        session.shared.turns.give_way().await;
     }
     reply.put_before(start, |reply| reply.array(count));
     Ok(())

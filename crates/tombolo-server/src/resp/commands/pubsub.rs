@@ -4,43 +4,51 @@
 use std::collections::BTreeMap;
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec;
 use tombolo_redis::spec::{Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
-use tombolo_redis::{glob, spec};
 
+use super::keep_matching;
 use super::row::{Row, help, now};
 use crate::resp::session::Session;
-use crate::resp::session::listening::Listens;
+use crate::resp::session::listening::{Listens, check_channel};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     now(|session, args, reply| listen(Listens::Channel, session, args, reply),
         Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "channel [channel ...]", "Listens to channels.").channels(Channels::All)),
+            "channel [channel ...]", "Listens to channels.").channels(Channels::All))
+        .takes_mib(16),
     now(|session, args, reply| listen(Listens::Pattern, session, args, reply),
         Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
             "pattern [pattern ...]", "Listens to all channels that match patterns.")
-            .channels(Channels::Patterns)),
+            .channels(Channels::Patterns))
+        .takes_mib(16),
     now(|session, args, reply| listen(Listens::Shard, session, args, reply),
         Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
             "shardchannel [shardchannel ...]", "Listens to shard channels.").keys(Keys(1, -1, 1))
-            .channels(Channels::All)),
+            .channels(Channels::All))
+        .takes_mib(16),
     now(|session, args, reply| stop_listening(Listens::Channel, session, args, reply),
         Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "[channel [channel ...]]", "Ends subscriptions to channels.")),
+            "[channel [channel ...]]", "Ends subscriptions to channels."))
+        .takes_mib(16),
     now(|session, args, reply| stop_listening(Listens::Pattern, session, args, reply),
         Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "[pattern [pattern ...]]", "Ends subscriptions to patterns.")),
+            "[pattern [pattern ...]]", "Ends subscriptions to patterns."))
+        .takes_mib(16),
     now(|session, args, reply| stop_listening(Listens::Shard, session, args, reply),
         Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
             "[shardchannel [shardchannel ...]]", "Ends subscriptions to shard channels.")
-            .keys(Keys(1, -1, 1))),
+            .keys(Keys(1, -1, 1)))
+        .takes_mib(16),
     help(Spec::container("pubsub", Group::Pubsub, "Channels with subscribers on any linked node.")),
     now(|session, args, reply| list(Listens::Channel, session, args, reply),
         Spec::server("pubsub|channels", -2, 0, Group::Pubsub, "[pattern]",
             "The channels that have subscribers.")),
     now(|session, args, reply| count_each(Listens::Channel, session, args, reply),
         Spec::server("pubsub|numsub", -2, 0, Group::Pubsub, "[channel [channel ...]]",
-            "The number of subscribers of channels.")),
+            "The number of subscribers of channels."))
+        .takes_mib(16),
     now(numpat, Spec::server("pubsub|numpat", 2, 0, Group::Pubsub, "",
         "The number of patterns that have subscribers.")),
     now(|session, args, reply| list(Listens::Shard, session, args, reply),
@@ -48,21 +56,22 @@ pub(super) const ROWS: &[Row] = &[
             "The shard channels that have subscribers.")),
     now(|session, args, reply| count_each(Listens::Shard, session, args, reply),
         Spec::server("pubsub|shardnumsub", -2, 0, Group::Pubsub,
-            "[shardchannel [shardchannel ...]]", "The number of subscribers of shard channels.")),
+            "[shardchannel [shardchannel ...]]", "The number of subscribers of shard channels."))
+        .takes_mib(16),
     help(Spec::help("pubsub|help", Group::Pubsub).listed_in(&[])),
 ];
 
 /// PUBLISH and SPUBLISH.
 pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let is_shard = matches!(session.spec().run, spec::Run::Publish { is_shard: true });
-    let receivers = session.publish(is_shard, args.at(1), args.at(2));
-    reply.count(receivers.map_err(|error| Failure::Other(format!("ERR {error}")))?);
+    reply.count(session.publish(is_shard, args.at(1), args.at(2))?);
     Ok(())
 }
 
 fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     // Another node may just have turned notifications on.
     session.shared.notifier.refresh();
+    args.from(1).try_for_each(check_channel)?;
     let limit = session.shared.settings.max_unread;
     let mut added = Vec::new();
     for name in args.from(1) {
@@ -132,14 +141,9 @@ fn list(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply)
         return Err(Failure::Syntax);
     }
     let topics = session.shared.node.topics();
-    let mut matcher = args.get(2).map(glob::Matcher::new);
-    let mut is_wanted = |name: &[u8]| matcher.as_mut().is_none_or(|matcher| matcher.matches(name));
-    let found: Vec<&[u8]> = topics
-        .keys()
-        // Skip the topics that belong to another kind of channel.
-        .filter_map(|topic| kind.channel(topic))
-        .filter(|name| is_wanted(name))
-        .collect();
+    // Skip the topics that belong to another kind of channel.
+    let mut found: Vec<&[u8]> = topics.keys().filter_map(|topic| kind.channel(topic)).collect();
+    keep_matching(&mut found, args.get(2), |name| *name)?;
     reply.each(found.iter(), |reply, name| reply.bulk(name));
     Ok(())
 }

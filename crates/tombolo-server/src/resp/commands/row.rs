@@ -42,12 +42,21 @@ pub(crate) struct Row {
     pub(crate) secret_from: fn(Args<'_>) -> Option<usize>,
     /// Position of the word that is the text of a script, for later commands to name.
     pub(crate) script_at: Option<usize>,
+    /// Maximum size of the command in bytes. No meter counts the work of these commands.
+    pub(crate) largest: usize,
     /// True if CLIENT CACHING applies to the command after this one.
     pub(crate) keeps_caching: bool,
 }
 
 const fn row(run: Run, spec: Spec) -> Row {
-    Row { spec, run, secret_from: |_| None, script_at: None, keeps_caching: false }
+    Row {
+        spec,
+        run,
+        secret_from: |_| None,
+        script_at: None,
+        largest: 16 << 10,
+        keeps_caching: false,
+    }
 }
 
 pub(super) const fn help(spec: Spec) -> Row {
@@ -83,6 +92,11 @@ impl Row {
 
     pub(super) const fn script_at(self, position: usize) -> Row {
         Row { script_at: Some(position), ..self }
+    }
+
+    /// Allows a larger command, whose work must be in proportion to its size.
+    pub(super) const fn takes_mib(self, mebibytes: usize) -> Row {
+        Row { largest: mebibytes << 20, ..self }
     }
 
     pub(super) const fn keeps_caching(self) -> Row {

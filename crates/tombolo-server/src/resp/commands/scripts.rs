@@ -6,31 +6,26 @@ use tombolo_redis::spec::{Done, Group, Spec};
 
 use super::flush::is_mode;
 use super::row::{Row, boxed, help, later, now};
+use crate::resp::kill::kill_scripts;
 use crate::resp::session::Session;
-use crate::resp::sources::Scripts;
+use crate::resp::sources::{self, Scripts};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     help(Spec::container("script", Group::Scripting, "Loaded scripts.")),
     later(boxed!(load), Spec::server("script|load", 3, 0, Group::Scripting, "script",
-        "Loads a script on every node.")).script_at(2),
+        "Loads a script on every node.")).script_at(2).takes_mib(32),
     now(exists, Spec::server("script|exists", -3, 0, Group::Scripting, "sha1 [sha1 ...]",
-        "Tests for each script if it is loaded.")),
+        "Tests for each script if it is loaded.")).takes_mib(1),
     now(kill, Spec::server("script|kill", 2, 0, Group::Scripting, "",
-        "Ends the scripts that run on this node.")),
+        "Ends the scripts that run on any node.")),
     now(flush, Spec::server("script|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
         "Forgets all scripts.")),
     help(Spec::help("script|help", Group::Scripting)),
 ];
 
 async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let text = args.at(2).to_vec();
-    // Compile on a blocking thread: a long text takes long, and other clients must be served.
-    let checked = tokio::task::spawn_blocking(move || lua::check(&text)).await;
-    // The blocking task is cancelled only when the runtime shuts down.
-    checked.map_err(|_| Failure::Stopped)?.map_err(Failure::Other)?;
-    let (table, receipt) = Scripts(&session.shared.node).keep(args.at(2), None).await?;
-    session.writes.wrote(&table, receipt);
+    sources::load(session, args.at(2)).await?;
     reply.text(&lua::sha1_of(args.at(2)));
     Ok(())
 }
@@ -43,10 +38,9 @@ fn exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-pub(super) fn kill(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    if !lua::kill() {
-        let text = "NOTBUSY No scripts in execution right now. Those that write run on the leader.";
-        return Err(Failure::other(text));
+pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    if !kill_scripts(&session.shared.node) {
+        return Err(Failure::other("NOTBUSY No scripts in execution right now."));
     }
     reply.ok();
     Ok(())

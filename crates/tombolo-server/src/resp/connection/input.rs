@@ -11,7 +11,8 @@ use tokio::io::{AsyncReadExt, Interest};
 use tokio::time::sleep;
 
 use super::read_buffer::ReadBuffer;
-use crate::resp::shared::Counters;
+use crate::resp::clients::registry::ClientInfo;
+use crate::resp::shared::{Counters, Shared};
 use crate::socket::Socket;
 
 /// Bytes of further commands that a blocked connection reads, to find the end of its input.
@@ -24,13 +25,21 @@ const LOOK: Duration = Duration::from_millis(10);
 pub(super) async fn hung_up(
     stream: &mut Socket,
     buffer: &mut ReadBuffer,
-    counters: &Counters,
+    client: &ClientInfo,
+    shared: &Shared,
 ) -> io::Error {
+    let before = buffer.held();
+    let mut account = None;
     while buffer.unread().len() < READ_AHEAD {
-        match poll_fn(|context| poll_receive(stream, buffer, counters, context)).await {
+        match poll_fn(|context| poll_receive(stream, buffer, &shared.counters, context)).await {
             Ok(0) => return io::ErrorKind::ConnectionAborted.into(),
             Err(error) => return error,
             Ok(_) => {}
+        }
+        // The connection's own account is out of reach while its command waits.
+        let account = account.get_or_insert_with(|| client.open_account(&shared.node));
+        if let Err(error) = account.hold(buffer.held().saturating_sub(before)) {
+            return io::Error::other(error);
         }
     }
     while stream.tcp().ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {

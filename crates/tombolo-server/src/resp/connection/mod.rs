@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tombolo::raw::{OverBudget, aside};
 use tombolo_redis::protocol::{Failure, Limits, Outcome, Parser, Reply};
 
 use self::input::poll_receive;
@@ -36,11 +37,15 @@ use crate::socket::Socket;
 const REPLY_LIMIT: usize = 256 * 1024;
 /// Maximum number of write replies that await acknowledgement, which bounds a connection's memory.
 const PENDING_LIMIT: usize = 8 * 1024;
-/// Commands of one connection that run before it yields to the others.
-const TURN: usize = 512;
+/// Size of a command, in bytes, from which other connections are served by another thread while
+/// it is checked and copied.
+const LARGE: usize = 256 * 1024;
 /// Bytes that a command may have beyond its longest value, for keys and further values.
 const COMMAND_ROOM: usize = 192 << 20;
 
+/// Last words to a client whose requests are over the budget of clients.
+const OVER_BUDGET: &[u8] = b"-OOM this client holds too much of the node's memory, and is \
+                             disconnected; send smaller commands and transactions\r\n";
 /// Time that a client has to read the last reply before its connection is closed.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -138,6 +143,7 @@ impl Connection {
         if let Poll::Ready(received) = self.poll_receive(context) {
             let received = received?;
             self.unfinished.moved(received);
+            self.session.meter.moved(received);
             return Poll::Ready(Ok(if received == 0 { Event::End } else { Event::Input }));
         }
         // A change of the user's rights also wakes the connection, without any input.
@@ -179,11 +185,15 @@ impl Connection {
         let counters = &self.session.shared.counters;
         let received = poll_receive(&mut self.stream, &mut self.read_buffer, counters, context);
         if received.is_pending() {
+            if !self.session.meter.is_turn_over() {
+                self.session.meter.begin_turn();
+            }
             self.reply.release();
             if self.read_buffer.is_empty() {
                 self.parser.release();
                 self.session.writes.release();
             }
+            self.hold()?;
         }
         received
     }
@@ -197,15 +207,24 @@ impl Connection {
             let listens = self.session.listening.is_subscribed();
             self.session.client.stale.write(listens, &mut self.reply);
         }
+        // A connection whose last command was slow waits for its turn, too.
+        self.session.give_way().await;
         loop {
             let end = match self.execute() {
                 BatchEnd::Yield => {
-                    tokio::task::yield_now().await;
+                    self.hold()?;
+                    self.session.give_way().await;
                     continue;
                 }
                 BatchEnd::Waiting(step, size) => {
+                    self.hold()?;
+                    let queued = self.session.queue.as_ref().map_or(0, |queue| queue.bytes);
                     // Boxed, because this future is large and many connections never need it.
-                    Box::pin(self.finish(step, size)).await?;
+                    let mut rest = Box::pin(self.finish(step, size));
+                    poll_fn(|context| by_size(size + queued, || rest.as_mut().poll(context)))
+                        .await?;
+                    drop(rest);
+                    self.session.release_command();
                     continue;
                 }
                 end => end,
@@ -225,6 +244,22 @@ impl Connection {
         }
     }
 
+    /// Reports the memory of the connection to its account. It does so before every wait.
+    ///
+    /// # Errors
+    ///
+    /// If the node's clients are over their budget, and this one holds the most.
+    fn hold(&mut self) -> io::Result<()> {
+        let buffers = self.read_buffer.held() + self.parser.held() + self.reply.held();
+        self.session.hold_buffers(buffers).map_err(|_| {
+            // After unsent replies, the error would pass for the reply to a command that has run.
+            if self.reply.bytes().is_empty() {
+                let _ = self.stream.try_write(OVER_BUDGET).and_then(|_| self.stream.try_flush());
+            }
+            io::Error::other(OverBudget)
+        })
+    }
+
     /// Executes commands until the input is drained or something has to be awaited. Never waits
     /// itself.
     fn execute(&mut self) -> BatchEnd {
@@ -236,10 +271,12 @@ impl Connection {
         // Number of upcoming commands whose records are already prefetched.
         let mut fetched = 0;
         let end = loop {
-            if self.reply.len() > REPLY_LIMIT || self.session.writes.pending() > PENDING_LIMIT {
+            if self.reply.len() + self.session.outbox.held() > REPLY_LIMIT
+                || self.session.writes.pending() > PENDING_LIMIT
+            {
                 break BatchEnd::RepliesFull;
             }
-            if executed == TURN {
+            if self.session.meter.is_turn_over() && !self.read_buffer.is_empty() {
                 break BatchEnd::Yield;
             }
             if fetched == 0 {
@@ -295,13 +332,16 @@ impl Connection {
                 dispatch::refuse_unread(session, Failure::RequestTooLarge { size, limit }, reply);
                 None
             }
-            Outcome::Command => match dispatch::begin(session, parser.args(input), reply) {
-                Step::Done => {
-                    dispatch::count(session, parser.args(input), advance.used == input.len());
-                    session.closes.then_some(BatchEnd::Close)
+            Outcome::Command => {
+                match by_size(advance.used, || dispatch::begin(session, parser.args(input), reply))
+                {
+                    Step::Done => {
+                        dispatch::count(session, parser.args(input), advance.used == input.len());
+                        session.closes.then_some(BatchEnd::Close)
+                    }
+                    step => return Some(BatchEnd::Waiting(step, advance.used)),
                 }
-                step => return Some(BatchEnd::Waiting(step, advance.used)),
-            },
+            }
         };
         read_buffer.consume(advance.used);
         end
@@ -310,13 +350,17 @@ impl Connection {
     /// Sends all replies and pending push messages. Replies to writes first wait for their
     /// acknowledgements.
     async fn send(&mut self) -> io::Result<()> {
-        let Session { writes, shared, table, .. } = &mut self.session;
+        self.hold()?;
+        let Session { writes, shared, table, outbox, .. } = &mut self.session;
         if writes.pending() > 0 {
-            writes.settle(&shared.settings, &mut self.reply).await;
+            outbox.drop_of(&writes.settle(&shared.settings, &mut self.reply).await);
         }
         // As in Redis, a write's notifications are on their way before its client gets the reply.
         if writes.take_untold() {
             shared.notifier.catch_up(table);
+        }
+        if self.session.outbox.held() > 0 {
+            self.session.empty_outbox().await;
         }
         // The replies may confirm subscriptions, which the other nodes must know by then.
         self.session.listening.settled().await;
@@ -330,6 +374,7 @@ impl Connection {
         if let Some(monitoring) = &mut self.session.monitoring {
             monitoring.write(&mut self.reply, REPLY_LIMIT);
         }
+        self.hold()?;
         let mut rest = self.reply.bytes();
         let mut stall = Stall::default();
         loop {
@@ -344,6 +389,10 @@ impl Connection {
                 Ok(written) => {
                     rest = &rest[written..];
                     stall.moved(written);
+                    self.session.meter.moved(written);
+                    if !rest.is_empty() {
+                        self.session.give_way().await;
+                    }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let deadline = stall.deadline(self.session.shared.settings.stall_timeout);
@@ -362,7 +411,7 @@ impl Connection {
         counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
         // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
         self.reply.sent(2 * REPLY_LIMIT);
-        Ok(())
+        self.hold()
     }
 
     /// Closes the connection after the client has read the last reply. Unread input in a socket
@@ -377,4 +426,10 @@ impl Connection {
         let _ = timeout(FAREWELL, drain).await;
         Ok(())
     }
+}
+
+/// Runs a step of a command that has `size` bytes.
+#[inline]
+fn by_size<R>(size: usize, step: impl FnOnce() -> R) -> R {
+    if size > LARGE { aside(step) } else { step() }
 }

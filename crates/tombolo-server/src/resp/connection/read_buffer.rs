@@ -34,6 +34,11 @@ impl ReadBuffer {
         self.start == self.bytes.len()
     }
 
+    /// Bytes of memory that the buffer holds.
+    pub(crate) fn held(&self) -> usize {
+        self.bytes.capacity()
+    }
+
     pub(crate) fn consume(&mut self, count: usize) {
         self.start += count;
     }

@@ -14,7 +14,7 @@ use tombolo_redis::spec::Done;
 use super::Connection;
 use super::input::hung_up;
 use crate::resp::commands::row::Later;
-use crate::resp::data::{Pop, read_answer};
+use crate::resp::data::{Pop, execute_long, read_answer};
 use crate::resp::dispatch;
 use crate::resp::dispatch::{Pipeline, Step};
 use crate::resp::shared::Blocked;
@@ -34,7 +34,7 @@ impl Connection {
                 && pop.is_none()
                 && let Ok(Some(wait)) = self.session.spec().wait(args)
             {
-                pop = Some(Pop::join(&self.session, wait, args));
+                pop = Some(Pop::join(&mut self.session, wait, args).map_err(io::Error::other)?);
                 step = dispatch::again(&mut self.session, args, false, &mut self.reply);
             }
             step = match (step, &mut pop) {
@@ -46,8 +46,26 @@ impl Connection {
                     Step::Done => return Ok(()),
                     step => step,
                 },
+                (Step::Congested, _) => {
+                    self.session.table.decongested().await;
+                    self.again(!self.session.table.is_paused())
+                }
+                (Step::Long, _) => {
+                    let start = self.reply.begin(usize::MAX);
+                    let executed = execute_long(&mut self.session, args, &mut self.reply).await;
+                    dispatch::conclude(
+                        &mut self.session,
+                        executed.map(Step::from),
+                        start,
+                        &mut self.reply,
+                    )
+                }
+                (Step::BehindMessages, _) => {
+                    self.send().await?;
+                    self.again(false)
+                }
                 (Step::Later(run), _) => {
-                    let start = self.reply.begin(self.session.shared.settings.max_reply);
+                    let start = self.reply.begin(self.session.shared.max_own_reply());
                     let done = run(&mut self.session, args, &mut self.reply).await;
                     self.conclude(done, start)
                 }
@@ -96,7 +114,7 @@ impl Connection {
             let Connection { stream, read_buffer, session, .. } = self;
             return tokio::select! {
                 biased;
-                error = hung_up(stream, read_buffer, &session.shared.counters) => Err(error),
+                error = hung_up(stream, read_buffer, &session.client, &session.shared) => Err(error),
                 () = ready(()) => Ok(()),
             }
             .map(|()| self.again(false));
@@ -118,7 +136,7 @@ impl Connection {
         let Connection { stream, read_buffer, session, .. } = self;
         let left = async {
             blocked.get_or_insert_with(|| session.shared.blocked.enter());
-            hung_up(stream, read_buffer, &session.shared.counters).await
+            hung_up(stream, read_buffer, &session.client, &session.shared).await
         };
         let result = tokio::select! {
             // Polled first, so that the client counts as blocked only once it has its place in
@@ -128,6 +146,7 @@ impl Connection {
             error = left => return Err(error),
         };
         session.meter.restart();
+        self.hold()?;
         Ok(result)
     }
 
@@ -137,12 +156,13 @@ impl Connection {
         let Connection { stream, read_buffer, parser, session, reply, .. } = self;
         let command: Command = parser.args(read_buffer.unread()).from(0).collect();
         let shared = Arc::clone(&session.shared);
+        let client = Arc::clone(&session.client);
         let _blocked = shared.blocked.enter();
-        let start = reply.begin(shared.settings.max_reply);
+        let start = reply.begin(shared.max_own_reply());
         let done = tokio::select! {
             biased;
             done = run(session, command.args(), reply) => done,
-            error = hung_up(stream, read_buffer, &shared.counters) => return Err(error),
+            error = hung_up(stream, read_buffer, &client, &shared) => return Err(error),
         };
         self.session.meter.restart();
         Ok(self.conclude(done, start))
@@ -154,17 +174,21 @@ impl Connection {
     /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
     async fn travel(&mut self, size: usize) -> Step {
         let args = self.parser.args(self.read_buffer.unread());
-        let mut pipeline = Pipeline::new(&self.session, args, self.reply.protocol);
+        let mut pipeline = Pipeline::new(&self.session, args);
         if self.singly == 0 {
             self.gather(&mut pipeline, size);
         }
         self.singly = self.singly.saturating_sub(1);
-        let sent = pipeline.send(&mut self.session).await;
+        let sent = pipeline.send(&mut self.session, self.reply.protocol).await;
         // The way to the leader is not the commands' run time.
         self.session.meter.restart();
         let failure = match sent {
             Ok(answer) => match read_answer(&mut self.session, &answer) {
                 Ok(answer) => return self.end_each(answer.replies.map(Ok)),
+                Err(Failure::Long | Failure::Elsewhere(_)) => {
+                    self.parse_again();
+                    return Step::Long;
+                }
                 Err(failure) => failure,
             },
             Err(error @ (AtomicError::Refused(_) | AtomicError::Write(_))) => {
@@ -221,6 +245,10 @@ impl Connection {
     ) -> Step {
         let count = answers.len();
         for (place, ended) in answers.enumerate() {
+            // A later command that has found nothing gets its own turn, and waits then.
+            if place > 0 && matches!(ended, Ok(Ended::Nothing)) {
+                break;
+            }
             let size = self.parse_again();
             let args = self.parser.args(self.read_buffer.unread());
             match dispatch::answered(&mut self.session, args, place == 0, ended, &mut self.reply) {

@@ -1,18 +1,25 @@
 //! Calls: commands that run together as one transaction, on the leader or on a thread of this node.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use tombolo::raw::{KeyWatch, RawTable};
-use tombolo::{AtomicError, Refused, raw};
+use tombolo::{AtomicError, Node, Refused, raw};
+use tombolo_data::{Allowance, Meter, Transaction};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
-use tombolo_redis::spec::Spec;
-use tombolo_redis::{Answer, Call, Ended, Header, PROCEDURE, serve as serve_call};
+use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::{Answer, Call, Ended, Header, Notes, PROCEDURE, serve};
 
+use crate::resp::commands::TABLE;
 use crate::resp::failure::has_done_nothing;
+use crate::resp::kill::Kill;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
 use crate::resp::sources::Stored;
 use crate::resp::statistics::Words;
+
+/// Number of copies of a call on its way to the leader: the call, its request, and their frame.
+const COPIES: usize = 3;
 
 /// Returns the header for commands in the selected table whose rights this node has checked.
 #[inline]
@@ -36,11 +43,27 @@ pub(crate) fn script_header<'a>(
     Header {
         rights,
         shown: session.shared.monitors.shown_of_script(),
-        // An endless script holds up other writers for less time than a silent peer does.
-        time_limit: Some(session.shared.settings.ack_timeout.mul_f64(0.8)),
+        time_limit: Some(session.shared.script_time()),
         sources: stored.iter().map(Stored::source).collect(),
         ..header(session, protocol)
     }
+}
+
+/// The procedure by which a leader executes calls. Only a long call comes with a meter.
+pub(crate) fn procedure(
+    node: &Weak<Node>,
+    transaction: &mut Transaction<'_>,
+    call: &[u8],
+) -> Vec<u8> {
+    if let Some(meter) = transaction.meter() {
+        meter.begin(Allowance::LONG);
+    } else {
+        let meter = Meter::new(None);
+        meter.begin(Allowance::SHORT);
+        transaction.set_meter(meter);
+    }
+    let kill = Kill::default();
+    serve(transaction, &TABLE, call, &|| node.upgrade().is_some_and(|node| kill.has_come(&node)))
 }
 
 /// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
@@ -53,6 +76,7 @@ pub(crate) async fn ask_leader(
     unless_changed: &[&KeyWatch],
 ) -> Result<Arc<[u8]>, AtomicError> {
     let Settings { ack, ack_timeout, .. } = session.shared.settings;
+    session.hold(COPIES * call.len()).or(Err(Refused::TooLarge))?;
     let argument = call.bytes();
     let call = raw::Call { key: b"", procedure: PROCEDURE, argument, long, unless_changed };
     let answer = table.call(call, ack, ack_timeout).await;
@@ -65,21 +89,73 @@ pub(crate) async fn ask_leader(
     answer.map(|(_, answer)| answer)
 }
 
-/// Executes a call that only reads on this node's copy of the selected table. Returns its answer.
-pub(crate) async fn read_here(
-    session: &Session,
+/// Executes a call that only reads, within the short allowance, on this thread.
+pub(crate) fn read_short(session: &mut Session, call: &Call) -> Arc<[u8]> {
+    let answer = session.table.look(|at| {
+        session.meter.give_short_allowance(at);
+        serve(at, session.shared.commands, call.bytes(), &|| false)
+    });
+    session.meter.count_work();
+    answer.into()
+}
+
+/// Executes a call that only reads, and may take long. It runs on this node's copy of `table`, or
+/// on the leader if writers keep disturbing it here.
+pub(crate) async fn read_long(
+    session: &mut Session,
+    table: &RawTable,
     call: Call,
-    long: bool,
 ) -> Result<Arc<[u8]>, Failure> {
-    let table = session.table.clone();
-    let commands = session.shared.commands;
-    let look = move || table.look(|at| serve_call(at, commands, call.bytes())).into();
-    if !long {
-        return Ok(look());
+    session.hold(call.len())?;
+    let shared = Arc::clone(&session.shared);
+    let here = table.clone();
+    let read = move || {
+        let kill = Kill::default();
+        let mut given_up = None;
+        let answer = here.look_long(|at| {
+            if let Some(answer) = given_up.take() {
+                return answer;
+            }
+            let began = Instant::now();
+            at.meter().inspect(|meter| meter.begin(Allowance::LONG));
+            let answer = serve(at, shared.commands, call.bytes(), &|| kill.has_come(&shared.node));
+            // A run that has hit a limit is not repeated, whatever it has read.
+            let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
+            let is_late = kill.came() || began.elapsed() >= shared.script_time();
+            if has_halted || is_late && has_failed(&answer) {
+                given_up = Some(answer.clone());
+            }
+            answer
+        });
+        answer.or(given_up).map(Arc::from).ok_or(call)
+    };
+    match on_a_thread(session, read).await? {
+        Ok(answer) => Ok(answer),
+        Err(call) => {
+            let answer = ask_leader(session, table, &call, true, &[]).await;
+            answer.map_err(|error| session.shared.failure_of(error))
+        }
     }
-    let _turn = session.shared.readers.acquire().await;
+}
+
+fn has_failed(answer: &[u8]) -> bool {
+    let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
+    Answer::parse(answer).map_or(true, |mut answer| answer.replies.any(is_error))
+}
+
+/// Runs `work` on a thread that may block, once the client's user has a turn.
+pub(crate) async fn on_a_thread<R: Send + 'static>(
+    session: &Session,
+    work: impl FnOnce() -> R + Send + 'static,
+) -> Result<R, Failure> {
+    let turn = session.shared.turns.of_thread(&session.login.name).await;
+    let done = tokio::task::spawn_blocking(move || {
+        // The turn ends with the work, even if the connection is closed before.
+        let _turn = turn;
+        work()
+    });
     // The blocking task is cancelled only when the runtime shuts down.
-    tokio::task::spawn_blocking(look).await.map_err(|_| Failure::Stopped)
+    done.await.map_err(|_| Failure::Stopped)
 }
 
 /// Parses an answer, and does what its commands have left to the client's node.
@@ -87,9 +163,23 @@ pub(crate) fn read_answer<'a>(
     session: &mut Session,
     bytes: &'a [u8],
 ) -> Result<Answer<'a>, Failure> {
-    let answer = Answer::parse(bytes)?;
-    let notes = &answer.notes;
+    // The replies are about to be copied.
+    session.hold(2 * bytes.len())?;
+    let mut answer = Answer::parse(bytes)?;
+    take_notes(session, &mut answer.notes);
+    Ok(answer)
+}
+
+/// Counts and logs what commands have noted, and takes their messages.
+#[inline]
+pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
     session.meter.looked_up(notes);
+    if notes.are_of_scripts() {
+        take_notes_of_scripts(session, notes);
+    }
+}
+
+fn take_notes_of_scripts(session: &mut Session, notes: &mut Notes) {
     let shared = &session.shared;
     for refusal in &notes.refused {
         session.script_was_refused(&refusal.reason, &refusal.object);
@@ -104,12 +194,7 @@ pub(crate) fn read_answer<'a>(
             shared.statistics.ran_in_script(spec.number, *calls);
         }
     }
-    // Publishing only now lets every subscriber find the writes, on whichever node it reads.
-    for message in &notes.messages {
-        // The script has had its reply, so a message that is too large can only be dropped.
-        let _ = session.publish(message.is_shard, &message.channel, &message.payload);
-    }
-    Ok(answer)
+    session.outbox.extend(notes.messages.drain(..), session.writes.place_of_current());
 }
 
 /// Writes the reply that a command got in a call, and counts it if it is an error.
@@ -144,7 +229,11 @@ pub(crate) async fn write_to(
     table: &RawTable,
     words: &[&[u8]],
     unless_changed: &[&KeyWatch],
-) -> Result<Result<(), Failure>, AtomicError> {
+) -> Result<Done, AtomicError> {
+    // The caller has the words, and they are copied twice here.
+    session
+        .hold(3 * words.iter().map(|word| word.len()).sum::<usize>())
+        .or(Err(Refused::TooLarge))?;
     let mut call = Call::new(&Header::default());
     call.push(words.iter().copied().collect::<Command>().args());
     let answer = ask_leader(session, table, &call, true, unless_changed).await?;

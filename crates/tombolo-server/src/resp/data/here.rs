@@ -4,9 +4,9 @@ use tombolo::WriteError;
 use tombolo_data::{Order, Transaction};
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::Spec;
-use tombolo_redis::{Executed, Notes, execute};
+use tombolo_redis::{Executed, Header, Notes, execute};
 
-use super::calls::header;
+use super::calls::take_notes;
 use crate::resp::failure;
 use crate::resp::session::Session;
 
@@ -24,41 +24,49 @@ impl From<WriteError> for Stop {
 
 /// Executes a command in the selected table, and writes its reply. `order` is `None` for a command
 /// that only reads. Returns `None`, and does nothing, if the command has to travel to the leader.
+///
+/// # Errors
+///
+/// [`Failure::Long`] or [`Failure::Elsewhere`] if the command has to take the long way.
 #[inline]
 pub(crate) fn execute_here(
     session: &mut Session,
+    header: &Header<'_>,
     spec: &Spec,
     order: Option<Order>,
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Option<Executed>, Failure> {
-    let header = header(session, reply.protocol);
-    let commands = session.shared.commands;
+    let Session { shared, meter, table, writes, .. } = &mut *session;
     let start = reply.len();
     let mut notes = Notes::default();
     let mut run = |transaction: &mut Transaction<'_>| {
         // The transaction runs again if another thread has changed what it read.
         reply.truncate(start);
         notes.clear();
-        execute(transaction, commands, &header, spec, args, reply, &mut notes)
+        meter.give_short_allowance(transaction);
+        let executed = execute(transaction, shared.commands, header, spec, args, reply, &mut notes);
+        meter.count_work();
+        executed
     };
     let executed = match order {
-        None => session.table.look(run)?,
-        Some(order) => match session.table.transact(b"", order, |at| run(at).map_err(Stop::Failed))
-        {
-            Ok((None, executed)) => executed,
+        None => table.look(run),
+        Some(order) => match table.transact(b"", order, |at| run(at).map_err(Stop::Failed)) {
+            Ok((None, executed)) => Ok(executed),
             Ok((Some(receipt), executed)) => {
-                session.writes.wrote_to_selected(&session.table, receipt);
-                executed
+                writes.wrote_to_selected(table, receipt);
+                Ok(executed)
             }
             Err(Stop::Refused(WriteError::NotLeader)) => {
                 reply.truncate(start);
                 return Ok(None);
             }
             Err(Stop::Refused(error)) => return Err(failure::of_write(error)),
-            Err(Stop::Failed(failure)) => return Err(failure),
+            Err(Stop::Failed(failure)) => Err(failure),
         },
     };
-    session.meter.looked_up(&notes);
-    Ok(Some(executed))
+    if !matches!(executed, Err(Failure::Long | Failure::Elsewhere(_))) {
+        take_notes(session, &mut notes);
+    }
+    executed.map(Some)
 }

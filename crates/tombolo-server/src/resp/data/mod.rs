@@ -3,21 +3,24 @@
 //! - A read runs here, without a lock (`here`).
 //! - A write runs here too, if this node may make it. Otherwise it travels to the leader as a call,
 //!   together with the commands behind it (`calls`), where the same code runs it.
-//! - A command that may take long, such as a script, is always a call, on a thread of its own
-//!   (`long`). One that only reads stays on this node.
+//! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a
+//!   call, on a thread of its own (`long`). One that only reads stays on this node.
 //! - A blocking command takes the way of a write again whenever one of its keys gains an element
 //!   (`pop`).
 //! - MOVE and COPY to another database are several such steps (`transfer`).
 
 mod calls;
+mod flush;
 mod here;
 mod long;
 mod pop;
 mod transfer;
 
 pub(super) use calls::{
-    ask_leader, catch_up, header, pass_on, read_answer, read_here, script_header, write_to,
+    ask_leader, catch_up, header, on_a_thread, pass_on, procedure, read_answer, read_long,
+    read_short, script_header,
 };
+pub(super) use flush::flush;
 pub(super) use here::execute_here;
 pub(super) use long::execute_long;
 pub(super) use pop::Pop;

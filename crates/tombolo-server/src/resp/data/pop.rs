@@ -14,6 +14,9 @@ use crate::resp::clients::registry::Unblock;
 use crate::resp::failure::dropped;
 use crate::resp::session::Session;
 
+/// Memory of the place in the line for one key, beside two copies of the key, in bytes.
+const PLACE: usize = 256;
+
 /// A client's place in the line for some keys.
 pub(crate) struct Pop {
     table: RawTable,
@@ -25,15 +28,17 @@ pub(crate) struct Pop {
 
 impl Pop {
     /// Joins the line. An attempt must follow: an element that came before is not announced.
-    pub(crate) fn join(session: &Session, wait: Wait, args: Args<'_>) -> Pop {
+    /// Fails if the client has no room for its places.
+    pub(crate) fn join(session: &mut Session, wait: Wait, args: Args<'_>) -> Result<Pop, Failure> {
+        session.hold(2 * args.size() + PLACE * args.len())?;
         let keys: Vec<Vec<u8>> = wait.keys.map(|at| args.at(at).to_vec()).collect();
-        Pop {
+        Ok(Pop {
             table: session.table.clone(),
             watch: session.table.watch_keys(keys.iter().map(Vec::as_slice)),
             keys,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
             unblocked: session.client.expect_unblock(),
-        }
+        })
     }
 
     /// Waits until another attempt may succeed. Returns false if the command's time is over.

@@ -4,18 +4,16 @@
 //! first, so that no failure can lose the value. Then the original is deleted, unless it has
 //! changed. That delete decides between rivals: the loser takes its copy back, and begins again.
 
-use tokio::task::spawn_blocking;
 use tombolo::raw::RawTable;
 use tombolo::{AtomicError, Refused};
-use tombolo_redis::dump_of;
-use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
+use tombolo_redis::{Call, Ended, Header};
 
-use super::calls::{catch_up, write_to};
+use super::calls::{catch_up, read_answer, read_long, write_to};
 use crate::databases::has_keys;
 use crate::resp::failure;
 use crate::resp::session::Session;
-use crate::time::millis;
 
 /// Number of times that a MOVE begins again because another client has changed the key.
 const ATTEMPTS: usize = 16;
@@ -28,19 +26,26 @@ struct Dump {
 }
 
 impl Dump {
-    fn of(table: &RawTable, key: &[u8]) -> Option<Dump> {
-        table.look(|at| {
-            let expires = at.value(key, |value| value.expires()).map_or(0, millis);
-            Some(Dump { bytes: dump_of(at, key)?, expires })
-        })
-    }
-
-    /// Reads a value on a blocking thread, because a collection may be large.
-    async fn read(table: &RawTable, key: &[u8]) -> Result<Option<Dump>, Failure> {
-        let table = table.clone();
-        let key = key.to_vec();
-        // The blocking task is cancelled only when the runtime shuts down.
-        spawn_blocking(move || Dump::of(&table, &key)).await.map_err(|_| Failure::Stopped)
+    async fn read(
+        session: &mut Session,
+        table: &RawTable,
+        key: &[u8],
+    ) -> Result<Option<Dump>, Failure> {
+        let mut call = Call::new(&Header { is_exec: true, ..Header::default() });
+        for name in [&b"pexpiretime"[..], b"dump"] {
+            call.push([name, key].into_iter().collect::<Command>().args());
+        }
+        let answer = read_long(session, table, call).await?;
+        let replies: Vec<_> = read_answer(session, &answer)?.replies.collect();
+        let [Ended::Replied([b':', expires @ .., _, _]), Ended::Replied([b'$', dump @ .., _, _])] =
+            replies[..]
+        else {
+            return Err(Failure::other("ERR the key cannot be dumped"));
+        };
+        let expires = parse_i64(expires).map_or(0, |at| at.max(0) as u64);
+        // A missing value has only the line of its length.
+        let start = dump.iter().position(|byte| *byte == b'\n');
+        Ok(start.map(|start| Dump { bytes: dump[start + 1..].to_vec(), expires }))
     }
 }
 
@@ -78,7 +83,7 @@ async fn attempt(
     let here = session.table.clone();
     catch_up(session, &here, &[]).await?;
     let original = here.watch_keys([from]);
-    let Some(value) = Dump::read(&here, from).await? else { return Ok(Some(false)) };
+    let Some(value) = Dump::read(session, &here, from).await? else { return Ok(Some(false)) };
     let expires = value.expires.to_string();
     let mut restore = vec![b"restore", to, expires.as_bytes(), &value.bytes, b"absttl"];
     restore.extend(transfer.replaces.then_some(&b"replace"[..]));
@@ -107,7 +112,7 @@ async fn attempt(
 /// Deletes a copy, unless another client has written its key since.
 async fn take_back(session: &mut Session, there: &RawTable, key: &[u8], copy: &Dump) -> Done {
     let unchanged = there.watch_keys([key]);
-    if Dump::read(there, key).await?.as_ref() != Some(copy) {
+    if Dump::read(session, there, key).await?.as_ref() != Some(copy) {
         return Ok(());
     }
     match write_to(session, there, &[b"del", key], &[&unchanged]).await {

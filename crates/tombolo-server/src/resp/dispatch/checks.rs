@@ -7,7 +7,7 @@ use tombolo_redis::protocol::{Args, Failure, Protocol};
 use tombolo_redis::spec::{ADMIN, AT_ONCE, Done, LISTENING, NO_AUTH, READ, Spec, WRITE};
 
 use crate::resp::commands::row::Run;
-use crate::resp::commands::run_of;
+use crate::resp::commands::{row_of, run_of};
 use crate::resp::session::Session;
 use crate::resp::shared::Shared;
 use crate::resp::sources::{Stored, writes};
@@ -25,6 +25,12 @@ pub(super) fn check(
     }
     if !session.login.is_unrestricted && !spec.has(NO_AUTH) {
         session.authorize(spec, args)?;
+    }
+    if let Some(limit) = row_of(spec).map(|row| row.largest).filter(|limit| args.size() > *limit) {
+        let name = spec.name;
+        return Err(Failure::Other(format!(
+            "ERR '{name}' takes at most {limit} bytes; send less at a time"
+        )));
     }
     if !spec.has(LISTENING) && session.listening.restricts(protocol) {
         return Err(Failure::Listening(spec.name));
@@ -109,9 +115,7 @@ fn written_table(session: &Session) -> &RawTable {
 /// True if a command may write to the selected table.
 pub(super) fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     match run_of(spec) {
-        Run::OnData => {
-            writes(spec, args, Stored::named_by(&session.shared.node, spec, args).as_ref())
-        }
+        Run::OnData => writes(spec, args, Stored::named_by(&session.shared, spec, args).as_ref()),
         Run::Exec => session.queue.as_ref().is_some_and(|queue| queue.writes),
         Run::Now(_) | Run::Later(_) | Run::Waits(_) => spec.has(WRITE),
     }

@@ -1,5 +1,6 @@
 //! The end of a command: its error, its place in the statistics, and what others are shown of it.
 
+use tombolo_redis::Executed;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{ADMIN, Done, FAST, Spec};
 
@@ -14,14 +15,29 @@ pub(crate) enum Step {
     Done,
     /// The command waits for the end of a pause.
     Paused,
+    /// The command waits for the end of a large transaction.
+    Congested,
     /// The command has to travel to the leader.
     Leader,
+    /// The command has to run on a thread of its own.
+    Long,
+    /// The command waits until the messages of earlier scripts are published.
+    BehindMessages,
     /// A blocking command has found no element.
     Empty,
     /// The command goes on in this function.
     Later(Later),
     /// As `Later`, for as long as the client likes.
     Waits(Later),
+}
+
+impl From<Executed> for Step {
+    fn from(executed: Executed) -> Step {
+        match executed {
+            Executed::Replied => Step::Done,
+            Executed::Nothing => Step::Empty,
+        }
+    }
 }
 
 /// Ends an attempt whose reply begins at `start`. An error replaces the reply.
@@ -33,7 +49,7 @@ pub(crate) fn conclude(
     reply: &mut Reply,
 ) -> Step {
     if let Some(tracking) = &mut session.tracking
-        && !matches!(attempted, Ok(Step::Leader | Step::Later(_)))
+        && !matches!(attempted, Ok(Step::Leader | Step::Long | Step::Later(_)))
     {
         tracking.ends(session.writes.current());
     }
@@ -52,7 +68,7 @@ pub(crate) fn conclude(
 pub(super) fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Reply) {
     let failure = match done {
         Ok(()) if !reply.has_overflowed() => return,
-        Ok(()) => Failure::ReplyTooLarge(session.shared.settings.max_reply),
+        Ok(()) => Failure::ReplyTooLarge(reply.limit()),
         Err(failure) => failure,
     };
     let error = failure.to_string();

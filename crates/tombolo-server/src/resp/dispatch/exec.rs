@@ -1,32 +1,36 @@
 //! EXEC. The commands on data run together as one call. The others, such as PUBLISH, run on this
 //! node once the call has been answered.
 
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::mem::take;
 use std::sync::Arc;
 
 use tombolo::{AtomicError, Refused};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, each_command};
-use tombolo_redis::spec::{Done, FLUSHES, LONG, READ};
-use tombolo_redis::{Call, Ended, Header, spec};
+use tombolo_redis::spec::{Done, FLUSHES, READ, Spec};
+use tombolo_redis::{Answer, Call, Ended, Header, spec};
 
 use super::checks::check;
 use super::ending::replace_if_failed;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{
-    ask_leader, catch_up, execute_here, pass_on, read_answer, read_here, script_header,
+    ask_leader, catch_up, execute_here, execute_long, header, pass_on, read_answer, read_long,
+    read_short, script_header,
 };
 use crate::resp::session::Session;
 use crate::resp::session::queue::Queue;
 use crate::resp::session::watches::Watches;
-use crate::resp::sources::{Scripts, Stored};
+use crate::resp::sources::{Stored, note_use};
 
-/// Size of a transaction, in bytes, above which it runs on a thread of its own.
-const LONG_FROM: usize = 1 << 20;
+/// Size of a call, in bytes, above which no short run is tried.
+const LONG_FROM: usize = 256 << 10;
 
 pub(super) async fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let queue = session.queue.take().ok_or_else(|| Failure::other("ERR EXEC without MULTI"))?;
+    // The queue has left the session, and is about to be copied.
+    session.hold(3 * queue.bytes + session.watches.held())?;
     // EXEC ends all watches, whether it succeeds or not.
     let watches = take(&mut session.watches);
     let answer = match queue.is_spoiled {
@@ -39,6 +43,7 @@ pub(super) async fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) 
         return Ok(());
     };
     let mut replies = read_answer(session, &answer)?.replies;
+    session.empty_outbox().await;
     let own = session.command;
     let start = reply.len();
     reply.array(queue.order.len());
@@ -46,7 +51,12 @@ pub(super) async fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) 
         session.command = Some(spec);
         session.meter.count(spec);
         match command {
-            Some(command) => execute_own(session, command.args(), start, reply).await,
+            Some(command) => {
+                execute_own(session, command.args(), start, reply).await;
+                session.hold(reply.held())?;
+                session.meter.read_clock(&session.shared.statistics);
+                session.give_way().await;
+            }
             None => match replies.next() {
                 Some(Ended::Replied(replied)) => pass_on(session, spec, replied, reply),
                 Some(Ended::Nothing) | None => reply.null(),
@@ -70,30 +80,41 @@ async fn call(
         session.check_open()?;
     }
     for text in &queue.scripts {
-        Scripts(&session.shared.node).note_use(text).await;
+        // A script that does not compile fails in its turn.
+        let _ = note_use(session, text).await;
     }
-    let (stored, has_long) = prepare(session, queue);
-    let long = has_long || queue.bytes > LONG_FROM;
+    let stored = prepare(session, queue);
+    session.hold(queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>())?;
     let rights = session.rights();
     let header = script_header(session, protocol, &rights, &stored);
     let mut call = Call::new(&Header { is_exec: true, ..header });
     call.push_raw(queue.on_data.bytes());
+    let table = session.table.clone();
+    let is_short = call.len() <= LONG_FROM;
     if !queue.writes {
-        let answer = read_here(session, call, long).await?;
+        let answer =
+            match is_short.then(|| read_short(session, &call)).filter(|it| !Answer::is_long(it)) {
+                Some(answer) => answer,
+                None => read_long(session, &table, call).await?,
+            };
         // Checked after the reads, so that these have seen the watched keys as they were.
         return Ok(Some(answer).filter(|_| !watches.have_changed()));
     }
     if watches.have_changed() {
         return Ok(None);
     }
-    let table = session.table.clone();
     // The leader of each table checks its keys once more, that of the transaction's table last.
     for other in watches.tables().filter(|other| other.name() != table.name()) {
         if !catch_up(session, other, &watches.of(other)).await? {
             return Ok(None);
         }
     }
-    match ask_leader(session, &table, &call, long, &watches.of(&table)).await {
+    let watches = watches.of(&table);
+    let mut answer = ask_leader(session, &table, &call, !is_short, &watches).await;
+    if answer.as_ref().is_ok_and(|answer| Answer::is_long(answer)) {
+        answer = ask_leader(session, &table, &call, true, &watches).await;
+    }
+    match answer {
         Ok(answer) => Ok(Some(answer)),
         Err(AtomicError::Refused(Refused::Changed)) => Ok(None),
         Err(error) => Err(session.shared.failure_of(error)),
@@ -101,13 +122,14 @@ async fn call(
 }
 
 /// Tells the client's cache of the commands on data. Returns the scripts and libraries that they
-/// name, and true if one of them may take long.
-fn prepare(session: &Session, queue: &Queue) -> (Vec<Stored>, bool) {
+/// name.
+fn prepare(session: &Session, queue: &Queue) -> Vec<Stored> {
+    let mut names = HashSet::new();
     let mut stored = Vec::new();
     let mut specs = queue.order.iter().filter(|(_, own)| own.is_none()).map(|(spec, _)| *spec);
-    let has_long = specs.clone().any(|spec| spec.has(LONG));
-    if !has_long && session.tracking.is_none() {
-        return (stored, false);
+    let is_plain = |spec: &Spec| !spec.has(FLUSHES) && !matches!(spec.run, spec::Run::Script(_));
+    if session.tracking.is_none() && specs.clone().all(is_plain) {
+        return stored;
     }
     let Ok(()) = each_command::<Infallible>(queue.on_data.bytes(), |args| {
         let spec = specs.next().expect("each queued command has a row");
@@ -119,19 +141,22 @@ fn prepare(session: &Session, queue: &Queue) -> (Vec<Stored>, bool) {
         if let Some(tracking) = session.tracking.as_ref().filter(|_| is_script || spec.has(READ)) {
             tracking.reads(spec.keys_of(args));
         }
-        if is_script && !stored.iter().any(|known| known.source().name == args.at(1)) {
-            stored.extend(Stored::named_by(&session.shared.node, spec, args));
+        if is_script
+            && let Some(text) = Stored::named_by(&session.shared, spec, args)
+            && names.insert(args.at(1).to_ascii_lowercase())
+        {
+            stored.push(text);
         }
         Ok(())
     });
-    (stored, has_long)
+    stored
 }
 
 /// Executes a command that is not on data. The reply of the whole transaction begins at `whole`.
 async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply: &mut Reply) {
     let spec = session.spec();
     let limit = session.shared.settings.max_reply;
-    let start = reply.begin(limit);
+    let start = reply.begin(session.shared.max_own_reply());
     let done = async {
         if start - whole > limit {
             return Err(Failure::ReplyTooLarge(limit));
@@ -140,7 +165,19 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
         match run_of(spec) {
             Run::Now(run) => run(session, args, reply),
             Run::Later(run) | Run::Waits(run) => run(session, args, reply).await,
-            Run::OnData => execute_here(session, spec, None, args, reply).map(drop),
+            Run::OnData => {
+                match execute_here(
+                    session,
+                    &header(session, reply.protocol),
+                    spec,
+                    None,
+                    args,
+                    reply,
+                ) {
+                    Err(Failure::Long) => execute_long(session, args, reply).await.map(drop),
+                    executed => executed.map(drop),
+                }
+            }
             Run::Exec => unreachable!("EXEC is never queued"),
         }
     };

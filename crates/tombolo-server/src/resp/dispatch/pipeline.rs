@@ -5,28 +5,34 @@
 //! commands would get one by one.
 
 use std::collections::HashMap;
-use std::mem::take;
+
 use std::sync::Arc;
 
 use tombolo::AtomicError;
 use tombolo_redis::protocol::{Args, Commands, Failure, Protocol, Reply};
-use tombolo_redis::spec::{LONG, Route, Spec};
+use tombolo_redis::spec::{FLUSHES, Route, Spec};
 use tombolo_redis::{Call, Ended, spec};
 
 use super::checks::is_client_paused;
 use super::ending::{Step, conclude, received, show_to_monitors};
-use crate::resp::data::{ask_leader, header, pass_on};
+use crate::resp::data::{ask_leader, header, pass_on, script_header};
 use crate::resp::session::Session;
+use crate::resp::sources::{Stored, is_long_script, writes};
 
 /// Maximum number of commands that travel together. The leader runs them under the table's lock.
 const MOST: usize = 512;
 
+/// Size of the scripts and libraries that a pipeline carries, from which no more commands join.
+const MOST_SOURCES: usize = 256 << 10;
+
 /// Commands for the leader.
 pub(crate) struct Pipeline {
-    call: Call,
-    count: usize,
-    /// Reads that travel only if another write follows. On their own they are faster on this node.
-    trailing: Commands,
+    commands: Commands,
+    /// Number of the commands, and their bytes, up to the last write. The reads behind it are faster
+    /// on this node.
+    travelling: (usize, usize),
+    /// The texts that the commands name. `None` if no command is a script.
+    stored: Option<Vec<Stored>>,
     /// The command on each key. Empty unless keyspace notifications are on.
     notified: HashMap<Vec<u8>, u16>,
     /// True if no further command may join.
@@ -35,26 +41,24 @@ pub(crate) struct Pipeline {
 
 impl Pipeline {
     /// Begins a pipeline with the current command, which needs the leader.
-    pub(crate) fn new(session: &Session, args: Args<'_>, protocol: Protocol) -> Pipeline {
+    pub(crate) fn new(session: &Session, args: Args<'_>) -> Pipeline {
         let spec = session.spec();
-        let mut call = Call::new(&header(session, protocol));
-        call.push(args);
-        // A NOLOOP client must learn for each write whether it has changed its keys.
-        let skips_own = session.tracking.as_ref().is_some_and(|it| it.options.skips_own);
         let mut pipeline = Pipeline {
-            call,
-            count: 1,
-            trailing: Commands::default(),
+            commands: Commands::default(),
+            travelling: (0, 0),
+            stored: None,
             notified: HashMap::new(),
-            is_closed: skips_own || matches!(spec.run, spec::Run::Pop(_)),
+            // A NOLOOP client must learn for each write whether it has changed its keys.
+            is_closed: session.tracking.as_ref().is_some_and(|it| it.options.skips_own),
         };
-        pipeline.hides_event(session, spec, args);
+        pipeline.is_closed |= pipeline.hides_event(session, spec, args);
+        pipeline.push(spec, args, Stored::named_by(&session.shared, spec, args), true);
         pipeline
     }
 
     /// Number of commands that travel.
     pub(crate) fn len(&self) -> usize {
-        self.count
+        self.travelling.0
     }
 
     /// Offers the client's next command. Returns false if the pipeline ends before it, for example
@@ -64,28 +68,43 @@ impl Pipeline {
             return false;
         };
         let may_join = !self.is_closed
-            && self.count + self.trailing.len() < MOST
-            && matches!(spec.run, spec::Run::Data(_))
-            && !spec.has(LONG)
+            && self.commands.len() < MOST
+            && matches!(spec.run, spec::Run::Data(_) | spec::Run::Pop(_) | spec::Run::Script(_))
+            && !spec.has(FLUSHES)
             && spec.takes(args.len())
+            && !matches!(spec.route(args), Route::Transfer(_))
             && session.permits(spec, args).is_ok()
-            && !is_client_paused(session, spec, args);
+            && !is_client_paused(session, spec, args)
+            && !is_long_script(session, spec, args);
         if !may_join {
             return false;
         }
-        match spec.route(args) {
-            // A client's cache is told of its reads on this node.
-            Route::Read if session.tracking.is_none() => {
-                self.trailing.push(args.from(0));
-                true
+        let stored = Stored::named_by(&session.shared, spec, args);
+        let writes = writes(spec, args, stored.as_ref());
+        // A client's cache is told of its reads on this node.
+        let joins = if writes {
+            !self.hides_event(session, spec, args)
+        } else {
+            session.tracking.is_none()
+        };
+        if joins {
+            self.push(spec, args, stored, writes);
+        }
+        joins
+    }
+
+    fn push(&mut self, spec: &Spec, args: Args<'_>, text: Option<Stored>, writes: bool) {
+        self.commands.push(args.from(0));
+        if writes {
+            self.travelling = (self.commands.len(), self.commands.bytes().len());
+        }
+        if let spec::Run::Script(_) = spec.run {
+            let stored = self.stored.get_or_insert_default();
+            if stored.iter().all(|known| known.source().name != args.at(1)) {
+                stored.extend(text);
+                let bytes: usize = stored.iter().map(|it| it.source().text.len()).sum();
+                self.is_closed |= bytes > MOST_SOURCES;
             }
-            Route::Write | Route::Leader if !self.hides_event(session, spec, args) => {
-                self.count += self.trailing.len() + 1;
-                self.call.push_raw(take(&mut self.trailing).bytes());
-                self.call.push(args);
-                true
-            }
-            _ => false,
         }
     }
 
@@ -94,13 +113,25 @@ impl Pipeline {
     fn hides_event(&mut self, session: &Session, spec: &Spec, args: Args<'_>) -> bool {
         let mut is_other =
             |key: &[u8]| *self.notified.entry(key.to_vec()).or_insert(spec.number) != spec.number;
-        session.shared.notifier.notices.classes().any() && spec.keys_of(args).any(&mut is_other)
+        // A script may write any key.
+        let is_script = matches!(spec.run, spec::Run::Script(_));
+        session.shared.notifier.notices.classes().any()
+            && (is_script || spec.keys_of(args).any(&mut is_other))
     }
 
     /// Sends the commands to the leader of the selected table, and returns its answer.
-    pub(crate) async fn send(&self, session: &mut Session) -> Result<Arc<[u8]>, AtomicError> {
+    pub(crate) async fn send(
+        &self,
+        session: &mut Session,
+        protocol: Protocol,
+    ) -> Result<Arc<[u8]>, AtomicError> {
+        let mut call = match &self.stored {
+            None => Call::new(&header(session, protocol)),
+            Some(stored) => Call::new(&script_header(session, protocol, &session.rights(), stored)),
+        };
+        call.push_raw(&self.commands.bytes()[..self.travelling.1]);
         let table = session.table.clone();
-        ask_leader(session, &table, &self.call, false, &[]).await
+        ask_leader(session, &table, &call, false, &[]).await
     }
 }
 

@@ -10,10 +10,7 @@ use crate::databases::Selected;
 use crate::resp::commands::row::{Run, boxed};
 use crate::resp::commands::{row_of, run_of, select};
 use crate::resp::session::Session;
-use crate::resp::session::queue::Queue;
 
-/// Growth of a queue, in bytes, after which the node's memory is checked.
-const CHECKED_EVERY: usize = 1 << 20;
 /// Approximate memory of a queued command besides its words, in bytes.
 const OVERHEAD: usize = 64;
 
@@ -54,18 +51,11 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
         session.check_has_keys()?;
     }
     let writes = is_on_data && may_write(session, spec, args);
-    let Session { queue: Some(queue), table, number, shared, .. } = session else {
+    let Session { queue: Some(queue), table, number, .. } = session else {
         unreachable!("the dispatch queues only after MULTI");
     };
-    // A transaction has no limit but memory.
-    let before = queue.bytes;
-    queue.bytes += OVERHEAD + args.from(0).map(<[u8]>::len).sum::<usize>();
-    let is_due = before / CHECKED_EVERY != queue.bytes / CHECKED_EVERY;
-    if is_due && shared.node.memory().percent().is_some_and(|percent| percent >= 100) {
-        // The transaction is lost anyway, so its memory is freed at once.
-        **queue = Queue::new(queue.home.clone());
-        return Err(Failure::MemoryFull);
-    }
+    // A transaction has no limit but the budget of clients.
+    queue.bytes += OVERHEAD + args.size();
     let script_at = match spec.run {
         spec::Run::Script(ScriptKind::Text) => Some(1),
         _ => row_of(spec).and_then(|row| row.script_at),

@@ -1,9 +1,9 @@
 //! The attempts to run a command.
 
 use tombolo_data::Order;
-use tombolo_redis::Executed;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
-use tombolo_redis::spec::{AT_ONCE, LONG, READ, Route, Spec, WRITE};
+use tombolo_redis::spec;
+use tombolo_redis::spec::{AT_ONCE, FLUSHES, Group, READ, Route, Spec, WRITE};
 
 use super::checks::{check, is_client_paused, is_table_paused};
 use super::ending::{Step, conclude, received, show_to_monitors};
@@ -11,9 +11,10 @@ use super::exec::exec;
 use super::queueing::queue;
 use crate::resp::commands::row::{Run, boxed};
 use crate::resp::commands::{row_of, run_of};
-use crate::resp::data::{execute_here, execute_long, transfer};
+use crate::resp::data::{execute_here, header, script_header, transfer};
 use crate::resp::session::Session;
 use crate::resp::session::wanted::Wanted;
+use crate::resp::sources::{Stored, is_long_script, writes};
 
 /// Runs a command that has just arrived, as far as possible without waiting.
 #[inline]
@@ -83,13 +84,17 @@ fn attempt(
     if is_client_paused(session, spec, args) || !has_turn && is_table_paused(session, spec, args)? {
         return Ok(Step::Paused);
     }
+    // Besides the writers, WATCH and EXEC take the table's lock.
+    if session.table.is_congested()
+        && (spec.has(WRITE) || spec.group == Group::Transactions)
+        && !has_turn
+    {
+        return Ok(Step::Congested);
+    }
     let start = reply.len();
     match run_of(spec) {
-        Run::Now(run) => run(session, args, reply).map(|()| Step::Done),
-        Run::Later(run) => Ok(Step::Later(run)),
-        Run::Waits(run) => Ok(Step::Waits(run)),
-        Run::Exec => Ok(Step::Later(boxed!(exec))),
         Run::OnData => match on_data(session, spec, args, reply) {
+            Err(Failure::Long | Failure::Elsewhere(_)) => Ok(Step::Long),
             // The table was paused after the check above.
             Err(Failure::Paused) if !session.holds_pause(&session.table) => {
                 reply.truncate(start);
@@ -97,6 +102,14 @@ fn attempt(
             }
             attempted => attempted,
         },
+        _ if session.outbox.held() > 0 => Ok(Step::BehindMessages),
+        Run::Now(run) => {
+            reply.begin(session.shared.max_own_reply());
+            run(session, args, reply).map(|()| Step::Done)
+        }
+        Run::Later(run) => Ok(Step::Later(run)),
+        Run::Waits(run) => Ok(Step::Waits(run)),
+        Run::Exec => Ok(Step::Later(boxed!(exec))),
     }
 }
 
@@ -118,16 +131,22 @@ fn on_data(
     }
     let order = match spec.route(args) {
         Route::Transfer(_) => return Ok(Step::Later(boxed!(transfer))),
-        _ if spec.has(LONG) => return Ok(Step::Later(boxed!(execute_long))),
+        // The clients that have caches are told before a flush, which no transaction can undo.
+        _ if spec.has(FLUSHES) || is_long_script(session, spec, args) => return Ok(Step::Long),
         Route::Read => None,
         Route::Write => Some(Order::Table),
         Route::Leader => Some(Order::Leader),
     };
-    Ok(match execute_here(session, spec, order, args, reply)? {
-        Some(Executed::Replied) => Step::Done,
-        Some(Executed::Nothing) => Step::Empty,
-        None => Step::Leader,
-    })
+    let executed = if let spec::Run::Script(_) = spec.run {
+        let stored = Stored::named_by(&session.shared, spec, args);
+        let order = order.filter(|_| writes(spec, args, stored.as_ref()));
+        let rights = session.rights();
+        let header = script_header(session, reply.protocol, &rights, stored.as_slice());
+        execute_here(session, &header, spec, order, args, reply)?
+    } else {
+        execute_here(session, &header(session, reply.protocol), spec, order, args, reply)?
+    };
+    Ok(executed.map_or(Step::Leader, Step::from))
 }
 
 fn unknown(session: &mut Session, args: Args<'_>) -> Failure {

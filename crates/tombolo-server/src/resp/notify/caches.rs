@@ -5,10 +5,12 @@
 //! invalidation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem::take;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tombolo::raw::{RawTable, Version};
+use tombolo::Node;
+use tombolo::raw::{Account, RawTable, Version};
 
 use crate::lock::lock;
 use crate::resp::clients::registry::Registry;
@@ -16,6 +18,9 @@ use crate::resp::clients::stale::Stale;
 
 /// Default and maximum number of tracked keys per table. Redis has the same default.
 pub(crate) const KEYS: usize = 1_000_000;
+
+/// Memory of a tracked key beside its bytes, and of each client that has read it, in bytes.
+const OVERHEAD: usize = 128;
 
 /// Connections that receive invalidations. In broadcast mode they subscribe to key prefixes;
 /// otherwise they track the keys that they have read.
@@ -27,12 +32,13 @@ pub(crate) struct Caches {
     /// keys, even for those that they have not read.
     broadcasts: Mutex<BTreeMap<u64, Vec<Vec<u8>>>>,
     registry: Arc<Registry>,
+    node: Node,
 }
 
 impl Caches {
-    pub(super) fn new(registry: Arc<Registry>) -> Caches {
+    pub(super) fn new(node: Node, registry: Arc<Registry>) -> Caches {
         let broadcasts = Mutex::default();
-        Caches { count: AtomicUsize::new(0), most: KEYS.into(), broadcasts, registry }
+        Caches { count: AtomicUsize::new(0), most: KEYS.into(), broadcasts, registry, node }
     }
 
     pub(super) fn any(&self) -> bool {
@@ -137,6 +143,10 @@ struct Known {
     /// For each key the NOLOOP clients that are writing it, each with true if a change was held
     /// back from it.
     held: HashMap<Arc<[u8]>, Vec<(u64, bool)>>,
+    /// Approximate memory of `readers`, in bytes.
+    bytes: usize,
+    /// The account for these bytes. If it is closed, all keys are invalidated.
+    account: Option<Account>,
 }
 
 impl Readers {
@@ -146,13 +156,15 @@ impl Readers {
         // invalidation, never a missed one.
         let seen = table.version(key);
         let mut known = lock(&self.0);
+        // Replace the client's earlier read, so that only its latest version is compared.
+        known.forget(client, key);
+        known.bytes += OVERHEAD;
         if let Some(readers) = known.readers.get_mut(key) {
-            // Replace the client's earlier read, so that only its latest version is compared.
-            readers.retain(|(reader, _)| *reader != client);
             readers.push((client, seen));
-            return;
+        } else {
+            known.bytes += OVERHEAD + key.len();
+            known.readers.insert(key.into(), vec![(client, seen)]);
         }
-        known.readers.insert(key.into(), vec![(client, seen)]);
         drop(known);
         self.make_room(caches);
     }
@@ -169,14 +181,23 @@ impl Readers {
         }
     }
 
-    /// Stops tracking the keys beyond the limit, and sends their readers invalidations.
+    /// Stops tracking the keys beyond the limits, and sends their readers invalidations.
     pub(super) fn make_room(&self, caches: &Caches) {
         let mut known = lock(&self.0);
+        let bytes = known.bytes;
+        if known.account.get_or_insert_with(|| caches.node.account(|| ())).hold(bytes).is_err() {
+            drop(known);
+            return self.forget_all(caches);
+        }
         let excess = known.readers.len().saturating_sub(caches.most());
         // A hash map has no order, so arbitrary keys are evicted, as in Redis.
         let keys: Vec<_> = known.readers.keys().take(excess).cloned().collect();
         let forgotten = keys.iter().filter_map(|key| known.readers.remove_entry(key));
         let forgotten: Vec<_> = forgotten.collect();
+        known.bytes -= forgotten
+            .iter()
+            .map(|(key, readers)| key.len() + OVERHEAD * (1 + readers.len()))
+            .sum::<usize>();
         // Release the lock first, because sending an invalidation takes other locks.
         drop(known);
         for (key, readers) in forgotten {
@@ -231,16 +252,15 @@ impl Readers {
                 *has_missed = true;
                 held_from.push((*writer, &key[..]));
             }
-            let Some(readers) = known.readers.get_mut(key) else { continue };
+            if !known.readers.contains_key(key) {
+                continue;
+            }
             let version = table.version(key);
             // Collections have no versions, so every change invalidates them.
             let is_stale = |(reader, seen): &mut Seen| {
                 (*is_member || *seen != version) && !held_from.contains(&(*reader, key))
             };
-            told.extend(readers.extract_if(.., is_stale).map(|(reader, _)| (reader, key)));
-            if readers.is_empty() {
-                known.readers.remove(key);
-            }
+            told.extend(known.remove(key, is_stale).into_iter().map(|reader| (reader, key)));
         }
         drop(known);
         told.iter().for_each(|(reader, key)| caches.tell_reader(*reader, key));
@@ -250,7 +270,9 @@ impl Readers {
 
     /// Invalidates the whole cache of every tracking client, because changes were missed.
     pub(super) fn forget_all(&self, caches: &Caches) {
-        lock(&self.0).readers = HashMap::new();
+        let mut known = lock(&self.0);
+        *known = Known { held: take(&mut known.held), ..Known::default() };
+        drop(known);
         caches.flushed();
     }
 }
@@ -261,11 +283,18 @@ impl Known {
     }
 
     fn forget(&mut self, client: u64, key: &[u8]) -> bool {
-        let Some(readers) = self.readers.get_mut(key) else { return false };
-        let has_read = readers.extract_if(.., |(reader, _)| *reader == client).count() > 0;
+        !self.remove(key, |(reader, _)| *reader == client).is_empty()
+    }
+
+    /// Removes the readers of a key that are `meant`, and returns them.
+    fn remove(&mut self, key: &[u8], meant: impl FnMut(&mut Seen) -> bool) -> Vec<u64> {
+        let Some(readers) = self.readers.get_mut(key) else { return Vec::new() };
+        let removed: Vec<u64> = readers.extract_if(.., meant).map(|(reader, _)| reader).collect();
+        self.bytes -= OVERHEAD * removed.len();
         if readers.is_empty() {
             self.readers.remove(key);
+            self.bytes -= OVERHEAD + key.len();
         }
-        has_read
+        removed
     }
 }

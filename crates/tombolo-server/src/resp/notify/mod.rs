@@ -79,11 +79,11 @@ struct Turn {
 impl Notifier {
     pub(crate) fn new(node: Node, registry: Arc<Registry>) -> Notifier {
         Notifier {
+            caches: Caches::new(node.clone(), registry),
             node,
             tables: Mutex::default(),
             refreshing: Mutex::default(),
             notices: Notices::default(),
-            caches: Caches::new(registry),
         }
     }
 
@@ -126,6 +126,11 @@ impl Notifier {
     /// Limits the keys of each table that clients may have cached.
     pub(crate) fn limit_caches(&self, most: usize) {
         self.caches.set_most(most);
+        self.trim_caches();
+    }
+
+    /// Invalidates the cached keys that are beyond their limit, or beyond the budget of clients.
+    pub(crate) fn trim_caches(&self) {
         self.followed().iter().for_each(|followed| followed.readers.make_room(&self.caches));
     }
 

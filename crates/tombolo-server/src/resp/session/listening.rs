@@ -6,10 +6,21 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
 use tombolo::{Node, Published, SubscribeError, Subscriber};
-use tombolo_redis::protocol::{Protocol, Reply};
+use tombolo_redis::protocol::{Failure, Protocol, Reply};
+use tombolo_redis::spec::Done;
+
+use crate::resp::kill::OWN_TOPICS;
 
 /// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
 const SHARD: &[u8] = b"\0shard:";
+
+/// Refuses a channel that belongs to the server.
+pub(crate) fn check_channel(name: &[u8]) -> Done {
+    match name.starts_with(OWN_TOPICS) {
+        true => Err(Failure::other("ERR the channel belongs to the server; choose another name")),
+        false => Ok(()),
+    }
+}
 
 /// Kind of a subscription. Each kind has its own commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +49,7 @@ impl Listens {
     pub(crate) fn channel(self, topic: &[u8]) -> Option<&[u8]> {
         match (self, topic.strip_prefix(SHARD)) {
             (Listens::Shard, channel) => channel,
+            (_, None) if topic.starts_with(OWN_TOPICS) => None,
             (_, None) => Some(topic),
             (_, Some(_)) => None,
         }

@@ -1,18 +1,30 @@
-//! Counts and times the commands of a connection, for the statistics.
+//! Counts and times the commands of a connection, for the statistics and for its turns.
 
 use std::mem::take;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use tombolo_data::{Allowance, Transaction};
 use tombolo_redis::Notes;
 use tombolo_redis::spec::Spec;
 
 use crate::resp::shared::Counters;
 use crate::resp::statistics::Statistics;
 
+/// Time for which a connection may run commands before it gives way to the others, in nanoseconds.
+const TURN: u64 = 1_000_000;
+/// Nanoseconds that count for a command that is not timed alone, beside its work.
+const COMMAND: u64 = 500;
+/// Nanoseconds that count for a unit of work.
+const UNIT: u64 = 16;
+
 /// The figures that a connection has not added to those of the server yet.
 pub(crate) struct Meter {
     since: Instant,
+    /// Counts the work of the command that runs on the connection's thread.
+    work: tombolo_data::Meter,
+    /// The used part of the connection's turn, in nanoseconds.
+    busy: u64,
     /// Numbers of the commands that have run since the clock was read, with the calls of each.
     runs: Vec<(u16, u64)>,
     /// True once the current command has passed all checks and runs.
@@ -26,7 +38,17 @@ pub(crate) struct Meter {
 impl Default for Meter {
     fn default() -> Meter {
         let since = Instant::now();
-        Meter { since, runs: Vec::new(), started: false, commands: 0, hits: 0, misses: 0 }
+        let work = tombolo_data::Meter::new(None);
+        Meter {
+            since,
+            work,
+            busy: 0,
+            runs: Vec::new(),
+            started: false,
+            commands: 0,
+            hits: 0,
+            misses: 0,
+        }
     }
 }
 
@@ -36,11 +58,41 @@ impl Meter {
         self.since = Instant::now();
     }
 
+    /// True if the connection has used up its turn.
+    #[inline]
+    pub(crate) fn is_turn_over(&self) -> bool {
+        self.busy > TURN
+    }
+
+    /// Adds the time for receiving or sending to the turn: about a nanosecond for each byte.
+    #[inline]
+    pub(crate) fn moved(&mut self, bytes: usize) {
+        self.busy += bytes as u64;
+    }
+
+    pub(crate) fn begin_turn(&mut self) {
+        self.busy = 0;
+    }
+
+    /// Limits a transaction to the work that other connections may wait for.
+    #[inline]
+    pub(crate) fn give_short_allowance(&self, transaction: &mut Transaction<'_>) {
+        self.work.begin(Allowance::SHORT);
+        transaction.set_meter(self.work.clone());
+    }
+
+    /// Adds the work of that transaction to the turn.
+    #[inline]
+    pub(crate) fn count_work(&mut self) {
+        self.busy += UNIT * self.work.spent().min(TURN);
+    }
+
     /// Records that a command was received but has not passed its checks yet.
     #[inline]
     pub(crate) fn received(&mut self) {
         self.started = false;
         self.commands += 1;
+        self.busy += COMMAND;
     }
 
     /// Notes that a command starts.
@@ -108,6 +160,7 @@ impl Meter {
         let now = Instant::now();
         let time = now - self.since;
         self.since = now;
+        self.busy += time.as_nanos() as u64;
         let all: u64 = self.runs.iter().map(|(_, calls)| calls).sum();
         for (number, calls) in self.runs.drain(..) {
             statistics.ran(number, calls, time.mul_f64(calls as f64 / all as f64));

@@ -3,6 +3,7 @@
 pub(super) mod listening;
 pub(super) mod login;
 pub(super) mod meter;
+mod outbox;
 pub(super) mod queue;
 mod rights;
 mod state;

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use tombolo::PublishError;
-use tombolo::raw::RawTable;
+use tombolo::raw::{Account, RawTable};
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::{Done, Spec};
 
-use super::listening::{Listening, Listens};
+use super::listening::{Listening, Listens, check_channel};
 use super::login::Login;
 use super::meter::Meter;
+use super::outbox::Outbox;
 use super::queue::Queue;
 use super::tracking::Tracking;
 use super::wanted::Wanted;
@@ -21,6 +21,9 @@ use crate::resp::clients::pause_budget::TimedPause;
 use crate::resp::clients::registry::ClientInfo;
 use crate::resp::failure::dropped;
 use crate::resp::shared::Shared;
+
+/// Memory of an idle connection, in bytes. Its account changes in steps of this size.
+const IDLE: usize = 4_096;
 
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
@@ -52,6 +55,12 @@ pub(crate) struct Session {
     /// Reply mode that the client chose with CLIENT REPLY.
     pub(crate) wanted: Wanted,
     pub(crate) writes: Writes,
+    pub(crate) outbox: Outbox,
+    account: Account,
+    /// Bytes of the connection's buffers, as of its last report.
+    buffers: usize,
+    /// The most bytes that the current command has held beside them.
+    of_command: usize,
 }
 
 impl Session {
@@ -60,6 +69,7 @@ impl Session {
         let login = Login::new(&shared, client.address);
         client.details().table = table.name().to_owned();
         Session {
+            account: client.open_account(&shared.node),
             shared,
             client,
             has_keys: has_keys(&table),
@@ -77,12 +87,65 @@ impl Session {
             monitoring: None,
             wanted: Wanted::default(),
             writes: Writes::default(),
+            outbox: Outbox::default(),
+            buffers: 0,
+            of_command: 0,
         }
     }
 
     /// The row of the command that is running.
     pub(crate) fn spec(&self) -> &'static Spec {
         self.command.expect("only a known command runs")
+    }
+
+    /// Notes that the current command holds `bytes` bytes beside the connection's buffers, until it
+    /// ends.
+    ///
+    /// # Errors
+    ///
+    /// If the node's clients are over their budget, and this one holds the most. Its connection
+    /// closes then.
+    pub(crate) fn hold(&mut self, bytes: usize) -> Done {
+        self.of_command = self.of_command.max(bytes);
+        self.hold_buffers(self.buffers)
+    }
+
+    /// Gives back what the command has held.
+    pub(crate) fn release_command(&mut self) {
+        self.of_command = 0;
+    }
+
+    /// Reports the size of the connection's buffers to its account. Fails as [`Session::hold`] does.
+    #[inline]
+    pub(crate) fn hold_buffers(&mut self, buffers: usize) -> Done {
+        self.buffers = buffers;
+        // A vector may have twice the room that it uses.
+        let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
+        let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.held());
+        let state =
+            queue + tracking + self.watches.held() + self.writes.held() + self.outbox.held();
+        let all = (buffers + self.of_command + state) / IDLE * IDLE + IDLE;
+        self.account.hold(all).map_err(|_| Failure::OverBudget)
+    }
+
+    /// Lets other connections run if this one has used up its turn.
+    pub(crate) async fn give_way(&mut self) {
+        if self.meter.is_turn_over() {
+            self.shared.turns.give_way().await;
+            self.meter.begin_turn();
+            self.meter.restart();
+        }
+    }
+
+    /// Publishes the messages of scripts. Their writes must be acknowledged.
+    pub(crate) async fn empty_outbox(&mut self) {
+        self.meter.restart();
+        while let Some(message) = self.outbox.take() {
+            // The script has had its reply, so a message that is refused can only be dropped.
+            let _ = self.publish(message.is_shard, &message.channel, &message.payload);
+            self.meter.read_clock(&self.shared.statistics);
+            self.give_way().await;
+        }
     }
 
     /// Records the time and the latest command for CLIENT LIST.
@@ -107,9 +170,11 @@ impl Session {
         is_shard: bool,
         channel: &[u8],
         message: &[u8],
-    ) -> Result<usize, PublishError> {
+    ) -> Result<usize, Failure> {
+        check_channel(channel)?;
         let kind = if is_shard { Listens::Shard } else { Listens::Channel };
-        self.shared.node.publish(kind.topic(channel), message)
+        let receivers = self.shared.node.publish(kind.topic(channel), message);
+        receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
     }
 
     pub(crate) fn selected(&self) -> Selected {

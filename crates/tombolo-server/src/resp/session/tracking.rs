@@ -66,6 +66,16 @@ impl Tracking {
         }));
     }
 
+    /// Bytes of memory that the prefixes take, here and in the list of all clients.
+    pub(crate) fn held(&self) -> usize {
+        2 * self
+            .options
+            .prefixes
+            .iter()
+            .map(|prefix| size_of_val(prefix) + prefix.len())
+            .sum::<usize>()
+    }
+
     /// Follows the table that the connection has selected.
     pub(super) fn follow(&mut self, table: &RawTable) {
         self.ends(None);

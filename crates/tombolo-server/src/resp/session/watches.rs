@@ -11,6 +11,12 @@ const MOST: usize = 64 * 1024;
 /// Maximum total size of a connection's watched keys, in bytes.
 const MOST_BYTES: usize = 4 << 20;
 
+/// Memory of a watched key beside its three copies, in bytes.
+const OVERHEAD: usize = 384;
+
+/// Memory of a [`KeyWatch`] beside its keys, in bytes.
+pub(crate) const WATCH: usize = 2_048;
+
 /// The watched keys of all tables.
 #[derive(Default)]
 pub(crate) struct Watches {
@@ -57,6 +63,13 @@ impl Watches {
         watched.watches.push(table.watch_keys(new.iter().copied()));
         watched.keys.extend(new.into_iter().map(Box::from));
         Ok(())
+    }
+
+    /// Bytes of memory that the watches take.
+    #[inline]
+    pub(crate) fn held(&self) -> usize {
+        let watches: usize = self.tables.iter().map(|known| known.watches.len()).sum();
+        3 * self.bytes + OVERHEAD * self.keys + WATCH * watches
     }
 
     /// True if this node has seen a watched key change, or its table go.

@@ -137,9 +137,20 @@ impl Writes {
         self.current
     }
 
+    /// The place of the current command's last write among the pending ones.
+    pub(crate) fn place_of_current(&self) -> Option<usize> {
+        (self.ended..self.pending.len()).next_back()
+    }
+
     /// Number of writes whose replies wait for acknowledgements.
     pub(crate) fn pending(&self) -> usize {
         self.pending.len()
+    }
+
+    /// Bytes of memory that the pending replies take.
+    #[inline]
+    pub(crate) fn held(&self) -> usize {
+        self.pending.capacity() * size_of::<Pending>()
     }
 
     /// Frees the memory that an idle connection does not need.
@@ -164,8 +175,8 @@ impl Writes {
     }
 
     /// Waits once for all pending writes. In `reply`, an error replaces the reply to each write
-    /// that is not acknowledged in time.
-    pub(crate) async fn settle(&mut self, settings: &Settings, reply: &mut Reply) {
+    /// that is not acknowledged in time. Returns the places of these writes.
+    pub(crate) async fn settle(&mut self, settings: &Settings, reply: &mut Reply) -> Vec<usize> {
         let began = Instant::now();
         let deadline = began + settings.ack_timeout;
         let mut has_all = true;
@@ -176,27 +187,27 @@ impl Writes {
             has_all &= latest.table.acknowledged(latest.receipt, settings.ack, left).await.is_ok();
         }
         settings.ack_latencies.add(began.elapsed());
-        if !has_all {
-            self.refuse_unacknowledged(settings, reply).await;
-        }
+        let refused =
+            if has_all { Vec::new() } else { self.refuse_unacknowledged(settings, reply).await };
         self.pending.clear();
         self.ended = 0;
+        refused
     }
 
-    async fn refuse_unacknowledged(&self, settings: &Settings, reply: &mut Reply) {
+    async fn refuse_unacknowledged(&self, settings: &Settings, reply: &mut Reply) -> Vec<usize> {
         // An error rarely has the length of the reply that it replaces, so the buffer is rebuilt.
         let mut rebuilt = Reply::new(reply.protocol);
         let mut copied = 0;
-        for write in &self.pending {
-            // Skip a reply that was already replaced for another table, or that CLIENT REPLY
-            // suppressed.
-            if write.reply.start < copied || write.reply.is_empty() {
-                continue;
-            }
+        let mut refused = Vec::new();
+        for (place, write) in self.pending.iter().enumerate() {
             // The timeout has already expired, so only query the current acknowledgements.
             let table = &self.latest[write.slot].table;
             let asked = table.acknowledged(write.receipt, settings.ack, Duration::ZERO).await;
-            if let Err(lacking) = asked {
+            let Err(lacking) = asked else { continue };
+            refused.push(place);
+            // Skip a reply that was already replaced for another table, or that CLIENT REPLY
+            // suppressed.
+            if write.reply.start >= copied && !write.reply.is_empty() {
                 rebuilt.raw(&reply.bytes()[copied..write.reply.start]);
                 rebuilt.error(&failure::unacknowledged(&lacking, settings.ack_timeout).to_string());
                 copied = write.reply.end;
@@ -204,5 +215,6 @@ impl Writes {
         }
         rebuilt.raw(&reply.bytes()[copied..]);
         *reply = rebuilt;
+        refused
     }
 }

@@ -3,16 +3,29 @@
 //! A record begins with the names of the library's functions, so a function can be found without
 //! running the library.
 
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+
 use tombolo::raw::RawTable;
 use tombolo::{Node, Receipt};
 use tombolo_redis::lua::{Library, LibraryFunction};
 use tombolo_redis::protocol::{Commands, Failure, each_command};
+use tombolo_redis::spec::Done;
 
+use super::room;
+use crate::lock::lock;
 use crate::resp::failure;
 use crate::resp::own_tables::own_table;
 
 /// Table of the libraries, by their names.
 const LIBRARIES: &str = "tombolo:functions";
+
+/// Maximum number of libraries in a cluster.
+const MOST: usize = 1_000;
+/// Maximum size of all libraries, in bytes. Every node parses them after each change.
+const MOST_BYTES: usize = 8 << 20;
+/// Memory of a function beside its name and description, in bytes.
+const OVERHEAD: usize = 256;
 
 /// A library with its source.
 pub(crate) struct Loaded {
@@ -21,6 +34,13 @@ pub(crate) struct Loaded {
 }
 
 impl Loaded {
+    fn size(&self) -> usize {
+        let size = |it: &LibraryFunction| {
+            OVERHEAD + it.name.len() + it.description.as_ref().map_or(0, String::len)
+        };
+        self.source.len() + self.library.functions.iter().map(size).sum::<usize>()
+    }
+
     fn to_bytes(&self) -> Vec<u8> {
         let mut record = Commands::default();
         for LibraryFunction { name, description, flags } in &self.library.functions {
@@ -57,63 +77,93 @@ impl Loaded {
         });
         Loaded { library: Library { name: text(name), functions }, source }
     }
-
-    pub(crate) fn function(&self, name: &str) -> Option<&LibraryFunction> {
-        self.library.functions.iter().find(|function| function.name.eq_ignore_ascii_case(name))
-    }
-}
-
-/// Returns the source of a library, and true if `function` only reads. `None` if the library does
-/// not have the function.
-fn source_with(record: &[u8], function: &[u8]) -> Option<(Vec<u8>, bool)> {
-    let mut only_reads = None;
-    let mut source = None;
-    let Ok(()) = each_command::<std::convert::Infallible>(record, |words| {
-        // One line holds the source. Each other line holds a function's name and its flags.
-        match words.get(1) {
-            Some(flags) if words.at(0).eq_ignore_ascii_case(function) => {
-                only_reads = Some(flags.split(|byte| *byte == b',').any(|it| it == b"no-writes"));
-            }
-            Some(_) => {}
-            None => source = only_reads.map(|only_reads| (words.at(0).to_vec(), only_reads)),
-        }
-        Ok(())
-    });
-    source
 }
 
 /// The libraries, as a node knows them.
-pub(crate) struct Libraries<'n>(pub(crate) &'n Node);
+pub(crate) struct Libraries {
+    node: Node,
+    known: Mutex<Known>,
+}
 
-impl Libraries<'_> {
-    /// Returns all libraries, sorted by name.
-    pub(crate) fn all(&self) -> Vec<Loaded> {
-        let mut found = Vec::new();
-        if let Some(table) = self.0.raw_table(LIBRARIES) {
-            table.for_each(|name, record| found.push(Loaded::parse(name, record.value)));
-        }
-        found.sort_by(|one, other| one.library.name.cmp(&other.library.name));
-        found
+/// Content of the table when it was read last.
+#[derive(Default)]
+struct Known {
+    fingerprint: u64,
+    /// The libraries, sorted by name.
+    all: Vec<Arc<Loaded>>,
+    /// The library of each function, by its name in lower case, and true if it only reads.
+    functions: HashMap<Vec<u8>, (Arc<Loaded>, bool)>,
+}
+
+impl Libraries {
+    pub(crate) fn new(node: Node) -> Libraries {
+        Libraries { node, known: Mutex::default() }
     }
 
-    /// Returns the source of the library that has a function, and true if the function only reads.
-    pub(super) fn with_function(&self, function: &[u8]) -> Option<(Vec<u8>, bool)> {
-        let mut found = None;
-        self.0.raw_table(LIBRARIES)?.for_each(|_, record| {
-            found = found.take().or_else(|| source_with(record.value, function));
-        });
-        found
+    /// Returns the libraries, after reading them again if their table has changed.
+    fn known(&self) -> MutexGuard<'_, Known> {
+        let table = self.node.raw_table(LIBRARIES);
+        let mut known = lock(&self.known);
+        let fingerprint = table.as_ref().map_or(0, RawTable::fingerprint);
+        if fingerprint == known.fingerprint {
+            return known;
+        }
+        let mut all = Vec::new();
+        if let Some(table) = table {
+            table.for_each(|name, record| all.push(Arc::new(Loaded::parse(name, record.value))));
+        }
+        all.sort_by(|one, other| one.library.name.cmp(&other.library.name));
+        let mut functions = HashMap::new();
+        for loaded in &all {
+            for LibraryFunction { name, flags, .. } in &loaded.library.functions {
+                let only_reads = flags.iter().any(|flag| flag == "no-writes");
+                functions
+                    .insert(name.to_ascii_lowercase().into(), (Arc::clone(loaded), only_reads));
+            }
+        }
+        *known = Known { fingerprint, all, functions };
+        known
+    }
+
+    /// Returns all libraries, sorted by name.
+    pub(crate) fn all(&self) -> Vec<Arc<Loaded>> {
+        self.known().all.clone()
+    }
+
+    /// Returns the library that has a function, and true if the function only reads.
+    pub(super) fn with_function(&self, function: &[u8]) -> Option<(Arc<Loaded>, bool)> {
+        self.known().functions.get(&function.to_ascii_lowercase()).cloned()
     }
 
     /// Numbers of libraries and of functions.
     pub(crate) fn counts(&self) -> (usize, usize) {
-        let libraries = self.all();
-        (libraries.len(), libraries.iter().map(|it| it.library.functions.len()).sum())
+        let known = self.known();
+        (known.all.len(), known.functions.len())
     }
 
     /// Opens the table of the libraries, or creates it.
     pub(crate) async fn table(&self) -> Result<RawTable, Failure> {
-        own_table(self.0, LIBRARIES).await
+        own_table(&self.node, LIBRARIES).await
+    }
+
+    /// Checks that the nodes can keep these libraries together.
+    pub(crate) fn check<'l>(&self, all: impl Iterator<Item = &'l Loaded>) -> Done {
+        let room = room(&self.node).min(MOST_BYTES);
+        let mut names = HashSet::new();
+        let mut bytes = 0;
+        for (earlier, loaded) in all.enumerate() {
+            bytes += loaded.size();
+            if earlier == MOST || bytes > room {
+                return Err(Failure::Other(format!(
+                    "OOM the nodes keep {MOST} libraries, of {room} bytes together; delete others"
+                )));
+            }
+            let mut functions = loaded.library.functions.iter().map(|function| &function.name);
+            if let Some(name) = functions.find(|name| !names.insert(name.to_ascii_lowercase())) {
+                return Err(Failure::Other(format!("ERR Function {name} already exists")));
+            }
+        }
+        Ok(())
     }
 
     /// Deletes libraries and writes others in one batch, so that no node ever sees a function

@@ -1,24 +1,37 @@
 //! The scripts of the cluster, in a replicated table under their SHA1.
+//!
+//! Only what compiles is stored. Scripts of SCRIPT LOAD stay until SCRIPT FLUSH. Those of EVAL are a
+//! cache with a room of its own, and have an expiry.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tombolo::raw::{RawTable, Value, cluster_time};
 use tombolo::{Node, Receipt};
-use tombolo_redis::lua;
+use tombolo_data::Allowance;
+use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::Failure;
+use tombolo_redis::spec::Done;
 
+use super::room;
+use crate::resp::data::on_a_thread;
 use crate::resp::failure;
+use crate::resp::kill::Kill;
 use crate::resp::own_tables::own_table;
+use crate::resp::session::Session;
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
 const SCRIPTS: &str = "tombolo:scripts";
-
-/// Maximum number of scripts that the cluster stores.
-const MOST: usize = 10_000;
-
-/// Time for which a script sent with EVAL is kept after its last use. Scripts from SCRIPT LOAD do
-/// not expire.
+/// Maximum number of loaded scripts.
+const MOST_LOADED: usize = 10_000;
+/// Maximum number of scripts of EVAL. Redis keeps 500.
+const MOST_CACHED: usize = 1_000;
+/// Time for which a script sent with EVAL is kept after its last use.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// Memory of a stored script beside its text, in bytes.
+const OVERHEAD: usize = 128;
+/// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.
+const MOST_TOMBSTONES: usize = 4 * MOST_CACHED;
 
 /// The scripts, as a node knows them.
 pub(crate) struct Scripts<'n>(pub(crate) &'n Node);
@@ -30,40 +43,16 @@ impl Scripts<'_> {
     }
 
     pub(crate) fn find(&self, sha1: &[u8]) -> Option<Value> {
-        self.0.raw_table(SCRIPTS)?.get(&sha1.to_ascii_lowercase())
+        let mut sha1: [u8; 40] = sha1.try_into().ok()?;
+        sha1.make_ascii_lowercase();
+        self.0.raw_table(SCRIPTS)?.get(&sha1)
     }
 
-    /// Keeps a script for EVALSHA, on all nodes. Without an expiry it stays until SCRIPT FLUSH.
-    pub(crate) async fn keep(
-        &self,
-        text: &[u8],
-        expires: Option<SystemTime>,
-    ) -> Result<(RawTable, Receipt), Failure> {
-        let table = own_table(self.0, SCRIPTS).await?;
-        let sha1 = lua::sha1_of(text);
-        // Programs that put values into the text of a script would fill the memory of every node.
-        if table.len() >= MOST && table.get(sha1.as_bytes()).is_none() {
-            let text = "ERR too many scripts are loaded; pass values as arguments of one script, \
-                        and drop the others with SCRIPT FLUSH";
-            return Err(Failure::other(text));
-        }
-        let receipt = table.put(sha1.as_bytes(), text, expires).map_err(failure::of_write)?;
-        Ok((table, receipt))
-    }
-
-    /// Keeps a script that came with EVAL, so that a client can use EVALSHA the next time.
-    pub(crate) async fn note_use(&self, text: &[u8]) {
-        let now = cluster_time();
-        let is_fresh = self
-            .find(lua::sha1_of(text).as_bytes())
-            // Renew only after half of the lifetime: a write per call would cost more than most
-            // scripts.
-            .is_some_and(|known| known.expires().is_none_or(|expires| expires > now + KEPT / 2));
-        if !is_fresh {
-            // Ignore a failure: EVALSHA is then refused, and clients fall back to sending the whole
-            // script.
-            let _ = self.keep(text, Some(now + KEPT)).await;
-        }
+    /// True if a script is stored, and needs no renewal: a write per call would cost more than most
+    /// scripts.
+    pub(super) fn is_fresh(&self, text: &[u8]) -> bool {
+        let is_far = |expires| expires > cluster_time() + KEPT / 2;
+        self.find(lua::sha1_of(text).as_bytes()).is_some_and(|it| it.expires().is_none_or(is_far))
     }
 
     /// Forgets all scripts, on all nodes. Returns the write, if there were any.
@@ -75,4 +64,93 @@ impl Scripts<'_> {
         let receipt = batch.write().map_err(failure::of_write)?;
         Ok(receipt.map(|receipt| (table, receipt)))
     }
+}
+
+/// Keeps a script on all nodes until SCRIPT FLUSH.
+pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
+    let room = room(&session.shared.node);
+    let is_full = || {
+        Failure::Other(format!(
+            "OOM the nodes keep {MOST_LOADED} loaded scripts, of {room} bytes together; pass values \
+             as arguments of one script, and drop the others with SCRIPT FLUSH"
+        ))
+    };
+    if text.len() + OVERHEAD > room {
+        return Err(is_full());
+    }
+    let table = table(&session.shared.node).await?;
+    compile(session, &table, text).await?;
+    let sha1 = lua::sha1_of(text);
+    let mut count = 1;
+    let mut bytes = text.len() + OVERHEAD;
+    table.for_each(|name, record| {
+        if record.expires.is_none() && name != sha1.as_bytes() {
+            count += 1;
+            bytes += record.value.len() + OVERHEAD;
+        }
+    });
+    if count > MOST_LOADED || bytes > room {
+        return Err(is_full());
+    }
+    let receipt = table.put(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
+    session.writes.wrote(&table, receipt);
+    Ok(())
+}
+
+/// Keeps a script that came with EVAL, so that the client can use EVALSHA the next time. If it is
+/// not kept, EVALSHA is refused, and clients send the whole script again.
+///
+/// # Errors
+///
+/// If the script does not compile.
+pub(crate) async fn note_use(session: &mut Session, text: &[u8]) -> Done {
+    let node = &session.shared.node;
+    let room = room(node);
+    if text.len() + OVERHEAD > room || Scripts(node).is_fresh(text) {
+        return Ok(());
+    }
+    let Ok(table) = table(node).await else { return Ok(()) };
+    compile(session, &table, text).await?;
+    // Another client may have loaded it meanwhile, and it must not get an expiry then.
+    if table.tombstones() >= MOST_TOMBSTONES || Scripts(&session.shared.node).is_fresh(text) {
+        return Ok(());
+    }
+    let mut cached: Vec<(SystemTime, Vec<u8>, usize)> = Vec::new();
+    table.for_each(|name, record| {
+        cached.extend(record.expires.map(|at| (at, name.to_vec(), record.value.len() + OVERHEAD)));
+    });
+    cached.sort_unstable_by(|one, other| other.cmp(one));
+    let mut bytes = text.len() + OVERHEAD;
+    let mut batch = table.batch();
+    for (newer, (_, name, size)) in cached.iter().enumerate() {
+        bytes += size;
+        if newer + 1 >= MOST_CACHED || bytes > room {
+            batch = batch.delete(name);
+        }
+    }
+    let _ = batch.put(lua::sha1_of(text).as_bytes(), text, Some(cluster_time() + KEPT)).write();
+    Ok(())
+}
+
+async fn table(node: &Node) -> Result<RawTable, Failure> {
+    let table = own_table(node, SCRIPTS).await?;
+    // The table has its own limits, and a script may be what frees memory.
+    table.accept_writes_when_full();
+    Ok(table)
+}
+
+/// Compiles a script under the limits of one that runs.
+async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
+    session.hold(text.len())?;
+    let shared = Arc::clone(&session.shared);
+    let (table, text) = (table.clone(), text.to_vec());
+    let compile = move || {
+        let kill = Kill::default();
+        let is_killed = || kill.has_come(&shared.node);
+        table.look_long(|at| {
+            let meter = at.meter().inspect(|meter| meter.begin(Allowance::LONG)).cloned();
+            lua::check(&text, &Limits::new(meter, Some(shared.script_time()), &is_killed))
+        })
+    };
+    on_a_thread(session, compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
 }

@@ -82,6 +82,10 @@ impl Statistics {
     /// Counts an error reply by its code, the first word.
     pub(crate) fn replied(&self, error: &str) {
         let code = error.split(' ').next().unwrap_or_default();
+        // A script can make up any code, and it becomes the name of a field of INFO.
+        let is_plain =
+            code.len() <= 64 && code.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+        let code = if is_plain { code } else { "ERR" };
         let mut errors = lock(&self.errors);
         if let Some(count) = errors.get_mut(code) {
             *count += 1;

@@ -1,0 +1,239 @@
+//! The meter of a transaction's work.
+//!
+//! Every lookup, every member that is visited and every write is charged where it happens, so no
+//! caller can forget it. Once the meter has halted, keys look missing, members run out, and writes
+//! fail. The caller then drops the result and the writes.
+//!
+//! A unit of work stands for about 16 nanoseconds (`docs/decisions/work-is-metered.md`).
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+/// Units for visiting one member in a walk.
+pub(crate) const VISIT: u64 = 2;
+/// Units for finding one key or member.
+pub(crate) const LOOKUP: u64 = 16;
+/// Units for one write.
+pub(crate) const WRITE: u64 = 64;
+/// Number of bytes that are read or copied for one unit.
+const BYTES: usize = 32;
+
+/// Units that a transaction earns for each key, member or word of a request that it works on.
+const PER_ITEM: u64 = 256;
+/// Units that it earns for each byte of these.
+const PER_BYTE: u64 = 2;
+
+/// Units for about a second.
+const SECOND: u64 = 1 << 26;
+
+/// Units between two questions to the [`Overseer`].
+const ROUND: u64 = 4_096;
+
+/// Returns the units for reading or copying `bytes` bytes.
+#[inline]
+pub(crate) fn of_bytes(bytes: usize) -> u64 {
+    (bytes / BYTES) as u64
+}
+
+/// The work that a transaction may do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Allowance {
+    /// So many units, whatever the transaction works on.
+    Fixed(u64),
+    /// So many units, and more in proportion to its request and to the keys that it uses. A key
+    /// that is used many times counts once.
+    Proportional(u64),
+}
+
+impl Allowance {
+    /// About two milliseconds: the work for which other clients of the same thread may wait.
+    pub const SHORT: Allowance = Allowance::Fixed(1 << 17);
+    /// About a second, beside the work that is in proportion to the data.
+    pub const LONG: Allowance = Allowance::Proportional(SECOND);
+}
+
+/// Reason why a meter has halted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Halt {
+    /// The [`Allowance`] is used up.
+    Work,
+    /// The [`Overseer`] has ended the transaction.
+    Denied,
+}
+
+/// The party that watches over a long transaction, and grants it memory.
+pub trait Overseer: Send + Sync {
+    /// Notes that the transaction makes progress, and is about to allocate `ahead` bytes. Returns
+    /// false if it must end.
+    fn allows(&self, ahead: usize) -> bool;
+
+    /// Number of further bytes that the transaction could allocate at nobody's expense.
+    fn room(&self) -> usize;
+}
+
+/// Counts the work of one transaction at a time. Clones share the count.
+#[derive(Clone)]
+pub struct Meter(Arc<State>);
+
+// The fields are atomic only so that members can be sent to other threads. One thread changes them.
+struct State {
+    spent: AtomicU64,
+    limit: AtomicU64,
+    /// The count up to which [`Meter::spend`] has nothing to check.
+    unchecked: AtomicU64,
+    is_proportional: AtomicBool,
+    is_denied: AtomicBool,
+    overseer: Option<Box<dyn Overseer>>,
+}
+
+impl fmt::Debug for Meter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Meter").field("spent", &self.0.spent).finish_non_exhaustive()
+    }
+}
+
+impl Meter {
+    /// Creates a meter that allows any amount of work.
+    pub fn new(overseer: Option<Box<dyn Overseer>>) -> Meter {
+        Meter(Arc::new(State {
+            spent: 0.into(),
+            limit: u64::MAX.into(),
+            unchecked: 0.into(),
+            is_proportional: false.into(),
+            is_denied: false.into(),
+            overseer,
+        }))
+    }
+
+    /// Begins to count from zero, against an allowance.
+    #[inline]
+    pub fn begin(&self, allowance: Allowance) {
+        let (Allowance::Fixed(limit) | Allowance::Proportional(limit)) = allowance;
+        let state = &*self.0;
+        state.spent.store(0, Relaxed);
+        state.limit.store(limit, Relaxed);
+        state.unchecked.store(limit.min(ROUND), Relaxed);
+        state.is_proportional.store(allowance != Allowance::Fixed(limit), Relaxed);
+    }
+
+    /// Begins a long allowance anew if it is due. Returns true then.
+    pub(crate) fn renew(&self) -> bool {
+        let is_due = self.is_proportional() && self.spent() > SECOND / 2 && self.halt().is_none();
+        if is_due {
+            self.begin(Allowance::LONG);
+        }
+        is_due
+    }
+
+    /// Returns the units that were charged since [`Meter::begin`].
+    #[inline]
+    pub fn spent(&self) -> u64 {
+        self.0.spent.load(Relaxed)
+    }
+
+    /// Returns true if the allowance is [`Allowance::Proportional`].
+    #[inline]
+    pub fn is_proportional(&self) -> bool {
+        self.0.is_proportional.load(Relaxed)
+    }
+
+    /// Raises a proportional allowance for so many items, which have so many bytes in all.
+    #[inline]
+    pub fn earn(&self, items: usize, bytes: usize) {
+        if self.is_proportional() && self.halt().is_none() {
+            let earned = items as u64 * PER_ITEM + bytes as u64 * PER_BYTE;
+            self.0.limit.store(self.0.limit.load(Relaxed).saturating_add(earned), Relaxed);
+        }
+    }
+
+    /// Charges work that is about to be done. Returns false if it must not be done.
+    #[inline]
+    pub fn spend(&self, units: u64) -> bool {
+        let spent = self.0.spent.load(Relaxed).saturating_add(units);
+        self.0.spent.store(spent, Relaxed);
+        spent < self.0.unchecked.load(Relaxed) || self.check(0)
+    }
+
+    /// Charges `units` of work that allocates `bytes` bytes. Returns false if it must not be done.
+    #[inline]
+    pub fn take(&self, units: u64, bytes: usize) -> bool {
+        let spent = self.0.spent.load(Relaxed).saturating_add(units + of_bytes(bytes));
+        self.0.spent.store(spent, Relaxed);
+        spent < self.0.unchecked.load(Relaxed) || self.check(bytes)
+    }
+
+    /// Asks for `bytes` bytes of memory without work. Returns false if the meter has halted.
+    #[cold]
+    pub fn check(&self, bytes: usize) -> bool {
+        let state = &*self.0;
+        if self.halt().is_none() && state.overseer.as_ref().is_some_and(|it| !it.allows(bytes)) {
+            state.is_denied.store(true, Relaxed);
+        }
+        let goes_on = self.halt().is_none();
+        let next = state.spent.load(Relaxed).saturating_add(ROUND).min(state.limit.load(Relaxed));
+        state.unchecked.store(if goes_on { next } else { 0 }, Relaxed);
+        goes_on
+    }
+
+    /// Number of further bytes that the transaction could allocate at nobody's expense.
+    pub fn room(&self) -> usize {
+        self.0.overseer.as_ref().map_or(usize::MAX, |overseer| overseer.room())
+    }
+
+    /// Uses up the allowance, for work that is known to exceed it.
+    pub fn exhaust(&self) {
+        self.spend(u64::MAX);
+    }
+
+    /// Returns the reason if the meter has halted.
+    #[inline]
+    pub fn halt(&self) -> Option<Halt> {
+        if self.0.is_denied.load(Relaxed) {
+            return Some(Halt::Denied);
+        }
+        (self.0.spent.load(Relaxed) > self.0.limit.load(Relaxed)).then_some(Halt::Work)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_meter_that_has_halted_earns_nothing() {
+        let meter = Meter::new(None);
+        meter.begin(Allowance::Proportional(10));
+        meter.earn(1, 0);
+        assert!(meter.spend(10 + PER_ITEM));
+        assert!(!meter.spend(1));
+        meter.earn(1_000, 0);
+        assert_eq!(meter.halt(), Some(Halt::Work));
+        assert!(!meter.spend(0));
+    }
+
+    #[test]
+    fn a_fixed_allowance_does_not_grow() {
+        let meter = Meter::new(None);
+        meter.begin(Allowance::Fixed(10));
+        meter.earn(1_000, 1_000);
+        assert!(!meter.spend(11));
+    }
+
+    #[test]
+    fn the_overseer_hears_of_a_large_allocation_before_it_is_made() {
+        struct Below(usize);
+        impl Overseer for Below {
+            fn allows(&self, ahead: usize) -> bool {
+                ahead < self.0
+            }
+            fn room(&self) -> usize {
+                self.0
+            }
+        }
+        let meter = Meter::new(Some(Box::new(Below(1 << 20))));
+        assert!(meter.take(0, (1 << 20) - 1));
+        assert!(!meter.take(0, 1 << 20));
+        assert_eq!(meter.halt(), Some(Halt::Denied));
+    }
+}

@@ -1,0 +1,227 @@
+//! The memory limit of a node, and the sums of its accounts.
+
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use tombolo_core::MAX_RECORD;
+use tombolo_data::Pressure;
+use tombolo_store::{allocated_elsewhere, allocated_records};
+
+/// Bytes that clients may always hold, however low the limit is.
+const LEAST_FOR_CLIENTS: usize = 8 << 20;
+
+/// The state of an [`Account`](super::Account).
+pub(super) struct Entry {
+    pub(super) bytes: AtomicUsize,
+    /// Bytes that are not allocated yet.
+    promised: AtomicUsize,
+    pub(super) is_closed: AtomicBool,
+    /// `None` if the account is never closed.
+    on_close: Option<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl Entry {
+    fn size(&self) -> usize {
+        self.bytes.load(Relaxed) + self.promised.load(Relaxed)
+    }
+}
+
+/// The memory limit of a node, which all its tables check.
+///
+/// Only writes of this node's clients are refused. Writes that come from peers are always taken in,
+/// because all nodes must hold the same data. So the limit has to leave room for them.
+#[derive(Default)]
+pub(crate) struct Memory {
+    /// Memory limit in bytes, at which writes that need more memory are refused. `u64::MAX` means
+    /// no limit.
+    limit: AtomicU64,
+    /// Bytes allocated for anything but records and clients, as of the last measurement.
+    rest: AtomicU64,
+    /// Number of records that were evicted.
+    evicted: AtomicU64,
+    /// All accounts, by their addresses.
+    accounts: Mutex<HashMap<usize, Arc<Entry>>>,
+    /// Sum of the bytes of all accounts, the promised ones included.
+    claimed: AtomicUsize,
+    /// Sum of the promised bytes.
+    promised: AtomicUsize,
+    /// The highest `claimed` since the last measurement.
+    peak: AtomicUsize,
+    /// Number of accounts that are closed, and not dropped yet.
+    closing: AtomicUsize,
+    /// Number of accounts that were ever closed.
+    closed: AtomicU64,
+}
+
+impl Memory {
+    pub(crate) fn new(limit: Option<u64>) -> Memory {
+        Memory { limit: limit.unwrap_or(u64::MAX).into(), ..Memory::default() }
+    }
+
+    /// Returns the limit in bytes, if there is one.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        Some(self.limit.load(Relaxed)).filter(|limit| *limit < u64::MAX)
+    }
+
+    pub(crate) fn set_limit(&self, limit: Option<u64>) {
+        self.limit.store(limit.unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Measures the data, and closes accounts if it has left them too little. `queued` bytes wait
+    /// for peers. The node does so about ten times a second.
+    pub(crate) fn look(&self, queued: usize) {
+        let claimed = self.claimed.load(Relaxed);
+        // A buffer is copied on its way, and may outlast its account for a moment. Counting too
+        // little data is the lesser evil: the sum of all memory is limited all the same.
+        let buffers = self.peak.swap(claimed, Relaxed).max(claimed) + queued;
+        self.rest.store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
+        self.enforce();
+    }
+
+    /// Returns the number of bytes of the data. The part outside of records is from the last
+    /// measurement, because every write calls this and measuring is slow.
+    #[inline]
+    pub(crate) fn used(&self) -> u64 {
+        allocated_records() as u64 + self.rest.load(Relaxed)
+    }
+
+    /// Returns the shortage of memory. Every write asks for it.
+    #[inline]
+    pub(crate) fn pressure(&self) -> Pressure {
+        let limit = self.limit.load(Relaxed);
+        match self.used() {
+            // Tables that evict leave a part of the limit to those that do not.
+            used if used < limit - limit / 32 => Pressure::None,
+            used if used < limit => Pressure::Short,
+            used if used < limit.saturating_add(limit / 16) => Pressure::Full,
+            _ => Pressure::Over,
+        }
+    }
+
+    /// Returns the number of bytes that a single transaction, request or answer may take. A peer
+    /// with the same limit closes a link that brings more.
+    #[inline]
+    pub(crate) fn room(&self) -> usize {
+        usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)
+    }
+
+    /// Returns true if memory is nearly full, which means that eviction by writes is not keeping
+    /// up.
+    pub(crate) fn is_very_short(&self) -> bool {
+        let limit = self.limit.load(Relaxed);
+        self.used() >= limit - limit / 128
+    }
+
+    #[inline]
+    pub(crate) fn count_evictions(&self, keys: u64) {
+        if keys > 0 {
+            self.evicted.fetch_add(keys, Relaxed);
+        }
+    }
+
+    /// Returns the number of records that this node has evicted.
+    pub(crate) fn evicted(&self) -> u64 {
+        self.evicted.load(Relaxed)
+    }
+}
+
+/// The budget of clients.
+impl Memory {
+    /// Returns the bytes that all accounts hold.
+    pub(crate) fn held(&self) -> usize {
+        self.claimed.load(Relaxed).saturating_sub(self.promised.load(Relaxed))
+    }
+
+    /// Returns the number of accounts that the budget has closed.
+    pub(crate) fn closed_accounts(&self) -> u64 {
+        self.closed.load(Relaxed)
+    }
+
+    /// Returns the bytes that clients may hold however large the data is.
+    #[inline]
+    pub(crate) fn reserved_for_clients(&self) -> usize {
+        ((self.limit.load(Relaxed) / 8) as usize).max(LEAST_FOR_CLIENTS)
+    }
+
+    /// Returns the bytes that clients may hold now.
+    fn budget(&self) -> usize {
+        let reserved = self.reserved_for_clients();
+        let others = allocated_records() + allocated_elsewhere().saturating_sub(self.held());
+        (self.limit.load(Relaxed) as usize).saturating_sub(others).saturating_add(reserved)
+    }
+
+    /// Returns the bytes that clients may take beside those that they have.
+    pub(crate) fn left_for_clients(&self) -> usize {
+        self.budget().saturating_sub(self.claimed.load(Relaxed))
+    }
+
+    /// Returns true while closed accounts keep the clients over their budget.
+    pub(crate) fn is_being_freed(&self) -> bool {
+        self.closing.load(Relaxed) > 0 && self.left_for_clients() == 0
+    }
+
+    pub(super) fn enter(&self, on_close: Option<Box<dyn Fn() + Send + Sync>>) -> Arc<Entry> {
+        let entry =
+            Entry { bytes: 0.into(), promised: 0.into(), is_closed: false.into(), on_close };
+        let entry = Arc::new(entry);
+        self.accounts.lock().insert(Arc::as_ptr(&entry).addr(), Arc::clone(&entry));
+        entry
+    }
+
+    pub(super) fn leave(&self, entry: &Arc<Entry>) {
+        self.accounts.lock().remove(&Arc::as_ptr(entry).addr());
+        self.change(entry, 0, 0);
+        self.closing.fetch_sub(entry.is_closed.load(Relaxed).into(), Relaxed);
+    }
+
+    /// Sets the bytes of an account, and closes accounts if there is no room for them.
+    #[inline]
+    pub(super) fn change(&self, entry: &Entry, bytes: usize, promised: usize) {
+        if entry.bytes.load(Relaxed) == bytes && entry.promised.load(Relaxed) == promised {
+            return;
+        }
+        let mut growth = bytes.wrapping_sub(entry.bytes.swap(bytes, Relaxed));
+        if entry.promised.load(Relaxed) != promised {
+            let more = promised.wrapping_sub(entry.promised.swap(promised, Relaxed));
+            self.promised.fetch_add(more, Relaxed);
+            growth = growth.wrapping_add(more);
+        }
+        let claimed = self.claimed.fetch_add(growth, Relaxed).wrapping_add(growth);
+        if claimed > self.peak.load(Relaxed) {
+            self.peak.store(claimed, Relaxed);
+        }
+        if growth.cast_signed() > 0 && claimed > self.reserved_for_clients() {
+            self.enforce();
+        }
+    }
+
+    /// Closes the largest accounts until the others fit the budget.
+    #[cold]
+    fn enforce(&self) {
+        let budget = self.budget();
+        if self.claimed.load(Relaxed) <= budget {
+            return;
+        }
+        let accounts = self.accounts.lock();
+        let open = accounts.values().filter(|entry| !entry.is_closed.load(Relaxed));
+        let mut open: Vec<_> = open.map(|entry| (entry.size(), Arc::clone(entry))).collect();
+        let mut claimed: usize = open.iter().map(|(size, _)| size).sum();
+        open.retain(|(size, entry)| claimed > budget && *size > 0 && entry.on_close.is_some());
+        open.sort_unstable_by_key(|(size, _)| Reverse(*size));
+        // Half of the reserve is safe from peers. Otherwise a large packet would close everyone.
+        let mut closable: usize = open.iter().map(|(size, _)| size).sum();
+        open.retain(|(size, entry)| {
+            let closes = claimed > budget && closable > self.reserved_for_clients() / 2;
+            entry.is_closed.store(closes, Relaxed);
+            claimed -= size;
+            closable -= size;
+            closes
+        });
+        self.closing.fetch_add(open.len(), Relaxed);
+        self.closed.fetch_add(open.len() as u64, Relaxed);
+        drop(accounts);
+        open.iter().filter_map(|(_, entry)| entry.on_close.as_ref()).for_each(|close| close());
+    }
+}

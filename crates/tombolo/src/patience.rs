@@ -1,0 +1,120 @@
+//! Long waits and long steps on the threads of a runtime.
+//!
+//! A large transaction holds its table's lock for seconds. A task that waits for that lock, or that
+//! applies such a transaction, would hold up all other tasks of its thread. On a [`runtime`] it
+//! first hands them over to another thread (`docs/decisions/work-is-metered.md`).
+
+use parking_lot::{Mutex, MutexGuard};
+use std::cell::Cell;
+use std::io;
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Notify;
+
+/// Time for which a task waits for a lock before it hands the other tasks over.
+pub(crate) const PATIENCE: Duration = Duration::from_millis(2);
+
+thread_local! {
+    /// True on the threads of a [`runtime`]. On others, tokio may panic at a handover.
+    static CAN_HAND_OVER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Builds a tokio runtime with `threads` threads, for a node that is started
+/// [on it](crate::NodeBuilder::on_current_runtime). On this runtime a large transaction holds up no
+/// task that does not need its table.
+///
+/// # Errors
+///
+/// If the system refuses a thread or a file descriptor.
+pub fn runtime(threads: NonZeroUsize) -> io::Result<Runtime> {
+    Builder::new_multi_thread()
+        .worker_threads(threads.get())
+        .on_thread_start(|| CAN_HAND_OVER.set(true))
+        .enable_all()
+        .build()
+}
+
+/// Runs a step that may take long. On a [`runtime`], another thread runs the other tasks meanwhile.
+pub fn aside<R>(step: impl FnOnce() -> R) -> R {
+    if CAN_HAND_OVER.get() { tokio::task::block_in_place(step) } else { step() }
+}
+
+/// A mutex that may be held for long. A long wait for it is made [`aside`].
+pub(crate) struct PatientMutex<T> {
+    inner: Mutex<T>,
+    pub(crate) congestion: Congestion,
+}
+
+/// The threads that wait long for a mutex. Tasks that wait behind them need no thread each.
+#[derive(Default)]
+pub(crate) struct Congestion {
+    threads: AtomicUsize,
+    eased: Notify,
+}
+
+impl Congestion {
+    #[inline]
+    pub(crate) fn is_there(&self) -> bool {
+        self.threads.load(SeqCst) > 0
+    }
+
+    /// Waits until one of the threads has had the mutex, if there are any.
+    pub(crate) async fn eased(&self) {
+        let eased = self.eased.notified();
+        if self.is_there() {
+            eased.await;
+        }
+    }
+
+    #[cold]
+    fn join<R>(&self, wait: impl FnOnce() -> R) -> R {
+        self.threads.fetch_add(1, SeqCst);
+        let result = aside(wait);
+        self.threads.fetch_sub(1, SeqCst);
+        self.eased.notify_waiters();
+        result
+    }
+}
+
+impl<T> PatientMutex<T> {
+    pub(crate) fn new(inner: T) -> PatientMutex<T> {
+        PatientMutex { inner: Mutex::new(inner), congestion: Congestion::default() }
+    }
+
+    #[inline]
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        self.inner
+            .try_lock_for(PATIENCE)
+            .unwrap_or_else(|| self.congestion.join(|| self.inner.lock()))
+    }
+
+    /// Locks the mutex, unless that takes longer than `patience`.
+    pub(crate) fn try_lock_for(&self, patience: Duration) -> Option<MutexGuard<'_, T>> {
+        self.inner.try_lock_for(patience)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::{Arc, mpsc};
+
+    #[test]
+    fn a_task_that_waits_for_a_lock_holds_up_no_other() {
+        let runtime = runtime(NonZeroUsize::MIN).unwrap();
+        let mutex = Arc::new(PatientMutex::new(()));
+        let held = mutex.lock();
+        let (begins, has_begun) = mpsc::channel();
+        let wanted = Arc::clone(&mutex);
+        let waiter = runtime.spawn(async move {
+            begins.send(()).unwrap();
+            drop(wanted.lock());
+        });
+        has_begun.recv().unwrap();
+        runtime.block_on(runtime.spawn(async {})).unwrap();
+        drop(held);
+        runtime.block_on(waiter).unwrap();
+    }
+}
