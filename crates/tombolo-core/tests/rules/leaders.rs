@@ -279,3 +279,36 @@ fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
     let sent = bodies(asks(&mut node), &peer());
     assert!(matches!(&sent[..], [AtomicMessage::Relayed { path, .. }] if *path == way), "{sent:?}");
 }
+
+/// The first leader may still execute it.
+#[test]
+fn a_leader_does_not_execute_a_recalled_request_that_it_does_not_know() {
+    let (_, request) = waiting_for(&named("a"));
+    let mut node = begun();
+    node.create(NOW, "t", Declaration::default()).unwrap();
+    node.collect_leases(NOW, table());
+    let early = |is_recall| {
+        let request = Request { is_recall, ..request.clone() };
+        node.tables().with(table(), |table| table.early_result(&request))
+    };
+    assert!(early(false).is_none());
+    assert!(matches!(early(true), Some(tombolo_core::Served::Reply(Reply::Uncertain))));
+}
+
+#[test]
+fn a_leader_that_has_said_goodbye_is_needed_until_it_has_answered() {
+    let [leader, next] = ["a", "b"].map(named);
+    let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
+    links_leader(&mut node, &next);
+    let known = node.members().find(leader.incarnation()).unwrap();
+    let goodbye = Message::Members(vec![Member { left: true, ..known.member.clone() }]);
+    let is_released = |effects| told(effects, &leader).contains(&Message::Released);
+    let mut effects = receives(&mut node, &leader, goodbye);
+    effects.extend(receives(&mut node, &leader, follows(&[&next, &leader], false)));
+    effects.extend(tick(&mut node, NOW.0 + 100));
+    assert!(!is_released(effects));
+    let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::default()) };
+    let mut effects = receives(&mut node, &leader, atomic(reply));
+    effects.extend(tick(&mut node, NOW.0 + 200));
+    assert!(is_released(effects));
+}
