@@ -53,6 +53,9 @@ pub trait Records {
         see: &mut dyn FnMut(&[u8]),
     ) -> u64;
 
+    /// Hints that these keys are about to be read, so that the waits for memory can overlap.
+    fn prefetch(&self, _keys: &mut dyn Iterator<Item = &[u8]>) {}
+
     /// Passes about `count` collections to `see`, which may have expired. Returns the next cursor.
     fn scan_collections(
         &self,

@@ -13,8 +13,8 @@
 use crate::record::Record;
 use std::iter;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
-use tombolo_data::encoding::CollectionType::{self, Hash, List, Set, SortedSet};
-use tombolo_data::encoding::{Lifetime, PartKey, Role};
+use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet};
+use tombolo_data::encoding::{Lifetime, PartKey, Role, Sum};
 
 /// Size limit of a page in bytes. Larger collections have a record for each member.
 const MOST: usize = 2048;
@@ -90,7 +90,7 @@ impl<'a> Page<'a> {
     /// Type of the members. `None` if the page has only events of the lifetime.
     pub(crate) fn members_of(self) -> Option<CollectionType> {
         let number = self.bytes.first().copied();
-        [Hash, SortedSet, Set, List].into_iter().find(|of| Some(*of as u8) == number)
+        [Hash, SortedSet, Set, List, Counter].into_iter().find(|of| Some(*of as u8 + 1) == number)
     }
 
     /// Number of members that have a value.
@@ -270,6 +270,12 @@ pub(crate) fn changed<'c, E: Iterator<Item = EntryRef<'c>>>(
         }
         let mut has = false;
         for event in events {
+            // Only an index joins the siblings of a sum, and sets its resets aside.
+            let is_plain =
+                |sum: &[u8]| !has && Sum::parse(sum).is_some_and(|it| it.total().is_some());
+            if part.role.is_sum() && !event.value.is_none_or(is_plain) {
+                return Err(Unfit);
+            }
             new.add(part, event)?;
             has |= event.value.is_some() && is_member;
         }
@@ -300,9 +306,7 @@ impl Draft {
     fn add(&mut self, part: PartKey<'_>, event: EntryRef<'_>) -> Result<(), Unfit> {
         match part.role {
             Role::Lifetime => {}
-            Role::Cleared | Role::Member(CollectionType::Counter) | Role::Increments(_) => {
-                return Err(Unfit);
-            }
+            Role::Cleared | Role::Increments(_) => return Err(Unfit),
             Role::Member(of) if *self.of.get_or_insert(of) == of => {}
             Role::Member(_) => return Err(Unfit),
         }
@@ -353,7 +357,7 @@ impl Draft {
         let Some((dot, stamp)) = self.version.filter(|_| self.bytes.len() > HEAD) else {
             return Ok(None);
         };
-        self.bytes[0] = self.of.filter(|_| self.has_members).map_or(0, |of| of as u8);
+        self.bytes[0] = self.of.filter(|_| self.has_members).map_or(0, |of| of as u8 + 1);
         let len = u16::try_from(self.len).map_err(|_| Unfit)?;
         self.bytes[1..HEAD].copy_from_slice(&len.to_le_bytes());
         let value = Some(&self.bytes[..]);

@@ -2,6 +2,7 @@
 
 use crate::collections::Collections;
 use crate::kept::Kept;
+use crate::map::TOUCHED;
 use crate::map::{MEMBERS, UNWALKED_BITS};
 use crate::record::Record;
 use crate::records::Records;
@@ -153,12 +154,18 @@ impl Reader {
     /// Prefetches the records of several keys, so that reading them is fast and a table's lock is
     /// held for a shorter time. For some dozens of keys this takes little longer than for one.
     pub fn touch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        let pages = self.records.pages.pin();
-        self.records.map.pin().touch(keys.into_iter().inspect(|key| {
-            if let Some(part) = PartKey::parse(key) {
-                pages.approach(self.records.pages.hash(part.key));
-            }
-        }));
+        if self.collections().packed() == 0 {
+            return self.records.map.pin().touch(keys);
+        }
+        let mut keys = keys.into_iter().peekable();
+        let mut some = [&[][..]; TOUCHED];
+        while keys.peek().is_some() {
+            let count = some.iter_mut().zip(&mut keys).map(|(place, key)| *place = key).count();
+            let some = some[..count].iter().copied();
+            self.records.map.pin().touch(some.clone());
+            let collection = |key| PartKey::parse(key).map_or(key, |part| part.key);
+            self.records.pages.pin().touch(some.map(collection));
+        }
     }
 
     /// Prefetches the slots of `key`. Useful for a writer that has other work to do before the

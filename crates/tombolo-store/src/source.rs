@@ -35,6 +35,10 @@ impl data::Records for Reader {
         self.scan_strings(at, count, now, see)
     }
 
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = &[u8]>) {
+        self.touch(keys);
+    }
+
     fn scan_collections(
         &self,
         cursor: u64,

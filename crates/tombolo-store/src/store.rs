@@ -285,8 +285,13 @@ impl ConcurrentStore {
 
     /// Replaces a page, atomically for readers.
     fn put_page(&mut self, key: &[u8], before: Option<&Record>, after: Option<Record>) {
-        self.records.collections.count_page(key, before, after.as_ref());
+        self.count_page(key, before, after.as_ref());
         self.change_page(key, |_| after);
+    }
+
+    fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
+        let has_string = || self.writer.get(key).is_some_and(|string| string.has_value());
+        self.records.collections.count_page(key, before, after, has_string);
     }
 
     /// Splits the changes of a batch by where they are stored.
@@ -465,7 +470,7 @@ impl Store for ConcurrentStore {
         }
         let mut page_keys = Vec::with_capacity(pages.len());
         for (key, after) in pages {
-            self.records.collections.count_page(&key, page(self, &key).as_ref(), after.as_ref());
+            self.count_page(&key, page(self, &key).as_ref(), after.as_ref());
             self.change_page(&key, |before| pending(&key, before, after));
             page_keys.push(key);
         }

@@ -225,7 +225,8 @@ impl Members {
     /// sums.
     pub(crate) fn sums<'m>(&'m self, name: &[u8], see: &mut dyn FnMut(&'m [u8], EntryRef<'m>)) {
         if self.of == CollectionType::Counter {
-            let sums = self.by_name.iter().map(|sum| (sum.name(), sum.record.entry()));
+            let listed = self.by_name.iter().map(|sum| (sum.name(), sum.record.entry()));
+            let sums = self.page().into_iter().flat_map(Page::members).chain(listed);
             if self.len() == 1 {
                 return sums.for_each(|(name, entry)| see(name, entry));
             }

@@ -136,17 +136,20 @@ impl Collections {
     }
 
     /// Updates the counters and the deadline index for a change of a page.
-    pub(crate) fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
-        let has_ended =
-            |page: &Page<'_>| page.lifetime().is_some_and(|it| page.is_over(it, it.floor));
-        let len = |page: Option<&Record>| {
-            page.map(Page::of).filter(|page| !has_ended(page)).map_or(0, Page::len)
-        };
+    pub(crate) fn count_page(
+        &self,
+        key: &[u8],
+        before: Option<&Record>,
+        after: Option<&Record>,
+        has_string: impl FnOnce() -> bool,
+    ) {
         let deadline =
             |page: Option<&Record>| page.and_then(|it| Page::of(it).lifetime()?.expires());
-        let had = len(before);
-        let has = len(after);
-        change(&self.packed_shown, (had > 0).into(), (has > 0).into());
+        let [had, has] = [before, after].map(|page| page.is_some_and(is_shown));
+        // A counter that was set has a string too, and is one key with it.
+        if had != has && !has_string() {
+            change(&self.packed_shown, had.into(), has.into());
+        }
         let old = deadline(before);
         let new = deadline(after);
         if old != new {
@@ -157,6 +160,9 @@ impl Collections {
     /// Notes that a key has gained or lost its string. The caller must not hold a [`Changing`].
     #[inline]
     pub(crate) fn note_string(&self, key: &[u8], has_string: bool) {
+        if self.page(key).is_some_and(|page| is_shown(&page)) {
+            change(&self.packed_shown, has_string.into(), (!has_string).into());
+        }
         if self.is_spread(key) {
             self.write().change(key, self.pages.position(key), |it| it.has_string = has_string);
         }
@@ -352,6 +358,12 @@ impl Collections {
     fn write(&self) -> RwLockWriteGuard<'_, State> {
         self.state.write()
     }
+}
+
+/// True if a page has members, and its lifetime was not ended by a write.
+fn is_shown(page: &Record) -> bool {
+    let page = Page::of(page);
+    page.len() > 0 && !page.lifetime().is_some_and(|it| page.is_over(it, it.floor))
 }
 
 /// The collection in a page, as it is before its deadline. The caller must check if the collection

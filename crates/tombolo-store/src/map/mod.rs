@@ -41,7 +41,7 @@ const RETIRED: usize = 256;
 pub(crate) const UNWALKED_BITS: u32 = 13;
 
 /// Number of keys or items that are touched together.
-const TOUCHED: usize = 64;
+pub(crate) const TOUCHED: usize = 64;
 
 /// An item with a key, which can be converted to a single pointer.
 ///
