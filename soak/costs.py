@@ -135,12 +135,13 @@ def fault_of(nodes, limit, links):
     for node, process in enumerate(nodes.processes):
         if process.poll() is not None:
             return f"n{node + 1} has ended with {process.returncode}"
-        if peak_memory(process) > limit / SHARE:
-            return f"n{node + 1} has had more than {limit / SHARE / 2**20:.0f} MiB of memory"
         status = nodes.status(node)
         since = sorted((link["peer"], link["since"]) for link in status["links"])
         if links.setdefault(node, since) != since or status["leader"] != "n1":
             return f"n{node + 1} has lost a link or its leader: {status['verdict_line']}"
+    for node, process in enumerate(nodes.processes):
+        if peak_memory(process) > limit / SHARE:
+            return f"n{node + 1} has had more than {limit / SHARE / 2**20:.0f} MiB of memory"
     return None
 
 

@@ -201,6 +201,22 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Asks the meter for the copies of keys and values that a commit makes: for the table, for its
+    /// index and for the peers. The meter halts if they are not granted.
+    pub fn announce_commit(&self) {
+        if let Some((meter, writes)) = self.meter.as_ref().zip(self.writes.as_ref()) {
+            let bytes: usize =
+                writes.iter().map(|(record, write)| record.len() + write.value.len()).sum();
+            meter.check(2 * bytes);
+        }
+    }
+
+    /// Hints that these keys are about to be used. For some dozens that takes little longer than
+    /// the lookup of one.
+    pub fn prefetch<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
+        self.records.prefetch(&mut keys);
+    }
+
     /// Returns the number of records that were written.
     pub fn written(&self) -> usize {
         self.writes.as_ref().map_or(0, |writes| writes.iter().len())

@@ -5,7 +5,7 @@ use crate::batch::{BATCH, decode_batch};
 use crate::declaration::{read_declare, write_declare};
 use crate::dump::{self, DUMP_ASK, DUMP_PART, DumpAsk, DumpPart};
 use crate::frame::framed;
-use crate::op::{OP, decode_op};
+use crate::op::{OP, decode_op, op_key};
 use crate::parts::{
     read_members, read_name, read_seq, read_table, read_table_name, read_vector, write_members,
     write_vector,
@@ -283,4 +283,38 @@ pub fn encode_taken(out: &mut Vec<u8>, bytes: u64) {
 fn read_dropped(reader: &mut Reader<'_>) -> Read<Dropped> {
     let name = read_table_name(reader, is_table_name)?;
     Ok(Dropped { name, generations: reader.narrow("generations")? })
+}
+
+/// Returns true if a frame is a batch of ops.
+pub fn is_batch(frame: &[u8]) -> bool {
+    frame.first() == Some(&BATCH)
+}
+
+/// The earlier frames of the data lane that a frame must not overtake.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Follows {
+    /// None: the frame is about the link.
+    Nothing,
+    /// Those of this table.
+    Table(TableId),
+    /// All ops, or the frame may need any table. Later frames may overtake it.
+    Ops,
+    /// All frames, and no later one may overtake it either.
+    Everything,
+}
+
+impl Follows {
+    /// Looks at the beginning of a frame. A damaged one follows everything.
+    pub fn of(frame: &[u8]) -> Follows {
+        let of_op = |op| Some(op_key(op)?.0);
+        let table = match frame {
+            [PING | TAKEN, ..] => return Follows::Nothing,
+            [PONG | BUSY | ASK_CLOCK | CLOCK, ..] => return Follows::Ops,
+            [ACK | ATOMIC, rest @ ..] => read_table(&mut Reader::new("table", rest)).ok(),
+            // The first op comes after the count and its own length.
+            [BATCH, rest @ ..] => rest.get(8 + 4..).and_then(of_op),
+            op => of_op(op),
+        };
+        table.map_or(Follows::Everything, Follows::Table)
+    }
 }

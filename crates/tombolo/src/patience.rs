@@ -4,10 +4,11 @@
 //! applies such a transaction, would hold up all other tasks of its thread. On a [`runtime`] it
 //! first hands them over to another thread (`docs/decisions/work-is-metered.md`).
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::cell::Cell;
 use std::io;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -47,7 +48,7 @@ pub(crate) struct PatientMutex<T> {
     pub(crate) congestion: Congestion,
 }
 
-/// The threads that wait long for a mutex. Tasks that wait behind them need no thread each.
+/// The threads that hold a mutex for long, or wait long for it. Tasks that wait behind them need no thread each.
 #[derive(Default)]
 pub(crate) struct Congestion {
     threads: AtomicUsize,
@@ -69,12 +70,47 @@ impl Congestion {
     }
 
     #[cold]
-    fn join<R>(&self, wait: impl FnOnce() -> R) -> R {
+    fn join<R>(&self, step: impl FnOnce() -> R) -> R {
         self.threads.fetch_add(1, SeqCst);
-        let result = aside(wait);
-        self.threads.fetch_sub(1, SeqCst);
-        self.eased.notify_waiters();
-        result
+        let _leaving = Leaving(self);
+        aside(step)
+    }
+}
+
+/// Takes a thread out of a [`Congestion`], also if it panics.
+struct Leaving<'a>(&'a Congestion);
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        self.0.threads.fetch_sub(1, SeqCst);
+        self.0.eased.notify_waiters();
+    }
+}
+
+/// The steps of a node that hold a table's lock for long. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Holds(Arc<RwLock<()>>);
+
+impl Holds {
+    /// Runs such a step, on the table that has `congestion`. The caller must hold no lock.
+    pub(crate) fn run<R>(&self, congestion: &Congestion, step: impl FnOnce() -> R) -> R {
+        congestion.join(|| {
+            let _running = self.0.read();
+            step()
+        })
+    }
+
+    #[inline]
+    pub(crate) fn are_there(&self) -> bool {
+        self.0.is_locked()
+    }
+
+    /// Waits for the end of the present steps. Later ones wait for that, too.
+    #[inline]
+    pub(crate) fn wait(&self) {
+        if self.are_there() {
+            drop(self.0.try_write_for(PATIENCE).unwrap_or_else(|| aside(|| self.0.write())));
+        }
     }
 }
 
@@ -99,7 +135,7 @@ impl<T> PatientMutex<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::{Arc, mpsc};
+    use std::sync::mpsc;
 
     #[test]
     fn a_task_that_waits_for_a_lock_holds_up_no_other() {

@@ -20,6 +20,9 @@ const REFUSALS: usize = 16;
 /// Number of bytes of a command that count as one more command for MONITOR.
 const SHOWN_BYTES: usize = 4096;
 
+/// Number of keys of one command that are fetched from memory together.
+const PREFETCHED: usize = 256;
+
 /// Units of work for each word of a command.
 const WORD: u64 = 8;
 
@@ -169,6 +172,9 @@ impl<'e> Executor<'e> {
         match spec.run {
             Run::Data(run) => {
                 self.has_begun |= spec.has(READ | WRITE);
+                if spec.keys.1 < 0 && args.len() > 3 {
+                    transaction.prefetch(spec.keys_of(args).take(PREFETCHED));
+                }
                 let before = transaction.hits_and_misses();
                 run(transaction, args, reply)?;
                 if spec.has(READ) && spec.has_keys() {
@@ -256,6 +262,7 @@ impl<'e> Executor<'e> {
         let mut fatal = None;
         let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
             let before = transaction.written();
+            let (hits, _) = transaction.hits_and_misses();
             // The time limit bounds the work of a long script.
             transaction.renew_allowance();
             let done = match ask {
@@ -263,7 +270,10 @@ impl<'e> Executor<'e> {
                 Ask::Run => self.run_for_script(transaction, args, only_reads, reply),
             };
             let written = transaction.written().saturating_sub(before);
-            limits.note_command(args.get(1).unwrap_or_default(), written);
+            limits.note_command(
+                args.get(1).filter(|_| transaction.hits_and_misses().0 > hits),
+                written,
+            );
             let Err(failure) = done else { return };
             reply.error(&failure.to_string());
             if failure.ends_call() {

@@ -29,12 +29,12 @@ const SHORT: Duration = Duration::from_millis(5);
 /// Interval at which a long script's processor time is read, which takes a system call.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// Number of items, which are the keys that a script names and the records that it writes, for
+/// Number of items, which are the keys that a script finds and the records that it writes, for
 /// which its time limit doubles.
-const ITEMS: usize = 200_000;
+const ITEMS: usize = 40_000;
 
 /// Number of items beyond which a script gains no more time.
-const MOST_ITEMS: usize = ITEMS * 3 / 2;
+const MOST_ITEMS: usize = ITEMS * 13 / 2;
 
 /// Number of commands before a script's keys are counted. Most scripts end sooner.
 const FEW_COMMANDS: usize = 1_000;
@@ -97,7 +97,7 @@ pub struct Limits<'a> {
 #[derive(Default)]
 struct Progress {
     commands: usize,
-    /// Hashes of the keys that the scripts have named.
+    /// Hashes of the keys that the scripts have found.
     keys: BTreeSet<u64>,
     written: usize,
 }
@@ -130,12 +130,15 @@ impl<'a> Limits<'a> {
         self.meter.as_ref().filter(|meter| !meter.is_proportional())
     }
 
-    /// Notes a command on `key`, which has written `written` further records.
-    pub(crate) fn note_command(&self, key: &[u8], written: usize) {
+    /// Notes a command that has found `key`, or none, and has written `written` further records.
+    pub(crate) fn note_command(&self, key: Option<&[u8]>, written: usize) {
         let progress = &mut *self.progress.borrow_mut();
         progress.commands += 1;
         progress.written += written;
-        if progress.commands > FEW_COMMANDS && progress.keys.len() < MOST_ITEMS {
+        if let Some(key) = key
+            && progress.commands > FEW_COMMANDS
+            && progress.keys.len() < MOST_ITEMS
+        {
             let mut hasher = DefaultHasher::new();
             hasher.write(key);
             progress.keys.insert(hasher.finish());
@@ -323,12 +326,12 @@ mod tests {
     fn a_script_gains_time_for_new_keys_and_records_only() {
         let seconds = |key: fn(usize) -> usize, written: usize| {
             let limits = Limits::new(None, Some(Duration::from_secs(4)), &|| false);
-            (0..101_000).for_each(|at| limits.note_command(&key(at).to_le_bytes(), written));
+            (0..41_000).for_each(|at| limits.note_command(Some(&key(at).to_le_bytes()), written));
             limits.allowed_time().unwrap().as_secs()
         };
         assert_eq!(
             [seconds(|_| 7, 0), seconds(|at| at, 0), seconds(|_| 7, 1), seconds(|_| 7, 99)],
-            [4, 6, 6, 10]
+            [4, 8, 8, 30]
         );
     }
 }

@@ -36,7 +36,7 @@ fn hello_after_the_magic_bytes() {
     assert_bytes(
         &out,
         &format!(
-            "544d424c 4e000000 20 0b00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 \
+            "544d424c 4e000000 20 0c00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 \
              02 0700000000000000 {key} 01 0403000000000000"
         ),
     );
@@ -48,11 +48,11 @@ fn hello_after_the_magic_bytes() {
 fn a_hello_of_the_previous_version_is_refused_with_a_clear_text() {
     let frame = hex("20 0100 04 70726f64 02 6e31 0201000000000000 03 683a31 02 0700000000000000 \
          eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee 0403000000000000");
-    let refusal = Refusal::Protocol { ours: 11, theirs: 1 };
+    let refusal = Refusal::Protocol { ours: 12, theirs: 1 };
     assert_eq!(decode_handshake(&frame), Err(refusal.clone()));
     assert_eq!(
         refusal.to_string(),
-        "the protocol versions differ: the refusing node speaks 11, the refused node 1; run \
+        "the protocol versions differ: the refusing node speaks 12, the refused node 1; run \
          releases of Tombolo with the same protocol on both"
     );
 }
@@ -72,7 +72,7 @@ fn welcome() {
     check_handshake(
         welcome,
         &format!(
-            "55000000 21 0b00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 {key} \
+            "55000000 21 0c00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 {key} \
              01 0403000000000000"
         ),
     );

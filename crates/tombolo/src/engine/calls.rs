@@ -128,6 +128,9 @@ impl Engine {
                 answer.or(Err(Refused::Panicked))?
             }
         };
+        if call.is_long {
+            transaction.announce_commit();
+        }
         // The asker would close a link that brings more than its memory holds.
         let fits = answer.len() <= self.memory.room();
         let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(Halt::Denied));

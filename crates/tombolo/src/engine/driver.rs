@@ -45,7 +45,7 @@ pub(crate) async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         }
         engine.forget_name_refusal(REFUSAL_OVER);
         // A reading from before a long wait for the lock would look like a jump of the clock.
-        engine.handle_with(|| Event::Tick { wall: wall() });
+        engine.handle_in(&mut engine.node.lock(), Event::Tick { wall: wall() });
         // Writers that have waited since the last tick set their timeouts only now.
         let awaited = engine.registry.tables(&engine.lists.awaited.take());
         awaited.iter().for_each(|table| table.nudge());

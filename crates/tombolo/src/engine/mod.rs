@@ -1,6 +1,7 @@
 //! Driver of the node machine: hands it events and carries out its effects.
 
 pub(crate) mod accept;
+mod backlog;
 mod calls;
 pub(crate) mod cleaning;
 pub(crate) mod dial;
@@ -15,6 +16,7 @@ mod input;
 mod links;
 pub(crate) mod memory;
 mod names;
+mod node_lock;
 mod notice;
 mod procedures;
 mod reader;
@@ -34,6 +36,7 @@ use crate::engine::discovery::DiscoveryState;
 use crate::engine::down_history::DownHistory;
 use crate::engine::gate::Gate;
 use crate::engine::input::LaneError;
+use crate::engine::node_lock::NodeLock;
 use crate::engine::procedures::Procedures;
 use crate::engine::refusals::Refusals;
 use crate::engine::registry::{Host, Registry};
@@ -44,7 +47,7 @@ use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::model::latencies::Latencies;
 use crate::model::node::Refusal;
-use crate::patience::PatientMutex;
+
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
 use crate::shared::lists::Lists;
@@ -79,7 +82,7 @@ pub(crate) struct Engine {
     pub(crate) lists: Lists,
     /// Publish/subscribe state of this node and its peers.
     pub(crate) topics: Arc<Topics>,
-    pub(crate) node: PatientMutex<Node<Host>>,
+    pub(crate) node: NodeLock,
     /// Admits one caller at a time to the wait for `node`, so that no other blocks a thread.
     asking: tokio::sync::Mutex<()>,
     pub(crate) swim: Mutex<Swim>,
@@ -158,8 +161,8 @@ impl Engine {
             memory: parts.common.memory,
             caches: parts.common.caches,
             registry: parts.registry,
+            node: NodeLock::new(parts.node, parts.common.lists.holds.clone()),
             lists: parts.common.lists,
-            node: PatientMutex::new(parts.node),
             asking: tokio::sync::Mutex::default(),
             swim: Mutex::new(swim),
             callers: parts.common.callers,
@@ -210,17 +213,24 @@ impl Engine {
 
     /// Hands an event to the node machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
-        self.handle_with(|| event);
+        let table = match &event {
+            Event::Received { message, .. } => message.table(),
+            Event::Answered { table, .. } => Some(*table),
+            _ => None,
+        };
+        let mut node = match table.filter(|_| self.lists.holds.are_there()) {
+            Some(table) => self.node.lock_for(self.table(table).as_deref()),
+            None => self.node.lock(),
+        };
+        self.handle_in(&mut node, event);
     }
 
-    /// Handles an event that is made once the node machine is locked.
-    pub(crate) fn handle_with(self: &Arc<Self>, event: impl FnOnce() -> Event) {
-        let mut node = self.node.lock();
-        let event = event();
+    /// Handles an event with the node machine that the caller has locked.
+    pub(crate) fn handle_in(self: &Arc<Self>, node: &mut Node<Host>, event: Event) {
         trace::event(&event);
         let effects = node.handle(steady(), event);
         clock::follow(node.clock());
-        self.carry_out(&node, effects);
+        self.carry_out(node, effects);
     }
 
     /// Declares a table, and returns its first fragment.

@@ -2,11 +2,12 @@
 
 use crate::clock::millis;
 use crate::engine::Engine;
+use crate::engine::backlog::Backlog;
 use crate::engine::input::{Input, LaneError};
 use crate::engine::rounds::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::mesh::packets::Packet;
-use crate::patience::aside;
+
 use crate::shared::SharedTable;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,9 +20,6 @@ use tombolo_wire::{Frame, LENGTH_BYTES};
 
 /// Largest number of ops that are applied under one hold of a table's lock.
 const BATCH: usize = 64;
-
-/// Number of ops beyond which a batch takes milliseconds.
-const LARGE_BATCH: usize = 4_096;
 
 /// Returns the frames of all complete packets at the front of `bytes`, and the length of these
 /// packets.
@@ -37,6 +35,17 @@ fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), LaneError> {
 
 /// Reads the data lane until it ends. Returns the reason.
 pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: ReadingEnd) -> LaneError {
+    let mut backlog = Backlog::new(engine, link, take_in);
+    let ended = read_data(engine, link, end, &mut backlog).await;
+    backlog.drain().await.err().unwrap_or(ended)
+}
+
+async fn read_data(
+    engine: &Arc<Engine>,
+    link: &Arc<Link>,
+    end: ReadingEnd,
+    backlog: &mut Backlog<'_>,
+) -> LaneError {
     let mut input = Input::new(end, Arc::clone(&engine.memory));
     // Time at which the incomplete packet began to arrive, or was last reported.
     let mut arriving = None;
@@ -49,7 +58,12 @@ pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: Readin
         }
         let pieces = link.counters.pieces_in.load(Relaxed);
         link.counters.applying.store(true, Relaxed);
-        let consumed = take_in(engine, link, input.unread());
+        let consumed = async {
+            let (mut frames, consumed) = frames(input.unread())?;
+            backlog.divert(&mut frames).await?;
+            take_in(engine, link, &frames).map(|()| consumed)
+        };
+        let consumed = consumed.await;
         link.counters.applying.store(false, Relaxed);
         match consumed {
             Ok(0) => {}
@@ -85,13 +99,12 @@ fn excuse(engine: &Arc<Engine>, link: &Link) {
     engine.handle(Event::Arriving { from: link.incarnation });
 }
 
-/// Processes every complete frame of `bytes`. Returns the number of bytes consumed.
-fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize, LaneError> {
+/// Processes frames of the data lane.
+fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(), LaneError> {
     let began = Instant::now();
-    let (frames, consumed) = frames(bytes)?;
     let mut touched: Vec<Arc<SharedTable>> = Vec::new();
     let mut answers = false;
-    let mut rest = &frames[..];
+    let mut rest = frames;
     // The leader whose ops the peer passes on, and the number of their frames that are left.
     let mut relayed = (link.incarnation, 0);
     while let Some(first) = rest.first() {
@@ -149,7 +162,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, bytes: &[u8]) -> Result<usize
     if answers || !touched.is_empty() {
         engine.mesh.flush_data(link);
     }
-    Ok(consumed)
+    Ok(())
 }
 
 /// Passes ops that came from a peer on to the nodes that follow their origin through this one.
@@ -209,8 +222,7 @@ fn take_in_batch(
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
     // More records would displace each other from the cache before they are used.
     table.records.touch(ops.iter().take(BATCH).map(|op| op.key));
-    let apply = || table.take_in_batch(link.incarnation, ops);
-    let arrival = if ops.len() > LARGE_BATCH { aside(apply) } else { apply() };
+    let arrival = table.hold(ops.len(), || table.take_in_batch(link.incarnation, ops));
     arrived(engine, link, &table, arrival);
     Some(table)
 }

@@ -20,7 +20,7 @@ struct UnderWay<'a> {
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
         self.engine.callers.leave(self.id);
-        self.engine.node.lock().give_up(self.table, self.id);
+        self.engine.node.lock_for(None).give_up(self.table, self.id);
     }
 }
 
@@ -47,8 +47,9 @@ impl Engine {
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let asking = Asking { call, copies, timeout, after: table.written() };
         let (id, answer, crowd) = {
+            table.congestion().eased().await;
             let _turn = self.asking.lock().await;
-            let mut node = self.node.lock();
+            let mut node = self.node.lock_for(Some(table));
             let (id, effects) = node.request(steady(), table.id, asking);
             let Some((answer, crowd)) = self.callers.join(id) else {
                 node.give_up(table.id, id);

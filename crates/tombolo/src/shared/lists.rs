@@ -1,6 +1,7 @@
 //! Work lists of the tables that need attention. A node can have thousands of idle tables, so
 //! frequent tasks must not scan all of them.
 
+use crate::patience::Holds;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -22,6 +23,8 @@ pub(crate) struct Lists {
     pub(crate) awaited: List,
     /// Tables with a long call, which may become overdue.
     pub(crate) queued: List,
+    /// Tables that a large transaction holds.
+    pub(crate) holds: Holds,
 }
 
 /// A list of tables.

@@ -26,7 +26,7 @@ use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use crate::model::table::SyncStatus;
-use crate::patience::Congestion;
+use crate::patience::{Congestion, Holds};
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
 use crate::shared::hub::Hub;
@@ -51,6 +51,9 @@ use tombolo_core::{
 use tombolo_data::{Keyspace, Rules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
+
+/// Number of writes beyond which a transaction holds its table for milliseconds.
+const MANY_WRITES: usize = 4_096;
 
 /// Parts of the node that all its tables use.
 #[derive(Clone)]
@@ -112,6 +115,7 @@ pub(crate) struct SharedTable {
     pub(crate) syncs: Mutex<BTreeMap<String, SyncStatus>>,
     pub(crate) records: Reader,
     machine: BellLock<Machine>,
+    holds: Holds,
     /// Watchers of the table.
     pub(crate) hub: Hub,
     /// Sequence number up to which every peer that writers wait for has acknowledged this node's
@@ -259,6 +263,7 @@ impl SharedTable {
             awaited: lists.awaited.entrance(id),
             queue: Queue::default(),
             queued: lists.queued.entrance(id),
+            holds: lists.holds,
             leads,
             writable: AtomicBool::new(false),
             withdrawn: AtomicBool::new(false),
@@ -344,6 +349,11 @@ impl SharedTable {
     #[inline]
     pub(crate) fn congestion(&self) -> &Congestion {
         self.machine.congestion()
+    }
+
+    /// Runs a step that locks the table for `writes` writes.
+    pub(crate) fn hold<R>(&self, writes: usize, step: impl FnOnce() -> R) -> R {
+        if writes > MANY_WRITES { self.holds.run(self.congestion(), step) } else { step() }
     }
 
     /// Runs a short step on the machine that cannot end the wait of any writer.

@@ -302,16 +302,17 @@ impl SharedTable {
             };
             let (mut verdicts, result) = prepared::prepare(|| run(&mut transaction));
             let result = (!part.has_strayed()).then_some(result);
+            let writes = transaction.written();
             let draft = transaction.finish();
-            let settled = self.write(|writer| {
+            let commit = |writer: &mut Writer<'_, '_>| {
                 // Siblings that the resolver has not seen are a change, whatever stands in for
                 // them.
                 let validate = || asks_the_program && draft.holds(writer.records);
                 let (_, is_judged) = prepared::without_asking(&mut verdicts, validate);
                 let settle = || is_judged.then(|| settle(writer, draft, result));
                 prepared::without_asking(&mut verdicts, settle).0
-            });
-            if let Some(Some(settled)) = settled {
+            };
+            if let Some(Some(settled)) = self.hold(writes, || self.write(commit)) {
                 return settled;
             }
         }

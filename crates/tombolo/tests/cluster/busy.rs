@@ -122,3 +122,34 @@ async fn a_request_and_its_reply_may_be_larger_than_any_record() {
     let (_, answer) = tables[1].call(call, Ack::All, PATIENCE).await.unwrap();
     assert!(*answer == argument.repeat(2));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() {
+    // No measurement of the clocks may meet the table, which the test holds without a notice.
+    let rarely = Duration::from_secs(100);
+    let calm = |name| builder(name).ping_interval(rarely).silence_timeout(4 * rarely);
+    let runtime = tombolo::raw::runtime(std::num::NonZeroUsize::MIN).unwrap();
+    let a = calm("a").start().await.unwrap();
+    let b = calm("b").join([a.status().address]).on_current_runtime().start();
+    let nodes = [a, runtime.spawn(b).await.unwrap().unwrap()];
+    whole(&nodes).await;
+    let large = tables(&nodes, "large").await;
+    equal(&large).await;
+    let others = tables(&nodes, "other").await;
+    equal(&others).await;
+    let mut last = None;
+    while_held(&large[1], || {
+        let put =
+            |batch: tombolo::raw::RawBatch, key: u32| batch.put(&key.to_be_bytes(), &[7; 64], None);
+        (0..5_000).fold(large[0].batch(), put).write().unwrap();
+        last = Some(large[0].put(&0_u32.to_be_bytes(), b"later", None).unwrap());
+        let receipt = others[0].put(b"k", b"v", None).unwrap();
+        let acked = others[0].acknowledged(receipt, Ack::All, PATIENCE);
+        let runtime = tokio::runtime::Handle::current();
+        tokio::task::block_in_place(|| runtime.block_on(acked)).unwrap();
+    });
+    large[0].acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    assert_eq!(*large[1].get(&0_u32.to_be_bytes()).unwrap(), *b"later");
+    assert_eq!(nodes[1].status().links[0].ops_in, 5_002, "no sync was needed");
+    runtime.shutdown_background();
+}

@@ -71,6 +71,8 @@ pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
 fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     // Another node may just have turned notifications on.
     session.shared.notifier.refresh();
+    // The subscriber must not hear of writes that came before.
+    session.shared.notifier.catch_up_all();
     args.from(1).try_for_each(check_channel)?;
     let limit = session.shared.settings.max_unread;
     let mut added = Vec::new();

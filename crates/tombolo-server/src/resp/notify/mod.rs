@@ -34,6 +34,8 @@ pub(crate) use notices::{Classes, Notices};
 
 /// Maximum number of changes that are reported before yielding to other tasks.
 const TURN: usize = 256;
+/// Number of such turns before a subscription.
+const TURNS_AT_ONCE: usize = 16;
 /// Marker for a table that has no database number.
 const UNNUMBERED: u8 = u8::MAX;
 /// Name of the setting with the classes of notifications.
@@ -207,6 +209,15 @@ impl Notifier {
         {
             // Ignore the result: the table's task detects a dropped table by itself.
             let _ = followed.tell(self);
+        }
+    }
+
+    /// Does the same for all tables and for some thousand changes of each, if notifications are on.
+    pub(crate) fn catch_up_all(&self) {
+        for followed in self.followed().iter().filter(|_| self.notices.classes().any()) {
+            for _ in 0..TURNS_AT_ONCE {
+                let _ = followed.tell(self);
+            }
         }
     }
 }
