@@ -43,6 +43,7 @@ use tombolo::{CreateError, Node};
 use tombolo_redis::PROCEDURE;
 
 use self::acl::{AclFile, AclFileError};
+use self::clients::order::in_order;
 use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
@@ -170,13 +171,13 @@ fn admit(
     // Use a child token per connection. Otherwise all would contend for the waiter list of one
     // token.
     let stop = shutdown.child_token();
-    let task = connections.spawn(async move {
+    let task = connections.spawn(in_order(async move {
         if let Err(error) = serve(stream, shared, client, &stop).await {
             tracing::debug!(%error, id = entry.id, "a Redis connection failed");
         }
         // Using `entry` here moves it into the task, so it is also dropped if the task is aborted.
         drop(entry);
-    });
+    }));
     // A kill before this line has no effect, as if the client had connected just after it.
     known.task.set(task);
 }

@@ -12,6 +12,9 @@ pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
 /// Does nothing: the records are among the program's own memory.
 pub fn trim_elsewhere() {}
 
+/// Does nothing, for the same reason.
+pub(super) fn tune_elsewhere(_arenas: i32, _mapped_from: i32) {}
+
 /// Does nothing: the system's allocator does not tell where it has gaps.
 pub fn set_room(_bytes: usize) {}
 

@@ -3,6 +3,7 @@
 
 pub(super) mod client_pause;
 pub(super) mod monitors;
+pub(super) mod order;
 pub(super) mod pause_budget;
 pub(super) mod registry;
 pub(super) mod stale;
