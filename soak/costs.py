@@ -20,8 +20,6 @@ USERS = {
     b"writer": b"+@all -@admin -script|kill -function|kill",
 }
 FOLLOWER = 1
-# The longest wait of another client, in seconds.
-PATIENCE = 1.0
 # The share of a container's memory that a node takes as its limit by default.
 SHARE = 0.7
 FILL = b"""for i = ARGV[1], ARGV[1] + 999 do local call = redis.call
@@ -119,7 +117,7 @@ def watch(node, port, what, reports):
         if reply[:1] == b"-" and not reply.startswith((b"-OOM command", b"-WRONGTYPE")):
             return reports.put(("fails", f"{what} on n{node + 1}", reply))
         longest = max(longest, time.monotonic() - began)
-        if began > reported + 1 or longest > PATIENCE:
+        if began > reported + 1 or longest > 1:
             reports.put(("waits", f"{what} on n{node + 1}", longest))
             longest, reported = 0, began
         time.sleep(0.05)
@@ -171,7 +169,7 @@ def run(nodes, options, reports, helpers):
             recent[who].append(f"  {time.monotonic() - began:7.1f} s {who.decode()} {what}")
         elif kind == "waits":
             longest[who.split()[0]] = max(longest.get(who.split()[0], 0), what)
-            fault = what > PATIENCE and f"a {who} has waited for {what:.1f} s"
+            fault = what > options.patience and f"a {who} has waited for {what:.1f} s"
         elif kind == "fails":
             fault = f"a {who} has failed: {what}"
         if not fault and reports.empty() and time.monotonic() > checked + 1:
@@ -200,6 +198,7 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--members", type=int, default=100_000, help="size of the large keys")
     parser.add_argument("--memory", type=int, default=512, help="limit of each node, in MiB")
+    parser.add_argument("--patience", type=float, default=1, help="longest wait of others, in s")
     parser.add_argument("--port", type=int, default=17_900)
     parser.add_argument("--all", action="store_true", help="go on after a fault")
     options = parser.parse_args()

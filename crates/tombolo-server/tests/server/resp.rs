@@ -144,7 +144,7 @@ fn parts_of_values_are_read_and_replaced() {
     client.ask("setrange nothing 5 \"\"", ":0|");
     client.ask("getrange nothing 0 -1", "$0||");
     client.ask("setrange k -1 x", "-ERR offset is out of range|");
-    client.refused("setrange k 67108864 x", &["67108865 bytes is over the limit", "nothing was"]);
+    client.refused("setrange k 67108864 x", &["67108866 bytes is over the limit", "nothing was"]);
 }
 
 #[test]

@@ -5,7 +5,6 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -29,19 +28,22 @@ impl Wake for Noting {
 }
 
 /// Runs the whole future of a task, which goes back in line whenever it would overtake others.
-pub(crate) async fn in_order<F: Future>(future: F) -> F::Output {
-    let noting = poll_fn(|context| Poll::Ready(Arc::new(Noting(context.waker().clone())))).await;
-    let waker = Waker::from(Arc::clone(&noting));
-    let mut future = pin!(future);
-    poll_fn(|context| {
+pub(crate) fn in_order<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    // An `async fn` would keep room for the future twice.
+    let mut future = Box::pin(future);
+    let mut own = None;
+    poll_fn(move |context| {
+        let (noting, waker) = own.get_or_insert_with(|| {
+            let noting = Arc::new(Noting(context.waker().clone()));
+            (Arc::clone(&noting), Waker::from(noting))
+        });
         let (count, last) = WOKEN.replace((0, std::ptr::null()));
-        if count > 1 && last == Arc::as_ptr(&noting) {
+        if count > 1 && last == Arc::as_ptr(noting) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        future.as_mut().poll(&mut Context::from_waker(&waker))
+        future.as_mut().poll(&mut Context::from_waker(waker))
     })
-    .await
 }
 
 #[cfg(test)]

@@ -360,7 +360,8 @@ impl Connection {
             shared.notifier.catch_up(table);
         }
         if self.session.outbox.held() > 0 {
-            self.session.empty_outbox().await;
+            // Boxed, so that idle connections have no room for it.
+            Box::pin(self.session.empty_outbox()).await;
         }
         // The replies may confirm subscriptions, which the other nodes must know by then.
         self.session.listening.settled().await;

@@ -131,7 +131,7 @@ impl Session {
     /// Lets other connections run if this one has used up its turn.
     pub(crate) async fn give_way(&mut self) {
         if self.meter.is_turn_over() {
-            self.shared.turns.give_way().await;
+            Box::pin(self.shared.turns.give_way()).await;
             self.meter.begin_turn();
             self.meter.restart();
         }
