@@ -36,7 +36,7 @@ impl<S: Store> Writer<'_, '_, S> {
         early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
     }
 
-    /// Returns the result of a request that was executed before, or that this node must not execute.
+    /// Returns the result of a request that was executed before, or must not be executed here.
     fn unless_executable(&self, request: &Request) -> Option<Served> {
         if self.leads() {
             self.table.early_result(request)

@@ -183,7 +183,7 @@ impl<'a> Transaction<'a> {
         if goes_on { Ok(()) } else { Err(TransactionError::Halted) }
     }
 
-    /// Begins [`Allowance::LONG`](crate::Allowance::LONG) anew if half of its fixed part is spent, for a caller that limits
+    /// Begins a long allowance anew if half of its fixed part is spent, for a caller that limits
     /// the whole work in another way. A meter that has halted, or is short, stays as it is.
     pub fn renew_allowance(&mut self) {
         if self.meter.as_ref().is_some_and(Meter::renew) {

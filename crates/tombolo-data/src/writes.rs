@@ -96,7 +96,7 @@ impl Reusable for Touched {
     }
 }
 
-/// What a change in place has overwritten.
+/// The bytes that a change in place has overwritten.
 struct Patch {
     /// Index of the record.
     at: usize,
@@ -255,8 +255,8 @@ impl Writes {
         }
     }
 
-    /// Returns the string that was put under `record`, for a change of `part` in place. It is filled
-    /// with zeros up to the end of that part.
+    /// Returns the string that was put under `record`, for a change of `part` in place. It is
+    /// filled with zeros up to the end of that part.
     pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
         let at = self.records.find(record)?;
         let (_, write) = self.records.get_mut(at);

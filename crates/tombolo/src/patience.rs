@@ -48,7 +48,8 @@ pub(crate) struct PatientMutex<T> {
     pub(crate) congestion: Congestion,
 }
 
-/// The threads that hold a mutex for long, or wait long for it. Tasks that wait behind them need no thread each.
+/// The threads that hold a mutex for long, or wait long for it. Tasks that wait behind them need no
+/// thread each.
 #[derive(Default)]
 pub(crate) struct Congestion {
     threads: AtomicUsize,

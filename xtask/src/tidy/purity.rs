@@ -89,7 +89,9 @@ pub fn check_crate(files: &[File]) -> Option<Violation> {
 pub fn check(file: &File, code: &str) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut refuse = |words: &[&str], remedy: &str| {
-        for word in words {
+        // The meter belongs to one thread at a time, and has atomics only so that it can be sent.
+        let is_meter = file.path.strip_prefix(DATA) == Some("meter.rs");
+        for word in words.iter().filter(|word| !is_meter || **word != "sync::atomic") {
             // The lifetime `'static` is no static.
             for at in source::words(code, word).filter(|at| !code[..*at].ends_with('\'')) {
                 let message = format!("`{word}` does not belong here");

@@ -58,7 +58,7 @@ impl Call {
 /// Executes the commands of a [`Call`], and returns the encoded [`Answer`](crate::Answer).
 ///
 /// A command that fails has no effect, and its reply is the error. An EXEC fails as a whole if its
-/// writes exceed the memory, its replies their limit, or its work the allowance of the transaction's
+/// writes exceed the memory, its replies their limit, or its work the allowance of its
 /// meter. A pipeline stops after a blocking command that finds nothing, once it has
 /// [`PIPELINE_REPLIES`], and before a command that needs a call of its own; its other commands have
 /// not run. A long script ends once `is_killed` returns true.

@@ -147,7 +147,7 @@ impl Run {
         Ok(())
     }
 
-    /// Executes a command for a script, and returns its reply. An error reply is raised if `raises`.
+    /// Executes a command for a script, and returns its reply. An error is raised if `raises`.
     fn call(&self, lua: &Lua, ask: Ask, words: &MultiValue, raises: bool) -> mlua::Result<Value> {
         let (mut command, mut reply) = self.buffers.take();
         command.clear();

@@ -103,7 +103,7 @@ struct Progress {
 }
 
 impl<'a> Limits<'a> {
-    /// `time` is processor time, so that a busy machine ends no script. Without it no clock is read.
+    /// `time` is processor time, so that a busy machine ends no script. `None` reads no clock.
     /// `is_killed` is asked every few milliseconds, from the first ones of a long script on.
     pub fn new(
         meter: Option<Meter>,

@@ -56,8 +56,8 @@ pub enum Failure {
          key once, and choose smaller counts and simpler patterns"
     )]
     TooMuchWork,
-    /// The command has used up a fixed allowance of work. Run it again with a proportional one, on a
-    /// thread that may block. No client gets this error.
+    /// The command has used up a fixed allowance of work. Run it again with a proportional one, on
+    /// a thread that may block. No client gets this error.
     #[error("ERR the command takes too long for the thread that serves clients")]
     Long,
     #[error("TRYAGAIN the table is paused on this node; try again after the pause")]

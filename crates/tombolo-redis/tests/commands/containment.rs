@@ -114,7 +114,8 @@ fn cve_2015_4335_bytecode() {
     let dump = "string.dump(function() return 1 end)";
     assert!(eval(&format!("return select(2, loadstring({dump}))")).contains("compiled code"));
     let read = format!(
-        "local code = {dump} return select(2, load(function() local it = code code = nil return it end))"
+        "local code = {dump} \
+         return select(2, load(function() local it = code code = nil return it end))"
     );
     assert!(eval(&read).contains("compiled code"));
     fails("\x1bLuaQ", "compiled code");

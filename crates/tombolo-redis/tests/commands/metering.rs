@@ -57,10 +57,7 @@ fn work_out_of_proportion_is_refused_and_large_honest_work_is_not() {
         format!("bitop or result{}", many("bigstring")),
         format!("mget{}", many("bigstring")),
         format!("sort biglist{}", many("get #")),
-        format!(
-            "sort_ro biglist by {stars}{stars}{stars}{stars}{stars}{stars}{stars}{stars}{stars}{stars}{}",
-            "a".repeat(100_000)
-        ),
+        format!("sort_ro biglist by {stars}{}", "a".repeat(110_000)),
         format!("sscan long 0 match {stars}"),
     ] {
         let reply = run(line.clone());
@@ -106,7 +103,8 @@ fn a_transaction_changes_its_own_string_in_place_and_can_undo_that() {
     let lines: Vec<String> = (0..20_000).map(|bit| format!("setbit bits {} 1", bit * 7)).collect();
     assert_eq!(database.exec(&lines.iter().map(String::as_str).collect::<Vec<_>>()).len(), 20_000);
     assert_eq!(database.run("bitcount bits 0 -2"), ":20000 ");
-    let undone = "eval \"local call = redis.call call('append', 'k', 'd') call('setrange', 'k', 1, 'X') \
+    let undone = "eval \"local call = redis.call call('append', 'k', 'd') \
+                  call('setrange', 'k', 1, 'X') \
                   call('set', 'k', 'other') call('setrange', 'k', 4, 'yy') error()\" 0";
     let replies = database.exec(&[
         "set k ab",

@@ -17,6 +17,7 @@ mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod kill;
+mod libraries;
 mod notify;
 mod numbering;
 mod own_tables;
@@ -92,7 +93,7 @@ pub async fn run(
     // The node owns its procedures, so they must not keep it running.
     let weak = Arc::downgrade(&kept);
     node.set_procedure(PROCEDURE, move |transaction, call| {
-        data::procedure(&weak, transaction, call)
+        data::procedure(&weak, &TABLE, transaction, call)
     });
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();

@@ -19,9 +19,9 @@ use super::clients::pause_budget::PauseBudget;
 use super::clients::registry::Registry;
 use super::clients::turns::Turns;
 use super::failure;
+use super::libraries::Libraries;
 use super::notify::Notifier;
 use super::settings::Settings;
-use super::sources::Libraries;
 use super::statistics::Statistics;
 use super::tuning::Tuning;
 

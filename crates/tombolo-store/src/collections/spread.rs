@@ -1,4 +1,4 @@
-//! Collections that have a record for each member: large ones, and those whose members have increments, with
+//! Collections that have a record for each member: large ones, and those with summed members, with
 //! members of several types, or with members that expire at different times.
 
 use super::member::{Listed, Members};

@@ -81,7 +81,8 @@ impl<'a> Backlog<'a> {
         let Backlog { engine, link, take_in, .. } = *self;
         let account = Account::of_peers(&engine.memory);
         let _ = account.hold(size);
-        let (engine, link) = (Arc::clone(engine), Arc::clone(link));
+        let engine = Arc::clone(engine);
+        let link = Arc::clone(link);
         let process = move || {
             let _account = account;
             // The ops of a link that was replaced must not be applied as the new link's.

@@ -52,9 +52,6 @@ use tombolo_data::{Keyspace, Rules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
 
-/// Number of writes beyond which a transaction holds its table for milliseconds.
-const MANY_WRITES: usize = 4_096;
-
 /// Parts of the node that all its tables use.
 #[derive(Clone)]
 pub(crate) struct Common {
@@ -202,6 +199,13 @@ impl Machine {
     }
 }
 
+/// Gives the records their view of siblings, and a list for their uses.
+fn connect(records: &Reader, declaration: &Declaration, judge: &Arc<Judge>, used: Entrance) {
+    records.set_view(Arc::clone(judge) as _);
+    records.set_notes_use(declaration.evict.goes_by_use());
+    records.on_use(move || used.enter());
+}
+
 impl SharedTable {
     pub(crate) fn new(
         id: TableId,
@@ -213,8 +217,7 @@ impl SharedTable {
     ) -> Arc<SharedTable> {
         let Common { mesh, functions, memory, caches, callers, lists, running } = common;
         let judge = Arc::new(Judge::new(name, declaration, &functions));
-        records.set_view(Arc::clone(&judge) as _);
-        let table_of = table.me();
+
         let leads = Arc::<AtomicBool>::default();
         let machine = Machine {
             table,
@@ -230,14 +233,11 @@ impl SharedTable {
             stirred: lists.stirred.entrance(id),
             unkept: lists.unkept.entrance(id),
         };
-        records.set_notes_use(declaration.evict.goes_by_use());
-        let used = lists.used.entrance(id);
-        records.on_use(move || used.enter());
-        // Schedule a first round of upkeep. It gives the table the time base for remembering atomic
-        // operations.
+        connect(&records, declaration, &judge, lists.used.entrance(id));
+        // A first round of upkeep gives the table the time base for remembering atomic operations.
         machine.unkept.enter();
         Arc::new_cyclic(|itself| SharedTable {
-            me: table_of,
+            me: machine.table.me(),
             id,
             name: name.to_owned(),
             generation,
@@ -349,11 +349,6 @@ impl SharedTable {
     #[inline]
     pub(crate) fn congestion(&self) -> &Congestion {
         self.machine.congestion()
-    }
-
-    /// Runs a step that locks the table for `writes` writes.
-    pub(crate) fn hold<R>(&self, writes: usize, step: impl FnOnce() -> R) -> R {
-        if writes > MANY_WRITES { self.holds.run(self.congestion(), step) } else { step() }
     }
 
     /// Runs a short step on the machine that cannot end the wait of any writer.

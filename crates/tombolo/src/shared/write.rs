@@ -50,7 +50,15 @@ impl Outbox for Links<'_> {
     }
 }
 
+/// Number of writes beyond which a transaction holds its table for milliseconds.
+const MANY_WRITES: usize = 4_096;
+
 impl SharedTable {
+    /// Runs a step that locks the table for `writes` writes.
+    pub(crate) fn hold<R>(&self, writes: usize, step: impl FnOnce() -> R) -> R {
+        if writes > MANY_WRITES { self.holds.run(self.congestion(), step) } else { step() }
+    }
+
     /// Calls `step` under the table's lock. Every write of this node is made here.
     #[inline]
     pub(crate) fn write<R>(&self, step: impl FnOnce(&mut Writer<'_, '_>) -> R) -> R {

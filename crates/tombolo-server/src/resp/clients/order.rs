@@ -58,7 +58,8 @@ mod tests {
         let order = runtime.spawn(async {
             let (ran, mut order) = mpsc::unbounded_channel();
             let spawn = |number| {
-                let ((wake, woken), ran) = (oneshot::channel::<()>(), ran.clone());
+                let (wake, woken) = oneshot::channel::<()>();
+                let ran = ran.clone();
                 tokio::spawn(super::in_order(
                     async move { woken.await.map(|()| ran.send(number)) },
                 ));

@@ -11,11 +11,12 @@ use tombolo_redis::rdb;
 use tombolo_redis::spec::{Category, Done, Group, Spec};
 
 use super::flush::is_mode;
+use super::matching::keep_matching;
 use super::row::{Row, boxed, help, later, now};
-use super::{keep_matching, scripts};
-use crate::resp::data::on_a_thread;
+use super::scripts;
+
+use crate::resp::libraries::{Libraries, Loaded};
 use crate::resp::session::Session;
-use crate::resp::sources::{Libraries, Loaded};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
@@ -181,7 +182,8 @@ async fn load_all(
         }
         Ok(new)
     };
-    on_a_thread(session, move || table.look_long(|at| load(at.meter())))
+    session
+        .on_a_thread(move || table.look_long(|at| load(at.meter())))
         .await?
         .ok_or(Failure::Loading)?
 }

@@ -6,7 +6,7 @@ use tombolo_redis::spec::{
     ADMIN, Category, Done, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
 };
 
-use super::keep_matching;
+use super::matching::keep_matching;
 use super::row::{Row, help, now};
 use crate::resp::session::Session;
 

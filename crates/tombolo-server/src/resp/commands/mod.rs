@@ -13,6 +13,7 @@ mod greeting;
 mod info;
 mod introspection;
 mod kill;
+mod matching;
 mod multi;
 mod ordered;
 mod pause;
@@ -26,9 +27,6 @@ mod wait;
 
 use std::sync::LazyLock;
 
-use tombolo_redis::glob::Matcher;
-use tombolo_redis::protocol::Failure;
-use tombolo_redis::spec::Done;
 use tombolo_redis::spec::Spec;
 use tombolo_redis::{CommandTable, spec};
 
@@ -64,21 +62,6 @@ static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
 /// Every command that the server knows.
 pub(crate) static TABLE: LazyLock<CommandTable> =
     LazyLock::new(|| CommandTable::new(ROWS.iter().map(|row| row.spec)));
-
-/// Keeps the items whose names match a pattern, if there is one.
-///
-/// # Errors
-///
-/// If matching all of them takes too long.
-fn keep_matching<T, N: AsRef<[u8]>>(
-    items: &mut Vec<T>,
-    pattern: Option<&[u8]>,
-    name: impl Fn(&T) -> N,
-) -> Done {
-    let Some(mut matcher) = pattern.map(Matcher::new) else { return Ok(()) };
-    items.retain(|item| matcher.matches(name(item).as_ref()));
-    if matcher.gave_up() { Err(Failure::Pattern) } else { Ok(()) }
-}
 
 /// Returns the row of one of the server's own commands.
 pub(super) fn row_of(spec: &Spec) -> Option<&'static Row> {

@@ -7,7 +7,7 @@ use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec;
 use tombolo_redis::spec::{Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
 
-use super::keep_matching;
+use super::matching::keep_matching;
 use super::row::{Row, help, now};
 use crate::resp::session::Session;
 use crate::resp::session::listening::{Listens, check_channel};

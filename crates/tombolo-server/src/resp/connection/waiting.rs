@@ -17,6 +17,7 @@ use crate::resp::commands::row::Later;
 use crate::resp::data::{Pop, execute_long, read_answer};
 use crate::resp::dispatch;
 use crate::resp::dispatch::{Pipeline, Step};
+use crate::resp::session::Session;
 use crate::resp::shared::Blocked;
 
 impl Connection {
@@ -112,9 +113,10 @@ impl Connection {
             // An element may have come together with the end of the input. It must stay in its
             // list.
             let Connection { stream, read_buffer, session, .. } = self;
+            let Session { client, shared, .. } = session;
             return tokio::select! {
                 biased;
-                error = hung_up(stream, read_buffer, &session.client, &session.shared) => Err(error),
+                error = hung_up(stream, read_buffer, client, shared) => Err(error),
                 () = ready(()) => Ok(()),
             }
             .map(|()| self.again(false));

@@ -8,9 +8,8 @@ use tombolo::{AtomicError, Node, Refused, raw};
 use tombolo_data::{Allowance, Meter, Transaction};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Spec};
-use tombolo_redis::{Answer, Call, Ended, Header, Notes, PROCEDURE, serve};
+use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Notes, PROCEDURE, serve};
 
-use crate::resp::commands::TABLE;
 use crate::resp::failure::has_done_nothing;
 use crate::resp::kill::Kill;
 use crate::resp::session::Session;
@@ -52,6 +51,7 @@ pub(crate) fn script_header<'a>(
 /// The procedure by which a leader executes calls. Only a long call comes with a meter.
 pub(crate) fn procedure(
     node: &Weak<Node>,
+    commands: &CommandTable,
     transaction: &mut Transaction<'_>,
     call: &[u8],
 ) -> Vec<u8> {
@@ -63,7 +63,7 @@ pub(crate) fn procedure(
         transaction.set_meter(meter);
     }
     let kill = Kill::default();
-    serve(transaction, &TABLE, call, &|| node.upgrade().is_some_and(|node| kill.has_come(&node)))
+    serve(transaction, commands, call, &|| node.upgrade().is_some_and(|node| kill.has_come(&node)))
 }
 
 /// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
@@ -129,7 +129,7 @@ pub(crate) async fn read_long(
         });
         answer.or(given_up).map(Arc::from).ok_or(call)
     };
-    match on_a_thread(session, read).await? {
+    match session.on_a_thread(read).await? {
         Ok(answer) => Ok(answer),
         Err(call) => {
             let answer = ask_leader(session, table, &call, true, &[]).await;
@@ -141,21 +141,6 @@ pub(crate) async fn read_long(
 fn has_failed(answer: &[u8]) -> bool {
     let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
     Answer::parse(answer).map_or(true, |mut answer| answer.replies.any(is_error))
-}
-
-/// Runs `work` on a thread that may block, once the client's user has a turn.
-pub(crate) async fn on_a_thread<R: Send + 'static>(
-    session: &Session,
-    work: impl FnOnce() -> R + Send + 'static,
-) -> Result<R, Failure> {
-    let turn = session.shared.turns.of_thread(&session.login.name).await;
-    let done = tokio::task::spawn_blocking(move || {
-        // The turn ends with the work, even if the connection is closed before.
-        let _turn = turn;
-        work()
-    });
-    // The blocking task is cancelled only when the runtime shuts down.
-    done.await.map_err(|_| Failure::Stopped)
 }
 
 /// Parses an answer, and does what its commands have left to the client's node.

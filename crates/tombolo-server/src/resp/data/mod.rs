@@ -17,8 +17,8 @@ mod pop;
 mod transfer;
 
 pub(super) use calls::{
-    ask_leader, catch_up, header, on_a_thread, pass_on, procedure, read_answer, read_long,
-    read_short, script_header,
+    ask_leader, catch_up, header, pass_on, procedure, read_answer, read_long, read_short,
+    script_header,
 };
 pub(super) use flush::flush;
 pub(super) use here::execute_here;

@@ -28,8 +28,8 @@ const MOST_SOURCES: usize = 256 << 10;
 /// Commands for the leader.
 pub(crate) struct Pipeline {
     commands: Commands,
-    /// Number of the commands, and their bytes, up to the last write. The reads behind it are faster
-    /// on this node.
+    /// Number of the commands, and their bytes, up to the last write. The reads behind it are
+    /// faster on this node.
     travelling: (usize, usize),
     /// The texts that the commands name. `None` if no command is a script.
     stored: Option<Vec<Stored>>,

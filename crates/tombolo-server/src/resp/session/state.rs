@@ -115,7 +115,7 @@ impl Session {
         self.of_command = 0;
     }
 
-    /// Reports the size of the connection's buffers to its account. Fails as [`Session::hold`] does.
+    /// Reports the size of the connection's buffers. Fails as [`Session::hold`] does.
     #[inline]
     pub(crate) fn hold_buffers(&mut self, buffers: usize) -> Done {
         self.buffers = buffers;
@@ -135,6 +135,21 @@ impl Session {
             self.meter.begin_turn();
             self.meter.restart();
         }
+    }
+
+    /// Runs `work` on a thread that may block, once the client's user has a turn.
+    pub(crate) async fn on_a_thread<R: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Result<R, Failure> {
+        let turn = self.shared.turns.of_thread(&self.login.name).await;
+        let done = tokio::task::spawn_blocking(move || {
+            // The turn ends with the work, even if the connection is closed before.
+            let _turn = turn;
+            work()
+        });
+        // The blocking task is cancelled only when the runtime shuts down.
+        done.await.map_err(|_| Failure::Stopped)
     }
 
     /// Publishes the messages of scripts. Their writes must be acknowledged.

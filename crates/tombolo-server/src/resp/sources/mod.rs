@@ -1,27 +1,20 @@
 //! The texts that EVALSHA and FCALL name. They are records of replicated tables, and travel with
 //! each call, so that the leader needs no copy.
 
-mod libraries;
 mod scripts;
 
 use std::sync::Arc;
 
-use tombolo::Node;
 use tombolo::raw::Value;
 use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::{Route, ScriptKind, Spec};
 use tombolo_redis::{Source, lua, spec};
 
-pub(crate) use libraries::{Libraries, Loaded};
 pub(crate) use scripts::{Scripts, load, note_use};
 
+use super::libraries::Loaded;
 use super::session::Session;
 use super::shared::Shared;
-
-/// Returns the bytes that each of these may take: loaded scripts, scripts of EVAL, and libraries.
-fn room(node: &Node) -> usize {
-    node.memory().limit.map_or(u64::MAX, |limit| limit / 32).clamp(1 << 20, 32 << 20) as usize
-}
 
 /// A script or a library, under the name by which a command has asked for it.
 pub(crate) struct Stored {

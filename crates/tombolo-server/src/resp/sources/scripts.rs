@@ -1,7 +1,7 @@
 //! The scripts of the cluster, in a replicated table under their SHA1.
 //!
-//! Only what compiles is stored. Scripts of SCRIPT LOAD stay until SCRIPT FLUSH. Those of EVAL are a
-//! cache with a room of its own, and have an expiry.
+//! Only what compiles is stored. Scripts of SCRIPT LOAD stay until SCRIPT FLUSH. Those of EVAL are
+//! a cache with a room of its own, and have an expiry.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,11 +13,9 @@ use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::Done;
 
-use super::room;
-use crate::resp::data::on_a_thread;
 use crate::resp::failure;
 use crate::resp::kill::Kill;
-use crate::resp::own_tables::own_table;
+use crate::resp::own_tables::{own_table, room};
 use crate::resp::session::Session;
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
@@ -71,8 +69,8 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     let room = room(&session.shared.node);
     let is_full = || {
         Failure::Other(format!(
-            "OOM the nodes keep {MOST_LOADED} loaded scripts, of {room} bytes together; pass values \
-             as arguments of one script, and drop the others with SCRIPT FLUSH"
+            "OOM the nodes keep {MOST_LOADED} loaded scripts, of {room} bytes together; pass \
+             values as arguments of one script, and drop the others with SCRIPT FLUSH"
         ))
     };
     if text.len() + OVERHEAD > room {
@@ -143,7 +141,8 @@ async fn table(node: &Node) -> Result<RawTable, Failure> {
 async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
     session.hold(text.len())?;
     let shared = Arc::clone(&session.shared);
-    let (table, text) = (table.clone(), text.to_vec());
+    let table = table.clone();
+    let text = text.to_vec();
     let compile = move || {
         let kill = Kill::default();
         let is_killed = || kill.has_come(&shared.node);
@@ -152,5 +151,5 @@ async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
             lua::check(&text, &Limits::new(meter, Some(shared.script_time()), &is_killed))
         })
     };
-    on_a_thread(session, compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
+    session.on_a_thread(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
 }

@@ -12,10 +12,9 @@ use tombolo_redis::lua::{Library, LibraryFunction};
 use tombolo_redis::protocol::{Commands, Failure, each_command};
 use tombolo_redis::spec::Done;
 
-use super::room;
 use crate::lock::lock;
 use crate::resp::failure;
-use crate::resp::own_tables::own_table;
+use crate::resp::own_tables::{own_table, room};
 
 /// Table of the libraries, by their names.
 const LIBRARIES: &str = "tombolo:functions";
@@ -131,7 +130,7 @@ impl Libraries {
     }
 
     /// Returns the library that has a function, and true if the function only reads.
-    pub(super) fn with_function(&self, function: &[u8]) -> Option<(Arc<Loaded>, bool)> {
+    pub(crate) fn with_function(&self, function: &[u8]) -> Option<(Arc<Loaded>, bool)> {
         self.known().functions.get(&function.to_ascii_lowercase()).cloned()
     }
 
