@@ -79,6 +79,8 @@ pub struct Transaction<'a> {
     pub(crate) writes: Option<Box<Writes>>,
     /// The meter of the work. `None` if the work has no limit.
     pub(crate) meter: Option<Meter>,
+    /// The stored collection that was found last. Most commands ask for theirs more than once.
+    latest: Option<Arc<dyn Collection>>,
     /// Hashes of the keys for which the meter has earned.
     earned_for: BTreeSet<u64>,
     /// Number of keys that were looked up, or more.
@@ -105,6 +107,11 @@ impl fmt::Debug for Transaction<'_> {
 }
 
 impl Draft {
+    /// Returns the memory of the written values, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.writes.bytes()
+    }
+
     /// Returns true if every key still holds what the transaction read. Keys are read at the
     /// transaction's time, so one that has expired since has not changed.
     pub fn holds(&self, records: &dyn Records) -> bool {
@@ -144,6 +151,7 @@ impl<'a> Transaction<'a> {
             version: None,
             writes,
             meter: None,
+            latest: None,
             earned_for: BTreeSet::new(),
             lookups: 0,
             hits: 0,
@@ -328,8 +336,11 @@ impl<'a> Transaction<'a> {
     /// of one is left.
     #[inline]
     pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
-        let Transaction { records, start, reads, version, writes, .. } = self;
+        let Transaction { records, start, reads, version, writes, latest, .. } = self;
         let mut stored = || {
+            if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
+                return Some(Arc::clone(found));
+            }
             let found = records.collection(key, start.now);
             if start.rules.evict.goes_by_use() {
                 found.iter().for_each(|found| records.note_use(&**found));
@@ -338,7 +349,12 @@ impl<'a> Transaction<'a> {
                 reads.note_collection(key, found.as_deref());
                 version.take_if(|first| Some(*first) != records.version());
             }
-            found.filter(|_| start.rules.has_collections)
+            let found = found.filter(|_| start.rules.has_collections);
+            // A transaction that only reads has no second use for it.
+            if start.room.is_some() {
+                latest.clone_from(&found);
+            }
+            found
         };
         let or_new = || stored().unwrap_or_else(|| records.new_collection(key));
         writes.as_mut().and_then(|writes| writes.collection(key, start.now, or_new)).or_else(stored)

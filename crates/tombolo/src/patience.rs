@@ -4,7 +4,7 @@
 //! applies such a transaction, would hold up all other tasks of its thread. On a [`runtime`] it
 //! first hands them over to another thread (`docs/decisions/work-is-metered.md`).
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::cell::Cell;
 use std::io;
 use std::num::NonZeroUsize;
@@ -73,45 +73,50 @@ impl Congestion {
     #[cold]
     fn join<R>(&self, step: impl FnOnce() -> R) -> R {
         self.threads.fetch_add(1, SeqCst);
-        let _leaving = Leaving(self);
+        let _leaving = Leaving(&self.threads, Some(&self.eased));
         aside(step)
     }
 }
 
-/// Takes a thread out of a [`Congestion`], also if it panics.
-struct Leaving<'a>(&'a Congestion);
+/// Takes a thread out of a count and tells those who wait for that, also if the thread panics.
+struct Leaving<'a>(&'a AtomicUsize, Option<&'a Notify>);
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
-        self.0.threads.fetch_sub(1, SeqCst);
-        self.0.eased.notify_waiters();
+        self.0.fetch_sub(1, SeqCst);
+        self.1.inspect(|eased| eased.notify_waiters());
     }
 }
 
 /// The steps of a node that hold a table's lock for long. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Holds(Arc<RwLock<()>>);
+pub(crate) struct Holds {
+    steps: Arc<AtomicUsize>,
+    /// Each step reads this lock while it runs.
+    running: Arc<RwLock<()>>,
+}
 
 impl Holds {
     /// Runs such a step, on the table that has `congestion`. The caller must hold no lock.
     pub(crate) fn run<R>(&self, congestion: &Congestion, step: impl FnOnce() -> R) -> R {
+        self.steps.fetch_add(1, SeqCst);
+        let _leaving = Leaving(&self.steps, None);
         congestion.join(|| {
-            let _running = self.0.read();
+            let _running = self.running.read();
             step()
         })
     }
 
     #[inline]
     pub(crate) fn are_there(&self) -> bool {
-        self.0.is_locked()
+        self.steps.load(SeqCst) > 0
     }
 
-    /// Waits for the end of the present steps. Later ones wait for that, too.
+    /// Waits for the end of the present steps. Later ones wait until the guard is dropped.
     #[inline]
-    pub(crate) fn wait(&self) {
-        if self.are_there() {
-            drop(self.0.try_write_for(PATIENCE).unwrap_or_else(|| aside(|| self.0.write())));
-        }
+    pub(crate) fn wait(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+        let long = || aside(|| self.running.write());
+        self.are_there().then(|| self.running.try_write_for(PATIENCE).unwrap_or_else(long))
     }
 }
 

@@ -6,8 +6,10 @@ use super::Engine;
 use super::input::LaneError;
 use crate::memory::Account;
 use crate::mesh::link::Link;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
 use tombolo_core::TableId;
 use tombolo_wire::{Follows, is_batch};
 
@@ -22,59 +24,67 @@ type Done = Result<(), LaneError>;
 /// Processes frames of a link.
 pub(super) type TakeIn = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> Done;
 
+/// Frames that are set aside, by their table. Those under `None` follow the ops of all tables.
+type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
+
 /// The frames of one link that are set aside.
 pub(super) struct Backlog<'a> {
     engine: &'a Arc<Engine>,
     link: &'a Arc<Link>,
     take_in: TakeIn,
-    /// The tables that have frames here.
-    tables: Vec<TableId>,
-    /// Size of these frames, without the largest.
+    tasks: JoinSet<Done>,
+    /// The end of the latest task for each key of [`Diverted`].
+    ends: BTreeMap<Option<TableId>, CancellationToken>,
+    /// Size of the frames, without the largest.
     bytes: usize,
     largest: usize,
-    /// The task for the latest frames. It begins when the one before it has ended.
-    last: Option<JoinHandle<Done>>,
 }
 
 impl<'a> Backlog<'a> {
     pub(super) fn new(engine: &'a Arc<Engine>, link: &'a Arc<Link>, take_in: TakeIn) -> Self {
-        Backlog { engine, link, take_in, tables: Vec::new(), bytes: 0, largest: 0, last: None }
+        let tasks = JoinSet::new();
+        Backlog { engine, link, take_in, tasks, ends: BTreeMap::new(), bytes: 0, largest: 0 }
     }
 
-    /// Sets aside those of `frames` that would have to wait. The others may be processed at once.
-    pub(super) async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Done {
-        if self.last.as_ref().is_some_and(|last| last.is_finished() || self.bytes > MOST) {
-            self.drain().await?;
-        }
-        let is_calm = self.last.is_none() && !self.engine.lists.holds.are_there();
-        if is_calm && !frames.iter().any(|frame| is_large(frame)) {
-            return Ok(());
-        }
-        if frames.iter().any(|frame| Follows::of(frame) == Follows::Everything) {
-            return self.drain().await;
-        }
-        let later: Vec<Vec<u8>> =
-            frames.extract_if(.., |it| self.has_to_wait(it)).map(Vec::from).collect();
-        if !later.is_empty() {
-            self.push(later);
-        }
+    /// Processes frames at once, except those that would have to wait.
+    pub(super) async fn take_in(&mut self, mut frames: Vec<&[u8]>) -> Done {
+        let diverted = self.divert(&mut frames).await?;
+        (self.take_in)(self.engine, self.link, &frames)?;
+        // Only now, because the frames above may precede them. `None` comes last this way.
+        diverted.into_iter().rev().for_each(|(table, frames)| self.push(table, frames));
         Ok(())
     }
 
-    fn has_to_wait(&mut self, frame: &[u8]) -> bool {
-        let id = match Follows::of(frame) {
-            Follows::Table(id) => id,
-            Follows::Ops => return true,
-            Follows::Nothing | Follows::Everything => return false,
-        };
-        let is_held = || self.engine.table(id).is_some_and(|table| table.congestion().is_there());
-        if !self.tables.contains(&id) && (is_large(frame) || is_held()) {
-            self.tables.push(id);
+    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, LaneError> {
+        self.ends.retain(|_, end| !end.is_cancelled());
+        if self.ends.is_empty() || self.bytes > MOST {
+            self.drain().await?;
         }
-        self.tables.contains(&id)
+        let mut diverted = Diverted::default();
+        let is_calm = self.ends.is_empty() && !self.engine.lists.holds.are_there();
+        if is_calm && !frames.iter().any(|frame| is_large(frame)) {
+            return Ok(diverted);
+        }
+        if frames.iter().any(|frame| Follows::of(frame) == Follows::Everything) {
+            return self.drain().await.map(|()| diverted);
+        }
+        let is_held = |id| self.engine.table(id).is_some_and(|it| it.congestion().is_there());
+        frames.retain(|frame| {
+            let has_line = |id| self.ends.contains_key(&id) || diverted.contains_key(&id);
+            let line = match Follows::of(frame) {
+                Follows::Table(id) if has_line(Some(id)) || is_large(frame) || is_held(id) => {
+                    Some(id)
+                }
+                Follows::Ops => None,
+                Follows::Table(_) | Follows::Nothing | Follows::Everything => return true,
+            };
+            diverted.entry(line).or_default().push(frame.to_vec());
+            false
+        });
+        Ok(diverted)
     }
 
-    fn push(&mut self, frames: Vec<Vec<u8>>) {
+    fn push(&mut self, table: Option<TableId>, frames: Vec<Vec<u8>>) {
         let size = frames.iter().map(|frame| size_of_val(frame) + frame.len()).sum();
         self.bytes += self.largest.min(size);
         self.largest = self.largest.max(size);
@@ -91,19 +101,28 @@ impl<'a> Backlog<'a> {
             }
             take_in(&engine, &link, &frames.iter().map(Vec::as_slice).collect::<Vec<_>>())
         };
-        let before = self.last.take();
-        self.last = Some(tokio::spawn(async move {
-            ended(before).await?;
-            ended(Some(tokio::task::spawn_blocking(process))).await
-        }));
+        let earlier = self.ends.iter().filter(|(line, _)| table.is_none() || **line == table);
+        let earlier: Vec<CancellationToken> = earlier.map(|(_, end)| end.clone()).collect();
+        let end = CancellationToken::new();
+        self.ends.insert(table, end.clone());
+        self.tasks.spawn(async move {
+            let _end = end.drop_guard();
+            for end in earlier {
+                end.cancelled().await;
+            }
+            ended(tokio::task::spawn_blocking(process).await)
+        });
     }
 
     /// Waits until all frames are processed.
     pub(super) async fn drain(&mut self) -> Done {
-        self.tables.clear();
+        self.ends.clear();
         self.bytes = 0;
         self.largest = 0;
-        ended(self.last.take()).await
+        while let Some(task) = self.tasks.join_next().await {
+            ended(task)?;
+        }
+        Ok(())
     }
 }
 
@@ -111,9 +130,8 @@ fn is_large(frame: &[u8]) -> bool {
     frame.len() >= LARGE && is_batch(frame)
 }
 
-async fn ended(task: Option<JoinHandle<Done>>) -> Done {
-    let Some(task) = task else { return Ok(()) };
-    task.await.unwrap_or_else(|error| match error.try_into_panic() {
+fn ended(task: Result<Done, JoinError>) -> Done {
+    task.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(_) => Err(LaneError::Closed),
     })

@@ -85,19 +85,19 @@ impl Engine {
     }
 
     fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: Incoming) {
-        // The data lane has its own task, so that applying ops delays no control message.
+        // A task for each, because a reader may wait for a table or for the node machine.
         self.spawn_for(link, move |engine, link| async move {
             engine.judge_end(&link, &reader::run_data(&engine, &link, incoming.data).await)
         });
         self.spawn_for(link, move |engine, link| async move {
-            let control = reader::run_control(&engine, &link, incoming.control);
-            let topics = reader::run_topics(&engine, &link, incoming.topics);
-            tokio::select! {
-                biased;
-                error = control => engine.judge_end(&link, &error),
-                () = engine.mesh.resume_flushes(&link) => "writing failed".to_owned(),
-                error = topics => engine.judge_end(&link, &error),
-            }
+            engine.judge_end(&link, &reader::run_control(&engine, &link, incoming.control).await)
+        });
+        self.spawn_for(link, move |engine, link| async move {
+            engine.judge_end(&link, &reader::run_topics(&engine, &link, incoming.topics).await)
+        });
+        self.spawn_for(link, move |engine, link| async move {
+            engine.mesh.resume_flushes(&link).await;
+            "writing failed".to_owned()
         });
         let engine = Arc::clone(self);
         let asked = Arc::clone(link);

@@ -3,7 +3,8 @@
 use super::registry::Host;
 use crate::patience::{Holds, PatientMutex};
 use crate::shared::SharedTable;
-use parking_lot::MutexGuard;
+use parking_lot::{MutexGuard, RwLockWriteGuard};
+use std::ops::{Deref, DerefMut};
 use tombolo_core::Node;
 
 /// A step of the node machine that waited for a table would hold up the requests of all others. So
@@ -19,16 +20,36 @@ impl NodeLock {
     }
 
     /// Locks the machine for a step that may use any table.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Node<Host>> {
-        self.holds.wait();
-        self.node.lock()
+    pub(crate) fn lock(&self) -> NodeGuard<'_> {
+        let _no_holds = self.holds.wait();
+        NodeGuard { node: self.node.lock(), _no_holds }
     }
 
     /// Locks the machine for a step that concerns one table, or none.
-    pub(super) fn lock_for(&self, table: Option<&SharedTable>) -> MutexGuard<'_, Node<Host>> {
+    pub(super) fn lock_for(&self, table: Option<&SharedTable>) -> NodeGuard<'_> {
         if table.is_some_and(|table| table.congestion().is_there()) {
-            self.holds.wait();
+            return self.lock();
         }
-        self.node.lock()
+        NodeGuard { node: self.node.lock(), _no_holds: None }
+    }
+}
+
+/// The locked machine. A large transaction that has waited with it begins only after the step.
+pub(crate) struct NodeGuard<'a> {
+    node: MutexGuard<'a, Node<Host>>,
+    _no_holds: Option<RwLockWriteGuard<'a, ()>>,
+}
+
+impl Deref for NodeGuard<'_> {
+    type Target = Node<Host>;
+
+    fn deref(&self) -> &Node<Host> {
+        &self.node
+    }
+}
+
+impl DerefMut for NodeGuard<'_> {
+    fn deref_mut(&mut self) -> &mut Node<Host> {
+        &mut self.node
     }
 }

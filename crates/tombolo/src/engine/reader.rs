@@ -59,9 +59,8 @@ async fn read_data(
         let pieces = link.counters.pieces_in.load(Relaxed);
         link.counters.applying.store(true, Relaxed);
         let consumed = async {
-            let (mut frames, consumed) = frames(input.unread())?;
-            backlog.divert(&mut frames).await?;
-            take_in(engine, link, &frames).map(|()| consumed)
+            let (frames, consumed) = frames(input.unread())?;
+            backlog.take_in(frames).await.map(|()| consumed)
         };
         let consumed = consumed.await;
         link.counters.applying.store(false, Relaxed);
@@ -96,7 +95,10 @@ async fn read_data(
 /// Notes that the messages of a link are late, because one of its nodes is busy.
 fn excuse(engine: &Arc<Engine>, link: &Link) {
     engine.mesh.excuse(link, engine.detector.silence_timeout);
-    engine.handle(Event::Arriving { from: link.incarnation });
+    let event = Event::Arriving { from: link.incarnation };
+    // On a task of its own, because the node machine may wait for a large transaction.
+    let node = Arc::clone(engine);
+    engine.runtime.spawn(async move { node.handle(event) });
 }
 
 /// Processes frames of the data lane.
@@ -222,7 +224,8 @@ fn take_in_batch(
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
     // More records would displace each other from the cache before they are used.
     table.records.touch(ops.iter().take(BATCH).map(|op| op.key));
-    let arrival = table.hold(ops.len(), || table.take_in_batch(link.incarnation, ops));
+    let bytes = ops.iter().map(|op| op.key.len() + op.entry.value.map_or(0, <[u8]>::len)).sum();
+    let arrival = table.hold(ops.len(), bytes, || table.take_in_batch(link.incarnation, ops));
     arrived(engine, link, &table, arrival);
     Some(table)
 }

@@ -47,8 +47,14 @@ impl Engine {
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let asking = Asking { call, copies, timeout, after: table.written() };
         let (id, answer, crowd) = {
-            table.congestion().eased().await;
-            let _turn = self.asking.lock().await;
+            // A request that waited for its table with the turn would hold up those of all others.
+            let _turn = loop {
+                table.congestion().eased().await;
+                let turn = self.asking.lock().await;
+                if !table.congestion().is_there() {
+                    break turn;
+                }
+            };
             let mut node = self.node.lock_for(Some(table));
             let (id, effects) = node.request(steady(), table.id, asking);
             let Some((answer, crowd)) = self.callers.join(id) else {

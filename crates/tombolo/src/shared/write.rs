@@ -53,10 +53,14 @@ impl Outbox for Links<'_> {
 /// Number of writes beyond which a transaction holds its table for milliseconds.
 const MANY_WRITES: usize = 4_096;
 
+/// Number of written bytes that take as long as one write.
+const BYTES_OF_WRITE: usize = 4_096;
+
 impl SharedTable {
-    /// Runs a step that locks the table for `writes` writes.
-    pub(crate) fn hold<R>(&self, writes: usize, step: impl FnOnce() -> R) -> R {
-        if writes > MANY_WRITES { self.holds.run(self.congestion(), step) } else { step() }
+    /// Runs a step that locks the table for `writes` writes, of `bytes` bytes in all.
+    pub(crate) fn hold<R>(&self, writes: usize, bytes: usize, step: impl FnOnce() -> R) -> R {
+        let is_long = writes + bytes / BYTES_OF_WRITE > MANY_WRITES;
+        if is_long { self.holds.run(self.congestion(), step) } else { step() }
     }
 
     /// Calls `step` under the table's lock. Every write of this node is made here.
@@ -312,6 +316,7 @@ impl SharedTable {
             let result = (!part.has_strayed()).then_some(result);
             let writes = transaction.written();
             let draft = transaction.finish();
+            let bytes = draft.bytes();
             let commit = |writer: &mut Writer<'_, '_>| {
                 // Siblings that the resolver has not seen are a change, whatever stands in for
                 // them.
@@ -320,7 +325,7 @@ impl SharedTable {
                 let settle = || is_judged.then(|| settle(writer, draft, result));
                 prepared::without_asking(&mut verdicts, settle).0
             };
-            if let Some(Some(settled)) = self.hold(writes, || self.write(commit)) {
+            if let Some(Some(settled)) = self.hold(writes, bytes, || self.write(commit)) {
                 return settled;
             }
         }
@@ -334,10 +339,11 @@ impl SharedTable {
                 })
             })
         };
-        if !asks_the_program {
+        if free_runs == 0 {
             return { locked }();
         }
         // The newest sibling stands in for the resolver's verdict.
-        prepared::without_asking(&mut Prepared::default(), locked).0
+        let unasked = || prepared::without_asking(&mut Prepared::default(), locked).0;
+        if is_long { self.holds.run(self.congestion(), unasked) } else { unasked() }
     }
 }
