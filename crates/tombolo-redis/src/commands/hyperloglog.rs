@@ -1,8 +1,9 @@
-//! HyperLogLogs: estimates of the number of distinct elements, in strings of 12 KB.
+//! HyperLogLogs: estimates of the number of distinct elements, in strings of at most 12 KB.
 //!
-//! The strings use Redis's dense encoding, so they can be exchanged with Redis. Redis's sparse
-//! encoding is read, but never written.
+//! The strings have Redis's encodings, so they can be exchanged with Redis: the sparse one for few
+//! elements, and the dense one from about 1,700 on.
 
+use std::cmp::Reverse;
 use std::time::SystemTime;
 
 use tombolo_data::{Text, Transaction};
@@ -36,83 +37,98 @@ const SPARSE: u8 = 1;
 
 const INVALID: &str = "WRONGTYPE Key is not a valid HyperLogLog string value.";
 
-/// Registers of a HyperLogLog. Each holds the longest run of trailing zeros among its hashes, plus
+/// Length of a dense string.
+const DENSE_LENGTH: usize = HEADER + REGISTERS * REGISTER_BITS / 8;
+
+/// Maximum length of a sparse string: Redis's default for `hll-sparse-max-bytes`.
+const SPARSE_LENGTH: usize = 3_000;
+
+/// Marks the cached count as not valid, in the last byte of the header.
+const STALE: u8 = 0x80;
+
+/// The index of a register, and its value: the longest run of trailing zeros among its hashes, plus
 /// one.
-struct Registers(Vec<u8>);
+type Register = (u16, u8);
+
+/// The registers of a HyperLogLog that are not 0, by ascending index.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+struct Registers(Vec<Register>);
 
 impl Registers {
-    fn new() -> Registers {
-        Registers(vec![0; REGISTERS])
-    }
-
     /// Reads the string of a HyperLogLog.
     fn parse(value: &[u8]) -> Option<Registers> {
-        let body = value.strip_prefix(b"HYLL")?;
-        let registers = value.get(HEADER..)?;
-        match *body.first()? {
-            DENSE if registers.len() == REGISTERS * REGISTER_BITS / 8 => {
-                Some(Registers((0..REGISTERS).map(|index| read(registers, index)).collect()))
-            }
-            SPARSE => Registers::parse_sparse(registers),
-            _ => None,
+        if let Some(dense) = as_dense(value) {
+            let all = (0..REGISTERS as u16).map(|index| (index, read(dense, index)));
+            return Some(Registers(all.filter(|(_, count)| *count > 0).collect()));
         }
+        let is_sparse = value.starts_with(b"HYLL") && value.get(4) == Some(&SPARSE);
+        Registers::parse_sparse(value.get(HEADER..).filter(|_| is_sparse)?)
     }
 
     /// Reads runs of equal registers: zeros in one byte or two, or values up to 32.
     fn parse_sparse(mut codes: &[u8]) -> Option<Registers> {
-        let mut registers = Vec::with_capacity(REGISTERS);
-        while let Some((first, rest)) = codes.split_first() {
-            codes = rest;
+        let mut registers = Vec::with_capacity(codes.len().min(REGISTERS));
+        let mut next = 0;
+        while let Some(first) = codes.split_off_first().filter(|_| next < REGISTERS as u16) {
             // The highest two bits tell three codes apart: up to 64 zeros, up to 16,384 zeros, and
             // up to four registers with one value.
-            let (value, count) = match first >> 6 {
-                0 => (0, usize::from(first & 0x3f) + 1),
-                1 => {
-                    let (second, rest) = codes.split_first()?;
-                    codes = rest;
-                    (0, (usize::from(first & 0x3f) << 8 | usize::from(*second)) + 1)
-                }
-                _ => ((first >> 2 & 0x1f) + 1, usize::from(first & 3) + 1),
+            let length = 1 + match first >> 6 {
+                0 => u16::from(first & 0x3f),
+                1 => u16::from_be_bytes([first & 0x3f, *codes.split_off_first()?]),
+                _ => u16::from(first & 3),
             };
-            registers.resize(registers.len() + count, value);
-            if registers.len() > REGISTERS {
-                return None;
+            if first >> 7 == 1 {
+                registers
+                    .extend((next..next + length).map(|index| (index, (first >> 2 & 0x1f) + 1)));
+            }
+            next += length;
+            if codes.is_empty() {
+                return (next == REGISTERS as u16).then_some(Registers(registers));
             }
         }
-        (registers.len() == REGISTERS).then_some(Registers(registers))
+        None
     }
 
     fn to_bytes(&self) -> Vec<u8> {
-        let mut value = vec![0; HEADER + REGISTERS * REGISTER_BITS / 8];
-        value[..4].copy_from_slice(b"HYLL");
-        // The highest bit says that the cached count is not valid.
-        value[HEADER - 1] = 0x80;
-        let registers = &mut value[HEADER..];
-        for (index, count) in self.0.iter().enumerate() {
-            let bit = index * REGISTER_BITS;
-            let word = u16::from(*count) << (bit % 8);
-            registers[bit / 8] |= word as u8;
-            // Touch the next byte only if bits spill over: no byte follows the last register.
-            if word > 0xff {
-                registers[bit / 8 + 1] |= (word >> 8) as u8;
+        self.to_sparse().unwrap_or_else(|| {
+            let mut value = header(DENSE);
+            value.resize(DENSE_LENGTH, 0);
+            self.0.iter().for_each(|register| raise(&mut value[HEADER..], *register));
+            value
+        })
+    }
+
+    /// Returns `None` if the string would be too long, or a value too high.
+    fn to_sparse(&self) -> Option<Vec<u8>> {
+        let zeros = |value: &mut Vec<u8>, count: u16| match count {
+            0 => {}
+            1..=64 => value.push(count as u8 - 1),
+            _ => value.extend((0x4000 | (count - 1)).to_be_bytes()),
+        };
+        let mut value = header(SPARSE);
+        let mut next = 0;
+        let runs = self.0.chunk_by(|one, other| (one.0 + 1, one.1) == *other);
+        for run in runs.flat_map(|run| run.chunks(4)) {
+            let (index, count) = run[0];
+            if count > 32 || value.len() > SPARSE_LENGTH {
+                return None;
             }
+            zeros(&mut value, index - next);
+            value.push(0x80 | (count - 1) << 2 | (run.len() as u8 - 1));
+            next = index + run.len() as u16;
         }
-        value
+        zeros(&mut value, REGISTERS as u16 - next);
+        Some(value).filter(|value| value.len() <= SPARSE_LENGTH)
     }
 
-    /// Adds an element. Returns true if that changed a register.
-    fn add(&mut self, element: &[u8]) -> bool {
-        let hash = murmur(element);
-        let register = &mut self.0[hash as usize % REGISTERS];
-        // A sentinel bit above the hash bounds the count of trailing zeros.
-        let count = ((hash >> INDEX_BITS) | 1 << (64 - INDEX_BITS)).trailing_zeros() as u8 + 1;
-        let grows = count > *register;
-        *register = count.max(*register);
-        grows
-    }
-
-    fn merge(&mut self, other: &Registers) {
-        self.0.iter_mut().zip(&other.0).for_each(|(one, other)| *one = (*one).max(*other));
+    /// Raises registers to these values. Returns true if that changed one.
+    fn merge(&mut self, others: impl IntoIterator<Item = Register>) -> bool {
+        let sum = |all: &[Register]| all.iter().map(|(_, count)| u32::from(*count)).sum::<u32>();
+        let before = sum(&self.0);
+        self.0.extend(others);
+        self.0.sort_by_key(|(index, count)| (*index, Reverse(*count)));
+        self.0.dedup_by_key(|(index, _)| *index);
+        sum(&self.0) > before
     }
 
     /// The estimate of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog
@@ -121,7 +137,8 @@ impl Registers {
         let most = (64 - INDEX_BITS) as usize;
         let mut histogram = vec![0_u32; most + 2];
         // Clients can write strings whose registers have greater values than any element gives.
-        self.0.iter().for_each(|count| histogram[usize::from(*count).min(most + 1)] += 1);
+        histogram[0] = (REGISTERS - self.0.len()) as u32;
+        self.0.iter().for_each(|(_, count)| histogram[usize::from(*count).min(most + 1)] += 1);
         let size = REGISTERS as f64;
         let mut z = size * tau((size - f64::from(histogram[most + 1])) / size);
         for count in histogram[1..=most].iter().rev() {
@@ -132,12 +149,38 @@ impl Registers {
     }
 }
 
-/// Reads the six-bit register at `index`.
-fn read(registers: &[u8], index: usize) -> u8 {
-    let bit = index * REGISTER_BITS;
-    let next = registers.get(bit / 8 + 1).copied().unwrap_or(0);
-    let word = u16::from(registers[bit / 8]) | u16::from(next) << 8;
-    (word >> (bit % 8)) as u8 & 0x3f
+/// Returns the magic bytes, the encoding and a cached count that is not valid.
+fn header(encoding: u8) -> Vec<u8> {
+    [&b"HYLL"[..], &[encoding], &[0; HEADER - 6], &[STALE]].concat()
+}
+
+/// Returns the registers of a string if it is dense.
+fn as_dense(value: &[u8]) -> Option<&[u8]> {
+    let is_dense = value.len() == DENSE_LENGTH && value.starts_with(b"HYLL") && value[4] == DENSE;
+    is_dense.then(|| &value[HEADER..])
+}
+
+/// Returns the register that an element raises, and the value.
+fn register_of(element: &[u8]) -> Register {
+    let hash = murmur(element);
+    // A sentinel bit above the hash bounds the count of trailing zeros.
+    let count = ((hash >> INDEX_BITS) | 1 << (64 - INDEX_BITS)).trailing_zeros() as u8 + 1;
+    ((hash as usize % REGISTERS) as u16, count)
+}
+
+/// Reads one of the dense registers.
+fn read(dense: &[u8], index: u16) -> u8 {
+    let bit = usize::from(index) * REGISTER_BITS;
+    let next = dense.get(bit / 8 + 1).copied().unwrap_or(0);
+    (u16::from_le_bytes([dense[bit / 8], next]) >> (bit % 8)) as u8 & 0x3f
+}
+
+/// Raises one of the dense registers.
+fn raise(dense: &mut [u8], (index, count): Register) {
+    let bit = usize::from(index) * REGISTER_BITS;
+    let before = read(dense, index);
+    let flipped = u16::from(before ^ before.max(count)) << (bit % 8);
+    dense[bit / 8..].iter_mut().zip(flipped.to_le_bytes()).for_each(|(byte, bits)| *byte ^= bits);
 }
 
 fn sigma(mut x: f64) -> f64 {
@@ -206,26 +249,42 @@ fn registers(
     at: &mut Transaction<'_>,
     key: &[u8],
 ) -> Result<Option<(Registers, Option<SystemTime>)>, Failure> {
-    at.charge(REGISTERS as u64 / 8, 0)?;
     let parse = |text: Text<'_>| {
         let parsed = Registers::parse(text.bytes()).ok_or_else(|| Failure::other(INVALID))?;
-        Ok((parsed, text.expires()))
+        Ok::<_, Failure>((parsed, text.expires()))
     };
-    at.string(key, |text| text.map(parse).transpose())?
+    let found = at.string(key, |text| text.map(parse).transpose())??;
+    at.charge(found.as_ref().map_or(0, |(registers, _)| registers.0.len() as u64), 0)?;
+    Ok(found)
 }
 
 fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let key = args.at(1);
-    let found = registers(at, key)?;
-    // As in Redis, PFADD without an element creates the key.
-    let mut changed = found.is_none();
-    let (mut registers, expires) = found.unwrap_or_else(|| (Registers::new(), None));
-    for element in args.from(2) {
-        changed |= registers.add(element);
-    }
-    if changed {
-        at.put(key, &registers.to_bytes(), expires)?;
-    }
+    let added: Vec<Register> = args.from(2).map(register_of).collect();
+    let grows = |dense: &[u8]| added.iter().any(|(index, count)| read(dense, *index) < *count);
+    let changed = match at.string_part(key, |_| 0, |text| as_dense(text?.bytes()).map(grows))? {
+        Some(false) => false,
+        Some(true) => at.update(
+            key,
+            |length| 0..length,
+            |value| {
+                value[HEADER - 1] |= STALE;
+                added.iter().for_each(|register| raise(&mut value[HEADER..], *register));
+                true
+            },
+        )?,
+        None => {
+            let found = registers(at, key)?;
+            // As in Redis, PFADD without an element creates the key.
+            let is_new = found.is_none();
+            let (mut registers, expires) = found.unwrap_or_default();
+            let changed = registers.merge(added) || is_new;
+            if changed {
+                at.put(key, &registers.to_bytes(), expires)?;
+            }
+            changed
+        }
+    };
     reply.integer(changed.into());
     Ok(())
 }
@@ -235,11 +294,12 @@ fn merged<'a>(
     at: &mut Transaction<'_>,
     keys: impl Iterator<Item = &'a [u8]>,
 ) -> Result<Registers, Failure> {
-    let mut all = Registers::new();
+    let mut all = Registers::default();
     for key in keys {
         // A missing key is an empty set.
         if let Some((found, _)) = registers(at, key)? {
-            all.merge(&found);
+            at.charge(all.0.len() as u64, 0)?;
+            all.merge(found.0);
         }
     }
     Ok(all)
@@ -261,21 +321,33 @@ fn pfmerge(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done 
 
 #[cfg(test)]
 mod tests {
-    use super::Registers;
+    use super::{DENSE_LENGTH, Registers, register_of};
+
+    fn of(elements: u64) -> Registers {
+        let mut registers = Registers::default();
+        registers.merge((0..elements).map(|number| register_of(&number.to_le_bytes())));
+        registers
+    }
 
     #[test]
     fn counts_are_close() {
-        let mut registers = Registers::new();
-        assert_eq!(registers.count(), 0);
-        for number in 0..100_000_u64 {
-            registers.add(&number.to_le_bytes());
-            if number == 9 {
-                assert_eq!(registers.count(), 10);
-            }
+        assert_eq!([of(0).count(), of(10).count()], [0, 10]);
+        assert!(of(100_000).count().abs_diff(100_000) < 3_000);
+    }
+
+    #[test]
+    fn few_elements_take_few_bytes_and_both_encodings_keep_the_registers() {
+        for (elements, most) in [(0, 18), (10, 50), (1_000, 2_100), (100_000, DENSE_LENGTH)] {
+            let bytes = of(elements).to_bytes();
+            assert!(bytes.len() <= most, "{elements}: {}", bytes.len());
+            assert_eq!(Registers::parse(&bytes), Some(of(elements)));
         }
-        let count = registers.count();
-        assert!(count.abs_diff(100_000) < 3_000, "{count}");
-        let copy = Registers::parse(&registers.to_bytes()).unwrap();
-        assert_eq!((copy.0, registers.0.len()), (registers.0, 16_384));
+    }
+
+    #[test]
+    fn a_sparse_string_must_cover_each_register_once() {
+        let bytes = of(10).to_bytes();
+        assert_eq!(Registers::parse(&bytes[..bytes.len() - 2]), None);
+        assert_eq!(Registers::parse(&[&bytes[..], &[0x80]].concat()), None);
     }
 }
