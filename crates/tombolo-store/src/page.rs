@@ -11,6 +11,7 @@
 //! lock.
 
 use crate::record::Record;
+use std::cmp::Ordering;
 use std::iter;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet};
@@ -60,8 +61,6 @@ struct Packed<'a> {
     name: &'a [u8],
     /// The encoded version and value of the event.
     rest: &'a [u8],
-    /// All bytes of the event.
-    whole: &'a [u8],
 }
 
 impl<'a> Packed<'a> {
@@ -75,8 +74,51 @@ impl<'a> Packed<'a> {
     }
 }
 
+/// Consecutive events of a page.
+#[derive(Clone, Copy, Default)]
+struct Events<'a>(&'a [u8]);
+
+impl<'a> Iterator for Events<'a> {
+    type Item = Packed<'a>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Packed<'a>> {
+        let [low, high, flags] = *self.0.first_chunk()?;
+        let whole = take(&mut self.0, usize::from(u16::from_le_bytes([low, high])));
+        let mut rest = &whole[3..];
+        let name_length = read(&mut rest) as usize;
+        Some(Packed { flags, name: take(&mut rest, name_length), rest })
+    }
+}
+
+impl<'a> Events<'a> {
+    /// Takes the events before `spot`, and those at it.
+    #[inline]
+    fn split_at(&mut self, spot: (bool, &[u8])) -> (Events<'a>, Events<'a>) {
+        let all = self.0;
+        let mut before = 0;
+        let mut ahead = *self;
+        while let Some(event) = ahead.next() {
+            match event.spot().cmp(&spot) {
+                Ordering::Less => before = all.len() - ahead.0.len(),
+                Ordering::Equal => {}
+                Ordering::Greater => break,
+            }
+            *self = ahead;
+        }
+        let (before, at) = all[..all.len() - self.0.len()].split_at(before);
+        (Events(before), Events(at))
+    }
+
+    /// True if an event belongs to a member.
+    fn has_member(mut self) -> bool {
+        self.any(|event| event.flags & LIFETIME == 0)
+    }
+}
+
 impl<'a> Page<'a> {
     /// The page in a record, which must not belong to an open batch.
+    #[inline]
     pub(crate) fn of(record: &'a Record) -> Page<'a> {
         let EntryRef { dot, stamp, value, .. } = record.entry();
         Page { key: record.key(), dot, stamp, bytes: value.unwrap_or_default() }
@@ -98,17 +140,8 @@ impl<'a> Page<'a> {
         self.bytes.get(1..HEAD).map_or(0, |len| usize::from(u16::from_le_bytes([len[0], len[1]])))
     }
 
-    fn packed(self) -> impl Iterator<Item = Packed<'a>> {
-        let mut left = self.bytes.get(HEAD..).unwrap_or_default();
-        iter::from_fn(move || {
-            let length = usize::from(u16::from_le_bytes(*left.first_chunk()?));
-            let whole = take(&mut left, length);
-            let mut rest = &whole[2..];
-            let flags = take(&mut rest, 1)[0];
-            let name_length = read(&mut rest) as usize;
-            let name = take(&mut rest, name_length);
-            Some(Packed { flags, name, rest, whole })
-        })
+    fn packed(self) -> Events<'a> {
+        Events(self.bytes.get(HEAD..).unwrap_or_default())
     }
 
     fn entry(self, event: Packed<'a>) -> EntryRef<'a> {
@@ -140,8 +173,8 @@ impl<'a> Page<'a> {
         let spot = (part.role != Role::Lifetime, part.name);
         let own = self.members_of().map(Role::Member);
         let is_here = part.role == Role::Lifetime || own == Some(part.role);
-        let events = self.packed().take_while(move |event| is_here && event.spot() <= spot);
-        events.filter(move |event| event.spot() == spot).map(move |event| self.entry(event))
+        let events = if is_here { self.packed().split_at(spot).1 } else { Events::default() };
+        events.map(move |event| self.entry(event))
     }
 
     /// Unpacks one record of the collection from the page.
@@ -163,8 +196,7 @@ impl<'a> Page<'a> {
             let first = values.next()?;
             let mut newest = self.entry(first);
             while let Some(sibling) = values.next_if(|next| next.name == first.name) {
-                let sibling = self.entry(sibling);
-                newest = if sibling.rank() > newest.rank() { sibling } else { newest };
+                newest = newer(newest, self.entry(sibling));
             }
             Some((first.name, newest))
         })
@@ -172,23 +204,35 @@ impl<'a> Page<'a> {
 
     /// The name and the newest value of a member.
     pub(crate) fn member(self, name: &[u8]) -> Option<(&'a [u8], EntryRef<'a>)> {
-        let values = self.packed().filter(Packed::is_value);
-        let found = values.skip_while(|event| event.name < name);
-        let found = found.take_while(|event| event.name == name);
-        found.map(|event| (event.name, self.entry(event))).max_by_key(|(_, entry)| entry.rank())
+        let mut values = self.packed().split_at((true, name)).1.filter(Packed::is_value);
+        let first = values.next()?;
+        Some((
+            first.name,
+            values.fold(self.entry(first), |newest, it| newer(newest, self.entry(it))),
+        ))
+    }
+
+    /// True if a member has an expiry of its own.
+    pub(crate) fn has_expiry(self) -> bool {
+        self.packed().any(|event| event.flags & EXPIRES != 0)
     }
 
     /// The lifetime of the collection, if it has one.
+    #[inline]
     pub(crate) fn lifetime(self) -> Option<Lifetime> {
-        let events = self.packed().take_while(|event| event.flags & LIFETIME != 0);
-        events.filter_map(|event| Lifetime::parse(self.entry(event).value?)).max()
+        let mut latest = None;
+        for event in self.packed().take_while(|event| event.flags & LIFETIME != 0) {
+            latest = latest.max(self.entry(event).value.and_then(Lifetime::parse));
+        }
+        latest
     }
 
     /// True if the collection's `lifetime` hides the members at `now`.
     pub(crate) fn is_over(self, lifetime: Lifetime, now: Millis) -> bool {
-        let first = self.packed().find(Packed::is_value);
-        let written = first.map(|event| self.entry(event).original().stamp.millis());
-        lifetime.deadline <= now || written.is_some_and(|written| written < lifetime.cutoff(now))
+        let cutoff = lifetime.cutoff(now);
+        let is_hidden = |first| self.entry(first).original().stamp.millis() < cutoff;
+        lifetime.deadline <= now
+            || cutoff > Millis(0) && self.packed().find(Packed::is_value).is_some_and(is_hidden)
     }
 
     /// True if the lifetime hides either all members or none, until its deadline and afterwards.
@@ -196,9 +240,9 @@ impl<'a> Page<'a> {
         let Some(lifetime) = self.lifetime() else { return true };
         let events = || self.packed().filter(|event| event.flags & LIFETIME == 0);
         let written = |event| self.entry(event).original().stamp.millis();
-        let all_hidden = events().all(|event| written(event) < lifetime.floor);
         let span = lifetime.floor..lifetime.deadline;
-        all_hidden || events().all(|event| span.contains(&written(event)))
+        events().all(|event| span.contains(&written(event)))
+            || events().all(|event| written(event) < lifetime.floor)
     }
 
     /// Passes the key of each record in the page to `see`, with its events.
@@ -227,7 +271,12 @@ impl<'a> Page<'a> {
     }
 }
 
-fn record<'a>(key: &[u8], events: impl Iterator<Item = EntryRef<'a>>) -> Option<Record> {
+fn newer<'a>(one: EntryRef<'a>, other: EntryRef<'a>) -> EntryRef<'a> {
+    if other.wins_over(&one) { other } else { one }
+}
+
+/// Returns the record of `key` that has these events.
+pub(crate) fn record<'a>(key: &[u8], events: impl Iterator<Item = EntryRef<'a>>) -> Option<Record> {
     let add =
         |record: Option<Record>, event| Record::replaced(key, record.as_ref(), &[], Some(event));
     events.fold(None, add)
@@ -241,7 +290,7 @@ pub(crate) fn changed<'c, E: Iterator<Item = EntryRef<'c>>>(
     changes: impl Iterator<Item = (PartKey<'c>, E)>,
 ) -> Result<Option<Record>, Unfit> {
     let old = before.map(Page::of);
-    let mut left = old.into_iter().flat_map(Page::packed).peekable();
+    let mut left = old.map(Page::packed).unwrap_or_default();
     let mut new = Draft {
         version: old.map(|page| (page.dot, page.stamp)),
         of: old.and_then(Page::members_of),
@@ -260,14 +309,9 @@ pub(crate) fn changed<'c, E: Iterator<Item = EntryRef<'c>>>(
             // A page has members of one type, so a removal of another type has nothing to remove.
             continue;
         }
-        let spot = (is_member, part.name);
-        while let Some(event) = left.next_if(|event| event.spot() < spot) {
-            new.keep(event);
-        }
-        let mut had = false;
-        while let Some(event) = left.next_if(|event| event.spot() == spot) {
-            had |= event.is_value();
-        }
+        let (kept, mut replaced) = left.split_at((is_member, part.name));
+        new.keep(kept);
+        let had = replaced.any(|event| event.is_value());
         let mut has = false;
         for event in events {
             // Only an index joins the siblings of a sum, and sets its resets aside.
@@ -281,7 +325,7 @@ pub(crate) fn changed<'c, E: Iterator<Item = EntryRef<'c>>>(
         }
         new.len = new.len + usize::from(has) - usize::from(had);
     }
-    left.for_each(|event| new.keep(event));
+    new.keep(left);
     new.finish(key, before)
 }
 
@@ -296,10 +340,10 @@ struct Draft {
 }
 
 impl Draft {
-    /// Copies an unchanged event from the old page.
-    fn keep(&mut self, event: Packed<'_>) {
-        self.has_members |= event.flags & LIFETIME == 0;
-        self.bytes.extend_from_slice(event.whole);
+    /// Copies unchanged events from the old page.
+    fn keep(&mut self, events: Events<'_>) {
+        self.has_members = self.has_members || events.has_member();
+        self.bytes.extend_from_slice(events.0);
     }
 
     /// Appends an event of a record to the page.
@@ -344,8 +388,8 @@ impl Draft {
         let owner = mark.owner.map(|owner| owner.0);
         let written = mark.original.map(|original| original.stamp.0);
         let writer = mark.original.map(|original| original.origin.0);
-        for number in [expires.map(|at| at.0), owner, written, writer] {
-            bytes.extend(number.into_iter().flat_map(u64::to_le_bytes));
+        for number in [expires.map(|at| at.0), owner, written, writer].iter().flatten() {
+            bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(value.unwrap_or_default());
         let length = u16::try_from(bytes.len() - start).map_err(|_| Unfit)?;
@@ -376,6 +420,7 @@ impl Draft {
 }
 
 /// Takes the first bytes of a slice.
+#[inline]
 fn take<'a>(bytes: &mut &'a [u8], length: usize) -> &'a [u8] {
     let (taken, left) = bytes.split_at(length);
     *bytes = left;
@@ -395,6 +440,7 @@ fn write(mut number: u64, bytes: &mut Vec<u8>) {
     bytes.push(number as u8);
 }
 
+#[inline]
 fn read(bytes: &mut &[u8]) -> u64 {
     let mut number = 0;
     let mut shift = 0;

@@ -46,6 +46,9 @@ const REMOVED: usize = 512 << 10;
 /// Number of changed records beyond which a collection cannot fit a page.
 const MANY: usize = 1_024;
 
+/// Number of changed records for which a batch has room at its beginning.
+const USUAL_BATCH: usize = 14;
+
 /// Number of records by which a commit fetches slots ahead of their use.
 const AHEAD: usize = 8;
 
@@ -258,14 +261,15 @@ impl ConcurrentStore {
         self.records.index.is_none() && (self.pages.get(key).is_some() || is_new())
     }
 
-    /// A copy of the record of `key`, without the changes of an open batch.
-    fn held(&self, key: &[u8]) -> Option<Record> {
+    /// Returns what [`Store::replace`] makes of the record of `key`, without an open batch.
+    fn replaced(&self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) -> Option<Record> {
         if let Some(part) = PartKey::parse(key)
             && let Some(page) = self.pages.get(part.key)
         {
-            return Page::of(&page).record_of(part);
+            let kept = Page::of(&page).events_of(part).filter(|event| !gone.contains(&event.dot));
+            return page::record(key, kept.chain(new));
         }
-        self.writer.get(key).as_deref().cloned()
+        Record::replaced(key, self.writer.get(key).as_deref(), gone, new)
     }
 
     /// Replaces events of a record inside its collection's page, and creates the page if needed.
@@ -275,18 +279,14 @@ impl ConcurrentStore {
         gone: &[Dot],
         new: Option<EntryRef<'_>>,
     ) -> Result<(), Unfit> {
-        let before = self.pages.get(part.key).as_deref().cloned();
-        let events = before.iter().flat_map(|page| Page::of(page).events_of(part));
+        let before = self.pages.get(part.key);
+        let events =
+            before.as_deref().map(|page| Page::of(page).events_of(part)).into_iter().flatten();
         let events = events.filter(|event| !gone.contains(&event.dot)).chain(new);
-        let after = page::changed(part.key, before.as_ref(), iter::once((part, events)))?;
-        self.put_page(part.key, before.as_ref(), after);
+        let after = page::changed(part.key, before.as_deref(), iter::once((part, events)))?;
+        self.count_page(part.key, before.as_deref(), after.as_ref());
+        self.change_page(part.key, |_| after);
         Ok(())
-    }
-
-    /// Replaces a page, atomically for readers.
-    fn put_page(&mut self, key: &[u8], before: Option<&Record>, after: Option<Record>) {
-        self.count_page(key, before, after.as_ref());
-        self.change_page(key, |_| after);
     }
 
     fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
@@ -414,8 +414,10 @@ impl Store for ConcurrentStore {
             self.arrivals.note(key, value);
         }
         if let Some(mut batch) = self.batch.take() {
-            let held = batch.entry(key.into()).or_insert_with(|| self.held(key));
-            *held = Record::replaced(key, held.as_ref(), gone, new);
+            batch
+                .entry(key.into())
+                .and_modify(|held| *held = Record::replaced(key, held.as_ref(), gone, new))
+                .or_insert_with(|| self.replaced(key, gone, new));
             self.batch = Some(batch);
             return;
         }
@@ -441,17 +443,18 @@ impl Store for ConcurrentStore {
 
     fn begin(&mut self) {
         debug_assert!(self.batch.is_none(), "batches do not overlap");
-        self.batch.get_or_insert_default();
+        self.batch = Some(Batch::with_capacity_and_hasher(USUAL_BATCH, RandomState::default()));
     }
 
     fn commit(&mut self) {
         let Some(batch) = self.batch.take() else { return };
         let Sorted { strings, pages, mut parts } = self.sort(batch);
-        let page = |store: &ConcurrentStore, key: &[u8]| store.pages.get(key).as_deref().cloned();
+
         // Replacing a single page is atomic by itself, and needs no pending records.
         if strings.is_empty() && parts.is_empty() && pages.len() == 1 {
             for (key, after) in pages {
-                self.put_page(&key, page(self, &key).as_ref(), after);
+                self.count_page(&key, self.pages.get(&key).as_deref(), after.as_ref());
+                self.change_page(&key, |_| after);
             }
             return;
         }
@@ -470,7 +473,7 @@ impl Store for ConcurrentStore {
         }
         let mut page_keys = Vec::with_capacity(pages.len());
         for (key, after) in pages {
-            self.count_page(&key, page(self, &key).as_ref(), after.as_ref());
+            self.count_page(&key, self.pages.get(&key).as_deref(), after.as_ref());
             self.change_page(&key, |before| pending(&key, before, after));
             page_keys.push(key);
         }

@@ -28,29 +28,34 @@ pub enum End {
     Purged,
 }
 
-/// Tracks if the table may hold values with an expiry. After a full sweep that finds none, sweeps
-/// stop until such a value is added.
+/// Tracks the earliest expiry that the table may hold. Sweeps rest until then.
 #[derive(Default, Debug)]
 pub(super) struct Expiring {
-    may_be_there: bool,
-    /// True if a value with an expiry was added or found since the sweep began.
-    met: bool,
+    earliest: Option<Millis>,
+    /// The earliest expiry that was added or left behind since the sweep began.
+    met: Option<Millis>,
 }
 
 impl Expiring {
-    /// Notes an entry that is added, or that a sweep meets.
+    /// Notes an entry that is added, or that a sweep leaves behind.
     pub(super) fn note(&mut self, entry: &EntryRef<'_>) {
-        if entry.value.is_some() && entry.expires.is_some() {
-            self.may_be_there = true;
-            self.met = true;
+        let Some(at) = entry.expires.filter(|_| entry.value.is_some()) else { return };
+        for earliest in [&mut self.earliest, &mut self.met] {
+            *earliest = Some(earliest.map_or(at, |known| known.min(at)));
         }
     }
 }
 
 impl<S: Store> Replica<S> {
-    /// Returns true if a sweep may find records to remove.
+    /// Returns true if a sweep may find records to remove, now or later.
     pub fn needs_sweep(&self) -> bool {
-        self.expiring.may_be_there || self.owners.purges_any()
+        self.expiring.earliest.is_some() || self.owners.purges_any()
+    }
+
+    /// Returns true if a sweep at `time` may find records to remove.
+    pub fn is_sweep_due(&self, time: Millis, max_drift: u64) -> bool {
+        self.expiring.earliest.is_some_and(|at| time >= at.plus(max_drift))
+            || self.owners.purges_any()
     }
 
     /// Finds values that expired more than `max_drift` milliseconds ago, and records of superseded
@@ -62,10 +67,9 @@ impl<S: Store> Replica<S> {
         let me = self.me();
         let Replica { store, owners, expiring, .. } = self;
         // A sweep starts at position 0, and has then found no expiring value yet.
-        expiring.met &= from > 0;
+        expiring.met.take_if(|_| from == 0);
         let next = store.walk(from, &mut |key, entry| {
             looked_at += 1;
-            expiring.note(&entry);
             // Wait `max_drift` longer: readers on a node whose clock is behind may still see the
             // value (rule 9).
             let is_over = entry.expires.is_some_and(|at| time >= at.plus(max_drift))
@@ -74,10 +78,12 @@ impl<S: Store> Replica<S> {
                 found.push((key.into(), entry.dot, End::Purged));
             } else if is_over && entry.value.is_some() {
                 found.push((key.into(), entry.dot, End::Expired));
+            } else {
+                expiring.note(&entry);
             }
         });
         if next.is_none() {
-            expiring.may_be_there = expiring.met;
+            expiring.earliest = expiring.met;
         }
         Swept { found, next, looked_at }
     }

@@ -164,11 +164,11 @@ impl<S: Store> Table<S> {
         if self.paused || which == Sweep::Nothing {
             return false;
         }
-        if !self.content.replica().needs_sweep() {
+        let max_drift = self.limits.max_drift;
+        if !self.content.replica().is_sweep_due(time, max_drift) {
             self.upkeep.next = 0;
             return false;
         }
-        let max_drift = self.limits.max_drift;
         let only_own = which == Sweep::Own;
         let (next, looked_at) = self.content.sweep(self.upkeep.next, time, max_drift, only_own);
         self.upkeep.next = next.unwrap_or(0);

@@ -120,14 +120,16 @@ impl Role {
     }
 
     /// The byte that stands for the role in the keys of records. It never changes.
-    fn tag(self) -> u8 {
-        let number = |of| match of {
-            CollectionType::Hash => 1,
-            CollectionType::SortedSet => 2,
-            CollectionType::Set => 3,
-            CollectionType::List => 4,
-            CollectionType::Counter => 5,
-        };
+    const fn tag(self) -> u8 {
+        const fn number(of: CollectionType) -> u8 {
+            match of {
+                CollectionType::Hash => 1,
+                CollectionType::SortedSet => 2,
+                CollectionType::Set => 3,
+                CollectionType::List => 4,
+                CollectionType::Counter => 5,
+            }
+        }
         match self {
             Role::Lifetime => 0,
             Role::Cleared => 6,
@@ -136,6 +138,17 @@ impl Role {
         }
     }
 }
+
+/// The role with each tag.
+const BY_TAG: [Option<Role>; 32] = {
+    let mut roles = [None; 32];
+    let mut at = 0;
+    while at < Role::ALL.len() {
+        roles[Role::ALL[at].tag() as usize] = Some(Role::ALL[at]);
+        at += 1;
+    }
+    roles
+};
 
 impl<'a> PartKey<'a> {
     /// Builds the key of a member's record.
@@ -175,7 +188,7 @@ impl<'a> PartKey<'a> {
     #[inline]
     pub fn parse(record: &'a [u8]) -> Option<PartKey<'a>> {
         let (tag, rest) = record.strip_prefix(&RESERVED)?.split_first()?;
-        let role = Role::ALL.into_iter().find(|role| role.tag() == *tag)?;
+        let role = (*BY_TAG.get(usize::from(*tag))?)?;
         let (short, rest) = rest.split_first()?;
         let (length, rest) = match *short {
             LONG => {
@@ -190,16 +203,21 @@ impl<'a> PartKey<'a> {
 
     /// Encodes the key of the record.
     pub fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(self.room());
         self.encode(&mut bytes);
         bytes
+    }
+
+    /// Returns an upper bound of the length of the record's key.
+    fn room(self) -> usize {
+        RESERVED.len() + 6 + self.key.len() + self.name.len()
     }
 
     /// Replaces the content of `bytes` by the key of the record.
     pub fn encode(self, bytes: &mut Vec<u8>) {
         let PartKey { role, key, name } = self;
         bytes.clear();
-        bytes.reserve(RESERVED.len() + 6 + key.len() + name.len());
+        bytes.reserve(self.room());
         bytes.extend_from_slice(&RESERVED);
         bytes.push(role.tag());
         match u8::try_from(key.len()) {

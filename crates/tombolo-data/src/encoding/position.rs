@@ -21,7 +21,10 @@ impl CollectionType {
         }
         let mut buffer = [0; 10];
         let position = postcard::to_slice(&position, &mut buffer).expect("ten bytes hold a u64");
-        [&*position, value].concat().into()
+        let mut stored = Vec::with_capacity(position.len() + value.len());
+        stored.extend_from_slice(position);
+        stored.extend_from_slice(value);
+        stored.into()
     }
 
     /// Splits the value of a member's record into the member's position and its value.

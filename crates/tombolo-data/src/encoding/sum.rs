@@ -40,13 +40,13 @@ impl Total {
     /// text that is no number stays as it is.
     pub fn added_to(self, base: Option<&[u8]>) -> Vec<u8> {
         let text = base.unwrap_or(b"0");
-        let number = str::from_utf8(text).ok();
-        let whole = number.filter(|_| self.part == 0.0).and_then(|text| text.parse::<i64>().ok());
-        if let Some(whole) = whole {
+        let number = || str::from_utf8(text).ok();
+        let whole = base.map_or(Some(0), |_| number()?.parse::<i64>().ok());
+        if let Some(whole) = whole.filter(|_| self.part == 0.0) {
             let sum = i128::from(whole).saturating_add(self.whole);
             return (sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64).to_string().into_bytes();
         }
-        match number.and_then(|text| text.parse::<f64>().ok()) {
+        match number().and_then(|text| text.parse::<f64>().ok()) {
             Some(number) => (number + self.whole as f64 + self.part).to_string().into_bytes(),
             None => text.to_vec(),
         }

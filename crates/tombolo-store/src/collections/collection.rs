@@ -2,7 +2,7 @@
 
 use super::member::Members;
 use super::spread::Spread;
-use crate::page::Page;
+use crate::page::{self, Page};
 use crate::record::Record;
 use crate::uses::used_again;
 use std::sync::Arc;
@@ -142,6 +142,23 @@ impl Collection {
         }
     }
 
+    /// Returns a small or new collection after a change, if it fits a page then.
+    fn packed_with(
+        &self,
+        part: PartKey<'_>,
+        entry: Option<EntryRef<'_>>,
+        now: Millis,
+    ) -> Option<Collection> {
+        let before = match &self.0 {
+            Form::Packed(packed) => Some(&packed.page),
+            Form::Spread(spread) if spread.records == 0 && spread.is_bare() => None,
+            Form::Spread(_) => return None,
+        };
+        let after = page::changed(part.key, before, iter::once((part, entry.into_iter()))).ok()?;
+        let packed = after.and_then(|page| Collection::of_page(page, || now));
+        Some(packed.unwrap_or_else(|| Collection::new(part.key)))
+    }
+
     /// Converts the collection to one record per member, and returns it for modification.
     pub(super) fn spread_mut(&mut self) -> &mut Spread {
         if let Form::Packed(packed) = &self.0 {
@@ -149,7 +166,10 @@ impl Collection {
             let mut spread = Spread::new(page.key().into());
             for record in page.records() {
                 if let Some(part) = PartKey::parse(record.key()) {
-                    spread.count(part, &[], record.events());
+                    // The writes of an open transaction have the number 0, and no marker can name them.
+                    if record.events().iter().all(|event| event.entry().dot.seq > 0) {
+                        spread.count(part, &[], record.events());
+                    }
                     spread.set(part, record.events());
                 }
             }
@@ -284,6 +304,9 @@ impl data::Collection for Collection {
         entry: Option<EntryRef<'_>>,
         now: Millis,
     ) -> Arc<dyn data::Collection> {
+        if let Some(packed) = self.packed_with(part, entry, now) {
+            return Arc::new(packed).without_expired_hash(now);
+        }
         let record = entry.map(|entry| Record::new(&part.to_bytes(), entry));
         let spread = Arc::make_mut(&mut self).spread_mut();
         match part.role {

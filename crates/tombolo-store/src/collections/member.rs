@@ -116,7 +116,8 @@ impl Members {
         if self.of != CollectionType::Hash {
             return 0;
         }
-        let packed = self.page().into_iter().flat_map(Page::members);
+        let packed =
+            self.page().filter(|page| page.has_expiry()).into_iter().flat_map(Page::members);
         let expired = packed.filter(|(_, entry)| !entry.is_visible(now)).count();
         expired + self.by_score.rank((now.0.saturating_add(1), &[]))
     }
@@ -127,7 +128,9 @@ impl Members {
             return false;
         }
         match self.page() {
-            Some(page) => !page.members().any(|(_, entry)| entry.is_visible(now)),
+            Some(page) => {
+                page.has_expiry() && !page.members().any(|(_, entry)| entry.is_visible(now))
+            }
             None => self.by_score.len() == self.len() && self.expired(now) == self.len(),
         }
     }
@@ -225,12 +228,12 @@ impl Members {
     /// sums.
     pub(crate) fn sums<'m>(&'m self, name: &[u8], see: &mut dyn FnMut(&'m [u8], EntryRef<'m>)) {
         if self.of == CollectionType::Counter {
-            let listed = self.by_name.iter().map(|sum| (sum.name(), sum.record.entry()));
-            let sums = self.page().into_iter().flat_map(Page::members).chain(listed);
-            if self.len() == 1 {
-                return sums.for_each(|(name, entry)| see(name, entry));
+            if let Some(page) = self.page().filter(|page| page.len() == 1) {
+                return page.members().for_each(|(name, entry)| see(name, entry));
             }
-            let mut sums: Vec<_> = sums.collect();
+            let listed = self.by_name.iter().map(|sum| (sum.name(), sum.record.entry()));
+            let mut sums: Vec<_> =
+                self.page().into_iter().flat_map(Page::members).chain(listed).collect();
             sums.sort_by_key(|(_, entry)| entry.original());
             sums.into_iter().for_each(|(name, entry)| see(name, entry));
         } else if !self.summed.is_empty() {

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::Collection as _;
-use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::encoding::{Lifetime, PartKey, Role};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key of a collection, with its position in scan order.
@@ -143,15 +143,12 @@ impl Collections {
         after: Option<&Record>,
         has_string: impl FnOnce() -> bool,
     ) {
-        let deadline =
-            |page: Option<&Record>| page.and_then(|it| Page::of(it).lifetime()?.expires());
-        let [had, has] = [before, after].map(|page| page.is_some_and(is_shown));
+        let (had, old) = before.map(state_of).unwrap_or_default();
+        let (has, new) = after.map(state_of).unwrap_or_default();
         // A counter that was set has a string too, and is one key with it.
         if had != has && !has_string() {
             change(&self.packed_shown, had.into(), has.into());
         }
-        let old = deadline(before);
-        let new = deadline(after);
         if old != new {
             self.write().set_due(key, old, new);
         }
@@ -160,11 +157,11 @@ impl Collections {
     /// Notes that a key has gained or lost its string. The caller must not hold a [`Changing`].
     #[inline]
     pub(crate) fn note_string(&self, key: &[u8], has_string: bool) {
-        if self.page(key).is_some_and(|page| is_shown(&page)) {
+        if self.page(key).is_some_and(|page| state_of(&page).0) {
             change(&self.packed_shown, has_string.into(), (!has_string).into());
         }
         if self.is_spread(key) {
-            self.write().change(key, self.pages.position(key), |it| it.has_string = has_string);
+            self.write().change(key, &self.pages, |it| it.has_string = has_string);
         }
     }
 
@@ -266,7 +263,7 @@ impl Collections {
             Arc::make_mut(frozen.as_mut()?).spread_mut().settle(now);
             return frozen.clone();
         }
-        state.change(key, self.pages.position(key), |collection| collection.settle(now));
+        state.change(key, &self.pages, |collection| collection.settle(now));
         state.find(key).cloned()
     }
 
@@ -360,10 +357,12 @@ impl Collections {
     }
 }
 
-/// True if a page has members, and its lifetime was not ended by a write.
-fn is_shown(page: &Record) -> bool {
+/// Returns true if a page has members and its lifetime was not ended by a write, and its deadline.
+fn state_of(page: &Record) -> (bool, Option<Millis>) {
     let page = Page::of(page);
-    page.len() > 0 && !page.lifetime().is_some_and(|it| page.is_over(it, it.floor))
+    let lifetime = page.lifetime();
+    let is_shown = page.len() > 0 && !lifetime.is_some_and(|it| page.is_over(it, it.floor));
+    (is_shown, lifetime.and_then(Lifetime::expires))
 }
 
 /// The collection in a page, as it is before its deadline. The caller must check if the collection
@@ -399,13 +398,14 @@ impl State {
     }
 
     /// Changes the collection of a key, and updates the counters and indexes.
-    fn change(&mut self, key: &[u8], position: u64, change: impl FnOnce(&mut Spread)) {
+    fn change(&mut self, key: &[u8], pages: &Pages<Record>, change: impl FnOnce(&mut Spread)) {
         let map = &mut self.by_key[map_of(key)];
         let place = match map.get_mut(key) {
             Some(place) => place,
             None => {
                 let key: Arc<[u8]> = key.into();
-                self.in_order.insert(Placed { position, key: Arc::clone(&key) });
+                self.in_order
+                    .insert(Placed { position: pages.position(&key), key: Arc::clone(&key) });
                 let new = Collection::from(Spread::new(Arc::clone(&key)));
                 map.entry(key).or_insert(Arc::new(new))
             }
@@ -423,7 +423,7 @@ impl State {
         self.shown = self.shown + usize::from(is_shown) - usize::from(was_shown);
         if is_gone {
             map.remove(key);
-            self.in_order.remove((position, key));
+            self.in_order.remove((pages.position(key), key));
         }
         if before != after {
             self.set_due(key, before, after);
@@ -482,8 +482,7 @@ impl Changing<'_> {
         let record = stored(key);
         let before = old.map_or(&[][..], Record::events);
         let after = record.as_ref().map_or(&[][..], Record::events);
-        let position = self.collections.pages.position(part.key);
-        self.state.change(part.key, position, |collection| {
+        self.state.change(part.key, &self.collections.pages, |collection| {
             if collection.records == 0 {
                 collection.has_string = stored(part.key).is_some_and(|string| string.has_value());
             }

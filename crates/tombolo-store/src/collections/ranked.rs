@@ -100,8 +100,6 @@ impl<T: Item> Ranked<T> {
 
     /// Removes and returns the item with the sort key `spot`.
     pub fn remove(&mut self, spot: Spot<'_>) -> Option<T> {
-        // Look up first: otherwise removing a missing item would copy the shared nodes.
-        self.find(spot)?;
         let root = self.root.as_mut()?;
         let old = remove(root, spot);
         self.len -= usize::from(old.is_some());
@@ -290,9 +288,16 @@ impl<T: Item> Child<T> {
 
 /// Number of items of a leaf before `spot`.
 fn below<T: Item>(items: &[T], spot: Spot<'_>) -> usize {
-    // Check the last item first, because many sequences grow at their end.
-    if items.last().is_none_or(|last| last.is_before(spot)) {
+    // Check the ends first, because many sequences grow and shrink there.
+    let (Some(first), Some(last)) = (items.first(), items.last()) else { return 0 };
+    if !first.is_before(spot) {
+        return 0;
+    }
+    if last.is_before(spot) {
         return items.len();
+    }
+    if last.is_at(spot) {
+        return items.len() - 1;
     }
     items.partition_point(|item| item.is_before(spot))
 }
@@ -301,6 +306,9 @@ fn below<T: Item>(items: &[T], spot: Spot<'_>) -> usize {
 fn child_of<T: Item>(children: &[Child<T>], spot: Spot<'_>) -> usize {
     if children.last().is_some_and(|last| last.begins_by(spot)) {
         return children.len() - 1;
+    }
+    if children.get(1).is_none_or(|second| !second.begins_by(spot)) {
+        return 0;
     }
     children.partition_point(|child| child.begins_by(spot)).saturating_sub(1)
 }
@@ -312,7 +320,7 @@ fn insert<T: Item>(node: &mut Arc<Node<T>>, item: T) -> Inserted<T> {
     match Arc::make_mut(node) {
         Node::Leaf(items) => {
             let at = below(items, item.spot());
-            if let Some(old) = items.get_mut(at).filter(|old| old.spot() == item.spot()) {
+            if let Some(old) = items.get_mut(at).filter(|old| old.is_at(item.spot())) {
                 return (Some(std::mem::replace(old, item)), None);
             }
             // Grow by a quarter: doubling would waste much of the memory of small collections,
@@ -325,9 +333,12 @@ fn insert<T: Item>(node: &mut Arc<Node<T>>, item: T) -> Inserted<T> {
         }
         Node::Inner(children) => {
             let at = child_of(children, item.spot());
-            let (old, right) = insert(&mut children[at].node, item);
-            children[at].refresh();
+            let child = &mut children[at];
+            child.low = child.low.min(item.number());
+            let (old, right) = insert(&mut child.node, item);
+            child.len += usize::from(old.is_none());
             let Some(right) = right else { return (old, None) };
+            child.refresh();
             children.insert(at + 1, Child::new(right));
             (old, split(children, at + 1).map(|right| Arc::new(Node::Inner(right))))
         }
@@ -358,15 +369,16 @@ fn remove<T: Item>(node: &mut Arc<Node<T>>, spot: Spot<'_>) -> Option<T> {
         }
         Node::Inner(children) => {
             let at = child_of(children, spot);
-            let old = remove(&mut children[at].node, spot);
-            children[at].refresh();
+            let old = remove(&mut children[at].node, spot)?;
+            children[at].len -= 1;
+            children[at].low = children[at].node.first().map_or(0, Item::number);
             if children[at].len == 0 {
                 children.remove(at);
             // Small nodes are merged, so that the tree stays low.
             } else if children[at].node.size() < FEW {
                 merge(children, at);
             }
-            old
+            Some(old)
         }
     }
 }

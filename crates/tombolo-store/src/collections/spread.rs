@@ -177,14 +177,13 @@ impl Spread {
             entry.value.is_some() && !self.is_cleared(part, &entry)
         });
         let record = if is_sum { joined(values) } else { newest(values) };
-        let spot = (xxh3_64(name), name);
-        if is_sum {
-            self.resets.remove(spot);
+        if is_sum && !self.resets.is_empty() {
+            self.resets.remove((xxh3_64(name), name));
         }
         // A sum without a total only records which increments a reset has cancelled.
         let is_reset = |record: &Record| is_sum && summed::total_of(record).is_none();
         if let Some(reset) = record.as_ref().filter(|record| is_reset(record)) {
-            self.resets.insert(Listed { order: spot.0, record: reset.clone() });
+            self.resets.insert(Listed { order: xxh3_64(name), record: reset.clone() });
         }
         let record = record.filter(|record| !is_reset(record));
         let written = record.as_ref().map(|record| record.entry().original().stamp.millis());
@@ -201,7 +200,9 @@ impl Spread {
             true => (&mut self.shown, &mut self.hidden),
             false => (&mut self.hidden, &mut self.shown),
         };
-        set(other, role, of, name, None);
+        if !other.is_empty() {
+            set(other, role, of, name, None);
+        }
         set(place, role, of, name, record);
     }
 
@@ -258,7 +259,9 @@ impl Spread {
 
 /// The one of a record's values that readers see.
 fn newest<'r>(values: impl Iterator<Item = &'r Record>) -> Option<Record> {
-    values.max_by_key(|event| event.entry().rank()).cloned()
+    values
+        .reduce(|one, other| if one.entry().wins_over(&other.entry()) { one } else { other })
+        .cloned()
 }
 
 /// Merges the concurrent values of a sum's record into one sum.

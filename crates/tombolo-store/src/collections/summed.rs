@@ -34,7 +34,8 @@ impl Summed {
 
     /// Replaces the sum called `name` with `record`; `None` removes the sum.
     pub(super) fn set(&mut self, name: &[u8], record: Option<Record>) {
-        self.sums.retain(|sum| name_of(sum) != name);
+        let at = self.sums.iter().position(|sum| name_of(sum) == name);
+        at.map(|at| self.sums.remove(at));
         // Exactly, because a `Vec` would reserve room for four.
         self.sums.reserve_exact(usize::from(record.is_some()));
         self.sums.extend(record);
@@ -49,11 +50,13 @@ impl Summed {
     /// Returns a test that fails for the remains of an earlier field: records that had expired when
     /// the newest one was written. No delete reaches them, so they stay until they are swept.
     fn is_live(&self) -> impl Fn(&&Record) -> bool {
-        let newest = self.newest().map(Record::entry);
         move |record| {
             let entry = record.entry();
-            newest
-                .is_none_or(|it| entry.expires == it.expires || entry.is_visible(it.stamp.millis()))
+            let outlives = |newest: &Record| {
+                let newest = newest.entry();
+                entry.expires == newest.expires || entry.is_visible(newest.stamp.millis())
+            };
+            entry.expires.is_none() || self.newest().is_none_or(outlives)
         }
     }
 
