@@ -6,7 +6,7 @@ use crate::{
     spec::{Run, Spec},
 };
 
-/// Maximum length of a command name. Only the last 16 letters of a name are hashed.
+/// Maximum length of a command name.
 const NAME_LIMIT: usize = 20;
 const SLOTS: usize = 1024;
 const EMPTY: u16 = u16::MAX;
@@ -92,7 +92,8 @@ impl CommandTable {
         loop {
             // An empty slot holds the number of no command.
             let spec = self.by_number(self.index[slot])?;
-            if spec.name.as_bytes().eq_ignore_ascii_case(name) {
+            let is_same = |(own, got): (u8, &u8)| own == got.to_ascii_lowercase();
+            if spec.name.len() == name.len() && spec.name.bytes().zip(name).all(is_same) {
                 return Some(spec);
             }
             slot = (slot + 1) % SLOTS;
@@ -146,9 +147,10 @@ impl CommandTable {
 
 #[inline]
 fn slot_of(name: &[u8]) -> usize {
-    let folded = name.iter().fold(0, |all, byte| all << 8 | u128::from(byte.to_ascii_lowercase()));
+    // Letters differ from their capitals in one bit.
+    let folded = name.iter().fold(0_u64, |all, byte| all.rotate_left(5) ^ u64::from(byte | 0x20));
     // Fibonacci hashing: the multiplication spreads the name over the top bits, which are the slot.
-    let mixed = (folded as u64 ^ (folded >> 64) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed = folded.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> 54) as usize
 }
 

@@ -43,6 +43,14 @@ impl<'a> Answer<'a> {
         bytes.len() <= 9 && matches!(Answer::parse(bytes), Err(Failure::Long))
     }
 
+    /// Returns true if the call has failed as a whole, and has done nothing.
+    pub fn has_failed(bytes: &[u8]) -> bool {
+        let is_bare = bytes
+            .split_last_chunk()
+            .is_some_and(|(rest, length)| rest.len() as u64 == u64::from_le_bytes(*length));
+        is_bare && Answer::parse(bytes).is_err()
+    }
+
     /// Reads what [`serve`](crate::serve) has returned.
     ///
     /// # Errors

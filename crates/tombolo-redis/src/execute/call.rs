@@ -6,7 +6,7 @@ use tombolo_data::Transaction;
 
 use super::{answer::Trailer, executor::Executor, header::Header, notes::Notes};
 use crate::{
-    protocol::{Args, Failure, Reply, each_command},
+    protocol::{Args, Failure, Reply, UpcomingKeys, each_command},
     spec::{Executed, Run},
     table::CommandTable,
 };
@@ -58,10 +58,12 @@ impl Call {
 /// Executes the commands of a [`Call`], and returns the encoded [`Answer`](crate::Answer).
 ///
 /// A command that fails has no effect, and its reply is the error. An EXEC fails as a whole if its
-/// writes exceed the memory, its replies their limit, or its work the allowance of its
-/// meter. A pipeline stops after a blocking command that finds nothing, once it has
-/// [`PIPELINE_REPLIES`], and before a command that needs a call of its own; its other commands have
-/// not run. A long script ends once `is_killed` returns true.
+/// writes exceed the memory, its replies their limit, or its work the allowance of its meter.
+///
+/// The call stops after a blocking command that finds nothing, once it has [`PIPELINE_REPLIES`],
+/// and before a command or EXEC that needs a call of its own. The other commands have not run. If
+/// none has, the answer is the failure of the first. A long script ends once `is_killed` returns
+/// true.
 pub fn serve(
     transaction: &mut Transaction<'_>,
     table: &CommandTable,
@@ -72,71 +74,108 @@ pub fn serve(
         let text = "ERR the leader cannot read the request; run one version on all nodes";
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
+    transaction.prefetch(UpcomingKeys::scan(commands).keys(commands));
     let mut notes = Notes::default();
-    let mut executor = Executor::new(table, &header, &mut notes, is_killed);
-    let mut reply = Reply::new(header.protocol);
-    let mut lengths = Vec::new();
-    let stopped = each_command(commands, |args| {
-        let start = reply.len();
-        let noted = executor.notes.mark();
-        let executed =
-            reply_to(&mut executor, transaction, args, &mut reply).map_err(|failure| {
-                executor.notes.rewind(noted);
-                (header.is_exec || lengths.is_empty()).then_some(failure)
-            })?;
-        lengths.push(reply.len() - start);
-        match header.is_exec {
-            // The first reply was limited already, and may be one value that is larger.
-            true if start > 0 && reply.len() > header.max_reply => {
-                Err(Some(Failure::ReplyTooLarge(header.max_reply)))
-            }
-            false if executed == Executed::Nothing || reply.len() > PIPELINE_REPLIES => Err(None),
-            _ => Ok(()),
-        }
-    });
+    let executor = Executor::new(table, &header, &mut notes, is_killed);
+    let mut serving = Serving { executor, reply: Reply::new(header.protocol), lengths: Vec::new() };
+    let stopped = serving.all(transaction, commands);
+    let Serving { executor, reply, lengths } = serving;
     drop(executor);
-    let Err(Some(failure)) = stopped else {
-        return Trailer::Done(lengths, notes).append_to(reply.into_bytes());
-    };
-    // The leader commits the transaction's writes whatever the answer is.
-    transaction.roll_back();
-    match failure {
-        Failure::Elsewhere(number) => Trailer::Elsewhere(number).append_to(Vec::new()),
-        Failure::Long => Trailer::Long.append_to(Vec::new()),
-        failure => Trailer::Failed(failure.to_string()).append_to(Vec::new()),
+    match stopped.err().flatten().filter(|_| lengths.is_empty()) {
+        None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
+        Some(Failure::Elsewhere(number)) => Trailer::Elsewhere(number).append_to(Vec::new()),
+        Some(Failure::Long) => Trailer::Long.append_to(Vec::new()),
+        Some(failure) => Trailer::Failed(failure.to_string()).append_to(Vec::new()),
     }
 }
 
-/// Executes one command of a call, and writes its reply or its error.
-///
-/// # Errors
-///
-/// If no further command of the call may run.
-fn reply_to(
-    executor: &mut Executor<'_>,
-    transaction: &mut Transaction<'_>,
-    args: Args<'_>,
-    reply: &mut Reply,
-) -> Result<Executed, Failure> {
-    let is_exec = executor.header.is_exec;
-    executor.has_begun &= is_exec;
-    let executed = executor.admit(args).and_then(|spec| {
-        match (executor.run(transaction, spec, args, reply)?, &spec.run) {
-            // No other client can add an element during an EXEC, so the command does not wait.
-            (Executed::Nothing, Run::Pop(pop)) if is_exec => {
-                (pop.nothing)(reply);
-                Ok(Executed::Replied)
-            }
-            (executed, _) => Ok(executed),
+/// An error if the call stops. It has the failure of the step that was undone, if one was.
+type GoesOn = Result<(), Option<Failure>>;
+
+/// A call that is being executed.
+struct Serving<'e> {
+    executor: Executor<'e>,
+    reply: Reply,
+    /// The length of each reply so far.
+    lengths: Vec<usize>,
+}
+
+impl Serving<'_> {
+    fn all(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> GoesOn {
+        let part = |start, end: usize| commands.get(start..end.min(commands.len())).unwrap_or(&[]);
+        let mut done = 0;
+        for exec in &self.executor.header.execs {
+            self.each_alone(transaction, part(done, exec.start))?;
+            self.step(transaction, true, |this, at| this.exec(at, part(exec.start, exec.end)))?;
+            done = exec.end;
         }
-    });
-    match executed {
-        Ok(_) => executed,
-        Err(ref failure) if failure.ends_call() => executed,
-        Err(Failure::MemoryFull) if is_exec => executed,
-        Err(failure) => {
+        self.each_alone(transaction, part(done, usize::MAX))
+    }
+
+    fn each_alone(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> GoesOn {
+        each_command(commands, |args| self.step(transaction, false, |it, at| it.command(at, args)))
+    }
+
+    /// Runs a command or an EXEC, and undoes it if it fails.
+    fn step(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        is_exec: bool,
+        run: impl FnOnce(&mut Self, &mut Transaction<'_>) -> Result<Executed, Failure>,
+    ) -> GoesOn {
+        let start = self.reply.len();
+        let count = self.lengths.len();
+        let noted = self.executor.notes.mark();
+        self.executor.is_exec = is_exec;
+        self.executor.has_begun = false;
+        match transaction.attempt(|at| run(self, at)) {
+            Ok(Executed::Replied) if self.reply.len() <= PIPELINE_REPLIES => Ok(()),
+            Ok(_) => Err(None),
+            Err(failure) => {
+                self.reply.truncate(start);
+                self.lengths.truncate(count);
+                self.executor.notes.rewind(noted);
+                Err(Some(failure))
+            }
+        }
+    }
+
+    fn exec(&mut self, at: &mut Transaction<'_>, commands: &[u8]) -> Result<Executed, Failure> {
+        let limit = self.executor.header.max_reply;
+        let start = self.reply.len();
+        each_command(commands, |args| {
+            // The first reply was limited already, and may be one value that is larger.
+            let is_first = self.reply.len() == start;
+            self.command(at, args)?;
+            let fits = is_first || self.reply.len() - start <= limit;
+            if fits { Ok(()) } else { Err(Failure::ReplyTooLarge(limit)) }
+        })?;
+        Ok(Executed::Replied)
+    }
+
+    /// Executes one command, and writes its reply or its error. Fails if no further one may run.
+    fn command(&mut self, at: &mut Transaction<'_>, args: Args<'_>) -> Result<Executed, Failure> {
+        let Serving { executor, reply, lengths } = self;
+        let is_exec = executor.is_exec;
+        let start = reply.len();
+        let executed = executor.admit(args).and_then(|spec| {
+            match (executor.run(at, spec, args, reply)?, &spec.run) {
+                // No other client can add an element during an EXEC, so the command does not wait.
+                (Executed::Nothing, Run::Pop(pop)) if is_exec => {
+                    (pop.nothing)(reply);
+                    Ok(Executed::Replied)
+                }
+                (executed, _) => Ok(executed),
+            }
+        });
+        let executed = executed.or_else(|failure| {
+            if failure.ends_call() || is_exec && matches!(failure, Failure::MemoryFull) {
+                return Err(failure);
+            }
             reply.error(&failure.to_string());
             Ok(Executed::Replied)
-        }
+        })?;
+        lengths.push(reply.len() - start);
+        Ok(executed)
     }
 }

@@ -74,8 +74,10 @@ pub(super) struct Executor<'e> {
     user: Option<Box<User>>,
     /// Number of the database that the running script has selected.
     selected: Option<u8>,
-    /// True once a command has accessed the table.
+    /// True once a command of the present transaction has accessed the table.
     pub(super) has_begun: bool,
+    /// True while the commands are those of an EXEC.
+    pub(super) is_exec: bool,
     /// Number of further commands that may be noted for MONITOR.
     shown: usize,
     /// Total size of the messages that scripts have published, in bytes.
@@ -102,6 +104,7 @@ impl<'e> Executor<'e> {
             user,
             selected,
             has_begun: false,
+            is_exec: false,
             shown,
             published: 0,
         }
@@ -116,7 +119,7 @@ impl<'e> Executor<'e> {
             return Err(Failure::Arity(spec.name));
         }
         // The rights may have changed since the command was queued. A script's are checked inside.
-        if self.header.is_exec
+        if self.is_exec
             && !matches!(spec.run, Run::Script(_))
             && let Err(denied) = self.check(spec, args)
         {

@@ -1,5 +1,6 @@
 //! The conditions under which commands are executed.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -24,11 +25,21 @@ pub struct Header<'a> {
     pub max_reply: usize,
     /// Processor time of a script that works on few keys. Without a limit, no clock is read.
     pub time_limit: Option<Duration>,
-    /// True if the commands are those of an EXEC, and false for a pipeline.
-    pub is_exec: bool,
+    /// The commands of each EXEC, as ascending ranges of the bytes behind the header. All other
+    /// commands stand alone.
+    pub execs: Vec<Range<usize>>,
     /// The scripts and libraries that the commands name, so that the leader needs no copy of them.
     #[serde(borrow)]
     pub sources: Vec<Source<'a>>,
+}
+
+impl Header<'_> {
+    /// Returns the header for a call whose commands are all those of one EXEC.
+    #[must_use]
+    pub fn for_exec(mut self) -> Self {
+        self.execs.push(0..usize::MAX);
+        self
+    }
 }
 
 impl Default for Header<'_> {
@@ -42,7 +53,7 @@ impl Default for Header<'_> {
             shown: 0,
             max_reply: usize::MAX,
             time_limit: None,
-            is_exec: false,
+            execs: Vec::new(),
             sources: Vec::new(),
         }
     }

@@ -26,6 +26,9 @@ const KEPT_MEMORY: usize = 8 << 20;
 /// Size up to which the buffers for a script's commands are kept, in bytes.
 const KEPT_BUFFER: usize = 64 << 10;
 
+/// Most bytes that Lua takes for one byte of a request or a reply.
+const GROWTH: usize = 64;
+
 /// Most Lua instructions between two checks of the limits.
 const STEP: usize = 200;
 
@@ -75,8 +78,11 @@ pub(crate) enum Ask {
 
 /// The SHA1 of a script in hexadecimal digits, which is its name.
 pub fn sha1_of(source: &[u8]) -> String {
-    let digits = Sha1::digest(source).into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    let mut digits = [[0; 2]; 20];
+    for (pair, byte) in digits.iter_mut().zip(Sha1::digest(source)) {
+        *pair = [byte >> 4, byte & 0xf].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
+    }
+    String::from_utf8(digits.as_flattened().to_vec()).expect("digits are ASCII")
 }
 
 /// Calls `use_it` with this thread's Lua engine, within `limits`. `input` is the size of what the
@@ -122,6 +128,8 @@ struct Run {
     protocol: Cell<Protocol>,
     /// Lua's memory at the beginning, in bytes.
     before: Cell<usize>,
+    /// The limit of Lua's memory, in bytes.
+    limit: Cell<usize>,
     /// Size of the largest input so far, in bytes.
     input: Cell<usize>,
     /// Number of instructions between two checks of the limits.
@@ -135,7 +143,8 @@ impl Run {
     fn make_room(&self, lua: &Lua, input: usize) -> mlua::Result<()> {
         self.input.set(input);
         let grant = limit::grant(input)?;
-        lua.set_memory_limit(self.before.get() + grant)?;
+        self.limit.set(self.before.get() + grant);
+        lua.set_memory_limit(self.limit.get())?;
         let step = (COPIED / grant).clamp(4, STEP);
         if self.step.replace(step) != step {
             // The hook is for all threads of the state, because a script can run in a coroutine.
@@ -145,6 +154,25 @@ impl Run {
             })?;
         }
         Ok(())
+    }
+
+    /// Calls `convert`, which makes values of Lua from `bytes` bytes.
+    ///
+    /// While Lua's memory has a limit, `mlua` makes each value in a protected call, at five times the
+    /// cost. So the limit is lifted for values that surely fit.
+    fn converting<R>(
+        &self,
+        lua: &Lua,
+        bytes: usize,
+        convert: impl FnOnce() -> mlua::Result<R>,
+    ) -> mlua::Result<R> {
+        if lua.used_memory() + GROWTH * bytes > self.limit.get() {
+            return convert();
+        }
+        lua.set_memory_limit(0)?;
+        let converted = convert();
+        lua.set_memory_limit(self.limit.get())?;
+        converted
     }
 
     /// Executes a command for a script, and returns its reply. An error is raised if `raises`.
@@ -167,7 +195,8 @@ impl Run {
         if reply.len() > self.input.get().max(KEPT_BUFFER) {
             self.make_room(lua, reply.len())?;
         }
-        let value = value::from_reply(lua, &mut reply.bytes());
+        let value =
+            self.converting(lua, reply.len(), || value::from_reply(lua, &mut reply.bytes()));
         if command.size() + reply.held() <= KEPT_BUFFER {
             self.buffers.set((command, reply));
         }
@@ -259,8 +288,10 @@ impl Engine {
             Err(text) => return Ok(Ended::Invalid(text)),
         };
         self.random.seed(script.seed);
-        let keys = strings(lua, script.args.from(3).take(script.keys))?;
-        let arguments = strings(lua, script.args.from(3 + script.keys))?;
+        let (keys, arguments) = self.state.converting(lua, script.args.size(), || {
+            let keys = strings(lua, script.args.from(3).take(script.keys))?;
+            Ok((keys, strings(lua, script.args.from(3 + script.keys))?))
+        })?;
         let (succeeded, result): (bool, Value) =
             EXECUTE.set(execute, || match script.function {
                 None => self.run.call((body, keys, arguments)),
@@ -347,8 +378,8 @@ fn add_commands(lua: &Lua, host: &Table, state: &Rc<Run>) -> mlua::Result<()> {
 
 fn strings<'w>(lua: &Lua, words: impl ExactSizeIterator<Item = &'w [u8]>) -> mlua::Result<Table> {
     let table = lua.create_table_with_capacity(words.len(), 0)?;
-    for word in words {
-        table.raw_push(lua.create_string(word)?)?;
+    for (word, place) in words.zip(1..) {
+        table.raw_set(place, lua.create_string(word)?)?;
     }
     Ok(table)
 }

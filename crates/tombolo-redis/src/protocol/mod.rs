@@ -7,14 +7,16 @@ mod inline;
 mod number;
 mod parser;
 mod reply;
+mod upcoming;
 
 pub use args::{Args, Command, Span};
 pub use commands::{Commands, each_command};
 pub use failure::{Failure, quoted, whole_name};
 pub use inline::words;
 pub use number::{parse_float, parse_i64, precise, without_zeros};
-pub use parser::{Advance, Limits, Outcome, Parser, ProtocolError, short_length};
+pub use parser::{Advance, Limits, Outcome, Parser, ProtocolError};
 pub use reply::{Protocol, Reply};
+pub use upcoming::UpcomingKeys;
 
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
 pub const REDIS_VERSION: &str = "7.0.15";

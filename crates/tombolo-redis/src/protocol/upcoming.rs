@@ -5,20 +5,21 @@
 //! and the waits overlap. This is an optimisation only: input that is incomplete or unusual ends
 //! the scan, and the real parser deals with it.
 
-use tombolo_redis::protocol::{Span, short_length};
+use super::Span;
+use super::parser::short_length;
 
 /// Commands scanned at a time. The records of 32 lookups fit well into the first-level cache.
 const COMMANDS: usize = 32;
 
 /// Keys of the commands at the beginning of an input buffer.
-pub(crate) struct UpcomingKeys {
+pub struct UpcomingKeys {
     keys: [Span; COMMANDS],
     count: usize,
 }
 
 impl UpcomingKeys {
     /// Scans `input`, which must begin with a command.
-    pub(crate) fn scan(input: &[u8]) -> UpcomingKeys {
+    pub fn scan(input: &[u8]) -> UpcomingKeys {
         let mut ahead = UpcomingKeys { keys: [Span::new(0, 0); COMMANDS], count: 0 };
         let mut at = 0;
         // A wrong guess only costs a useless prefetch, so anything unusual ends the search.
@@ -33,7 +34,7 @@ impl UpcomingKeys {
     }
 
     /// The first argument of each command. For commands that have a key, this is the key.
-    pub(crate) fn keys<'a>(&self, input: &'a [u8]) -> impl ExactSizeIterator<Item = &'a [u8]> {
+    pub fn keys<'a>(&self, input: &'a [u8]) -> impl ExactSizeIterator<Item = &'a [u8]> {
         self.keys[..self.count].iter().map(move |key| key.of(input))
     }
 }

@@ -5,7 +5,7 @@ use tombolo_redis::{Answer, Header, PIPELINE_REPLIES, protocol::Failure, serve};
 use crate::support::{Database, NOTHING, TABLE};
 
 fn exec() -> Header<'static> {
-    Header { is_exec: true, ..Header::default() }
+    Header::default().for_exec()
 }
 
 #[test]

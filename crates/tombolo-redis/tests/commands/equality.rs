@@ -37,7 +37,7 @@ fn pipelined(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec
 }
 
 fn in_exec(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
-    database.call(&Header { protocol, is_exec: true, ..Header::default() }, lines).unwrap().0
+    database.call(&Header { protocol, ..Header::default() }.for_exec(), lines).unwrap().0
 }
 
 /// Runs as many commands as possible in one script. Blocking commands cannot be part of one.

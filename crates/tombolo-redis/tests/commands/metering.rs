@@ -84,7 +84,7 @@ fn a_transaction_is_halted_as_a_whole_and_a_pipeline_stops_before_the_command() 
     let mut database = filled(600);
     let lines = ["incr n", "hgetall bighash", "incr n"];
     limit(&mut database, Allowance::Fixed(500));
-    let exec = Header { is_exec: true, ..Header::default() };
+    let exec = Header::default().for_exec();
     assert!(matches!(database.call(&exec, &lines), Err(Failure::Long)));
     limit(&mut database, Allowance::Fixed(500));
     assert_eq!(database.call(&Header::default(), &lines).unwrap().0, [":1 "]);

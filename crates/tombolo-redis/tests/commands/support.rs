@@ -148,7 +148,7 @@ impl Database {
 
     /// Executes commands in EXEC, and returns their replies.
     pub fn exec(&mut self, lines: &[&str]) -> Vec<String> {
-        self.call(&Header { is_exec: true, ..Header::default() }, lines).unwrap().0
+        self.call(&Header::default().for_exec(), lines).unwrap().0
     }
 
     /// Returns the value and the expiry of every key.

@@ -36,6 +36,37 @@ fn a_mixed_pipeline_travels_to_the_leader_in_batches() {
 }
 
 #[test]
+fn transactions_travel_with_the_pipeline_around_them() {
+    let servers = pair();
+    let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
+    let mut client = servers[1].connect();
+    client.ask("append s x", ":1|");
+    let before = writes().sequence();
+    client.send("multi\r\nappend s x\r\nexpire s 100\r\nexec\r\n".repeat(300) + "append s x\r\n");
+    assert_eq!((0..=1_200).map(|_| client.reply()).last().unwrap(), 302);
+    assert!(writes().sequence() - before < 100);
+}
+
+#[test]
+fn transactions_in_a_pipeline_are_answered_as_if_sent_command_by_command() {
+    let round = "multi;incr n;lpush n x;blpop l 0;rpush l a b;exec;lpop l;multi;get n;exec;\
+                 multi;exec;multi;incr n;nonsense;exec;multi;incr n;discard;multi;incr n;multi;exec;\
+                 multi;incr n;publish c m;exec;watch n;incr n;multi;incr n;exec;del l;exec;\
+                 multi;incr n;select 1;exec;multi;set a 1;exec;select 0;blpop l 0.001;get n;";
+    let commands = round.repeat(5);
+    let alone = Server::start(Settings::default());
+    let mut client = alone.connect();
+    let singly = commands.split_terminator(';').map(|command| {
+        client.send(format!("{command}\r\n"));
+        client.reply()
+    });
+    let expected: Vec<_> = singly.collect();
+    for at in 0..2 {
+        assert_eq!(pipeline(&pair()[at], &commands), expected);
+    }
+}
+
+#[test]
 fn a_batch_that_is_refused_as_a_whole_is_executed_command_by_command() {
     let one = Server::start(Settings::default());
     let limited = Settings { max_reply: 1_000, ..Settings::default() };

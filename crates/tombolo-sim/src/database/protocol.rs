@@ -26,7 +26,8 @@ pub(crate) fn serve(transaction: &mut Transaction<'_>, call: &[u8]) -> Vec<u8> {
 
 /// Encodes commands as the argument of [`serve`].
 pub(super) fn call(commands: &[Command], is_exec: bool) -> Vec<u8> {
-    let mut call = Call::new(&Header { is_exec, ..Header::default() });
+    let alone = Header::default();
+    let mut call = Call::new(&if is_exec { alone.for_exec() } else { alone });
     commands.iter().for_each(|command| call.push_raw(&encode(command)));
     call.into_bytes()
 }

@@ -106,7 +106,8 @@ impl Engine {
         proposed.await.or(Err(WriteError::Stopped))
     }
 
-    fn run_procedure(
+    /// Lets the procedure of a call fill a transaction. Returns its answer.
+    pub(crate) fn run_procedure(
         &self,
         table: &SharedTable,
         call: &Call<'_>,

@@ -137,12 +137,23 @@ impl RawTable {
         self.must_not_be_bag()?;
         let part = self.part(key);
         let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };
+        let is_known = self.engine().procedures.find(procedure).is_some();
+        if is_known && !long && unless_changed.is_empty() && !part.asks_the_program() {
+            let run = |at: &mut Transaction<'_>| {
+                Ok::<_, AtomicError>(self.engine().run_procedure(part, &plain, None, at)?)
+            };
+            if let Some((acked, answer)) =
+                self.try_here(part, Order::Leader, ack, timeout, run).await?
+            {
+                return Ok((acked, answer.into()));
+            }
+        }
         let call = data::Call { condition: condition()?, ..plain.clone() };
         match self.ask_leader(part, call, ack, timeout).await {
-            Err(AtomicError::Refused(Refused::NoProcedure)) => {}
+            Err(AtomicError::Refused(Refused::NoProcedure)) if is_known => {}
             answered => return answered,
         }
-        self.engine().procedures.find(procedure).ok_or(Refused::NoProcedure)?;
+
         let begun = Instant::now();
         loop {
             let call = data::Call { condition: condition()?, ..plain.clone() }.encode();

@@ -14,7 +14,7 @@ mod info;
 mod introspection;
 mod kill;
 mod matching;
-mod multi;
+pub(super) mod multi;
 mod ordered;
 mod pause;
 mod pubsub;

@@ -10,7 +10,7 @@ use crate::resp::session::watches::Watches;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    now(multi, Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
+    now(begin_transaction, Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
         "Begins a transaction.")).keeps_caching(),
     exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
         "Executes the commands since MULTI together.")),
@@ -24,7 +24,7 @@ pub(super) const ROWS: &[Row] = &[
         "Forgets the watched keys.")),
 ];
 
-fn multi(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+pub(crate) fn begin_transaction(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     if session.queue.is_some() {
         return Err(Failure::other("ERR MULTI calls can not be nested"));
     }

@@ -2,7 +2,6 @@
 //! are acknowledged, and sends all replies at once.
 
 mod input;
-mod prefetch;
 mod read_buffer;
 mod stall;
 mod waiting;
@@ -19,10 +18,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tombolo::raw::{OverBudget, aside};
-use tombolo_redis::protocol::{Failure, Limits, Outcome, Parser, Reply};
+use tombolo_redis::protocol::{Failure, Limits, Outcome, Parser, Reply, UpcomingKeys};
 
 use self::input::poll_receive;
-use self::prefetch::UpcomingKeys;
 use self::read_buffer::ReadBuffer;
 use self::stall::Stall;
 use super::clients::registry::ClientInfo;
@@ -262,6 +260,8 @@ impl Connection {
 
     /// Executes commands until the input is drained or something has to be awaited. Never waits
     /// itself.
+    // Out of line, because `bench/commands` counts the instructions of this function.
+    #[inline(never)]
     fn execute(&mut self) -> BatchEnd {
         if self.session.closes || !self.session.follows_user() {
             return BatchEnd::Close;

@@ -4,12 +4,13 @@
 
 use std::future::ready;
 use std::io;
+use std::iter;
 use std::sync::Arc;
 
 use tombolo::AtomicError;
-use tombolo_redis::Ended;
 use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
 use tombolo_redis::spec::Done;
+use tombolo_redis::{Answer, Ended};
 
 use super::Connection;
 use super::input::hung_up;
@@ -181,12 +182,18 @@ impl Connection {
             self.gather(&mut pipeline, size);
         }
         self.singly = self.singly.saturating_sub(1);
+        if pipeline.len() == 0 {
+            return self.stay();
+        }
         let sent = pipeline.send(&mut self.session, self.reply.protocol).await;
         // The way to the leader is not the commands' run time.
         self.session.meter.restart();
         let failure = match sent {
+            Ok(answer) if pipeline.begins_with_transaction() && Answer::has_failed(&answer) => {
+                return self.stay();
+            }
             Ok(answer) => match read_answer(&mut self.session, &answer) {
-                Ok(answer) => return self.end_each(answer.replies.map(Ok)),
+                Ok(answer) => return self.end_each(&pipeline, answer.replies.map(Ok)),
                 Err(Failure::Long | Failure::Elsewhere(_)) => {
                     self.parse_again();
                     return Step::Long;
@@ -194,13 +201,22 @@ impl Connection {
                 Err(failure) => failure,
             },
             Err(error @ (AtomicError::Refused(_) | AtomicError::Write(_))) => {
-                return self.refused(self.session.shared.failure_of(error), pipeline.len());
+                return self.refused(self.session.shared.failure_of(error), &pipeline);
             }
             Err(error) => self.session.shared.failure_of(error),
         };
         // The client expects one reply for each command, so the error is repeated.
         let error = failure.to_string();
-        self.end_each((0..pipeline.len()).map(|_| Err(Failure::other(&error))))
+        self.end_each(&pipeline, iter::repeat_with(|| Err(Failure::other(&error))))
+    }
+
+    /// Ends and consumes a MULTI whose transaction is queued on this node.
+    fn stay(&mut self) -> Step {
+        let size = self.parse_again();
+        let args = self.parser.args(self.read_buffer.unread());
+        let step = dispatch::stays(&mut self.session, args, &mut self.reply);
+        self.end(size, true);
+        step
     }
 
     /// Offers the complete commands behind the current one to a pipeline. Consumes nothing.
@@ -224,12 +240,13 @@ impl Connection {
         advance.expect("the command was parsed before").used
     }
 
-    /// Handles a pipeline of `count` commands that has had no effect. Each may still succeed alone,
+    /// Handles a pipeline that has had no effect. Each may still succeed alone,
     /// for example a delete while the memory is full.
-    fn refused(&mut self, failure: Failure, count: usize) -> Step {
+    fn refused(&mut self, failure: Failure, pipeline: &Pipeline) -> Step {
+        let count = pipeline.len();
         let is_paused = matches!(failure, Failure::Paused) && self.session.table.is_paused();
         if count == 1 && !is_paused {
-            return self.end_each([Err(failure)].into_iter());
+            return self.end_each(pipeline, iter::once(Err(failure)));
         }
         self.singly = if is_paused { 0 } else { count };
         let size = self.parse_again();
@@ -243,17 +260,16 @@ impl Connection {
     /// Ends the first commands in the read buffer, each with what the leader has answered.
     fn end_each<'a>(
         &mut self,
-        answers: impl ExactSizeIterator<Item = Result<Ended<'a>, Failure>>,
+        pipeline: &Pipeline,
+        ran: impl Iterator<Item = Result<Ended<'a>, Failure>>,
     ) -> Step {
-        let count = answers.len();
-        for (place, ended) in answers.enumerate() {
-            // A later command that has found nothing gets its own turn, and waits then.
-            if place > 0 && matches!(ended, Ok(Ended::Nothing)) {
-                break;
-            }
+        let outcomes = pipeline.outcomes(ran);
+        let count = outcomes.len();
+        for (place, outcome) in outcomes.into_iter().enumerate() {
             let size = self.parse_again();
             let args = self.parser.args(self.read_buffer.unread());
-            match dispatch::answered(&mut self.session, args, place == 0, ended, &mut self.reply) {
+            match dispatch::answered(&mut self.session, args, place == 0, outcome, &mut self.reply)
+            {
                 Step::Done => self.end(size, place + 1 == count),
                 step => return step,
             }

@@ -31,7 +31,7 @@ impl Dump {
         table: &RawTable,
         key: &[u8],
     ) -> Result<Option<Dump>, Failure> {
-        let mut call = Call::new(&Header { is_exec: true, ..Header::default() });
+        let mut call = Call::new(&Header::default().for_exec());
         for name in [&b"pexpiretime"[..], b"dump"] {
             call.push([name, key].into_iter().collect::<Command>().args());
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tombolo::{AtomicError, Refused};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, each_command};
 use tombolo_redis::spec::{Done, FLUSHES, READ, Spec};
-use tombolo_redis::{Answer, Call, Ended, Header, spec};
+use tombolo_redis::{Answer, Call, Ended, spec};
 
 use super::checks::check;
 use super::ending::replace_if_failed;
@@ -87,7 +87,7 @@ async fn call(
     session.hold(queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>())?;
     let rights = session.rights();
     let header = script_header(session, protocol, &rights, &stored);
-    let mut call = Call::new(&Header { is_exec: true, ..header });
+    let mut call = Call::new(&header.for_exec());
     call.push_raw(queue.on_data.bytes());
     let table = session.table.clone();
     let is_short = call.len() <= LONG_FROM;

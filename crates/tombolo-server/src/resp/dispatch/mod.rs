@@ -13,5 +13,5 @@ mod steps;
 
 pub(super) use checks::Pause;
 pub(super) use ending::{Step, conclude, count, refuse_unread};
-pub(super) use pipeline::{Pipeline, answered};
+pub(super) use pipeline::{Pipeline, answered, stays};
 pub(super) use steps::{again, begin};

@@ -8,6 +8,7 @@ use tombolo_redis::spec::{AT_ONCE, FLUSHES, Group, READ, Route, Spec, WRITE};
 use super::checks::{check, is_client_paused, is_table_paused};
 use super::ending::{Step, conclude, received, show_to_monitors};
 use super::exec::exec;
+use super::pipeline::{is_multi, takes_transactions};
 use super::queueing::queue;
 use crate::resp::commands::row::{Run, boxed};
 use crate::resp::commands::{row_of, run_of};
@@ -103,6 +104,8 @@ fn attempt(
             attempted => attempted,
         },
         _ if session.outbox.held() > 0 => Ok(Step::BehindMessages),
+        // The rest of the transaction may be in the input, and travel with the commands behind it.
+        Run::Now(_) if is_multi(spec) && takes_transactions(session) => Ok(Step::Leader),
         Run::Now(run) => {
             reply.begin(session.shared.max_own_reply());
             run(session, args, reply).map(|()| Step::Done)
