@@ -46,8 +46,8 @@ pub(super) struct Replicated {
     filling: Filling,
     reports: Reports,
     /// The peers that have seen the same writes and yet have another fingerprint. For each, the
-    /// time at which this was noticed, and the number of values that had expired by then.
-    differs: BTreeMap<Incarnation, (Millis, u64)>,
+    /// time at which this was noticed, the difference, and the number of values that had expired.
+    differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
 }
 
 impl Replicated {
@@ -146,14 +146,15 @@ impl Replicated {
         let mut found = Vec::new();
         for peer in self.peers.keys().copied() {
             // A paused table removes no expired values, so its fingerprint is bound to differ.
-            if !cx.catalog.with(id, |table| table.differs(peer) && !table.is_paused()) {
-                continue;
-            }
-            let expired = cx.catalog.with(id, |table| table.expired());
-            let since = self.differs.entry(peer).or_insert((now, expired));
-            // While values expire, the fingerprints differ for a moment after each of them.
-            if since.1 != expired {
-                *since = (now, expired);
+            let state = cx.catalog.with(id, |table| {
+                Some([table.difference(peer).filter(|_| !table.is_paused())?, table.expired()])
+            });
+            let Some(state) = state else { continue };
+            let since = self.differs.entry(peer).or_insert((now, state));
+            // While values expire, or the nodes free cleared members, each at its own pace, the
+            // difference changes. One that needs a repair stays.
+            if since.1 != state {
+                *since = (now, state);
             }
             if now.since(since.0) >= 5 * cx.settings.sync_interval {
                 since.0 = now;

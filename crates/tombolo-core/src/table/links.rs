@@ -191,7 +191,12 @@ impl<S: Store> Table<S> {
 
     /// Returns true if `peer` has the same `seen` as this node, but a different fingerprint.
     pub fn differs(&self, peer: Incarnation) -> bool {
-        self.stability.difference(peer, self.content.replica()).is_some()
+        self.difference(peer).is_some()
+    }
+
+    /// The difference of the fingerprints, if [`Table::differs`].
+    pub(crate) fn difference(&self, peer: Incarnation) -> Option<u64> {
+        self.stability.difference(peer, self.content.replica())
     }
 
     /// The sequence number up to which the dots of `origin` are stable: every member has seen them.

@@ -45,3 +45,24 @@ fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
     assert_eq!(notices(&mut node, &mut now, 20), 0);
     assert!(notices(&mut node, &mut now, 10) > 0, "nothing expires any more");
 }
+
+#[test]
+fn a_peer_that_is_still_freeing_cleared_members_is_no_lasting_difference() {
+    let mut node = linked();
+    let from = peer().incarnation();
+    let declaration = Declaration::default();
+    let message = Message::Declare { name: "t".into(), declaration, epochs: Epochs::default() };
+    node.handle(NOW, Event::Received { from, message });
+    let table = TableId::of("t");
+    let seen = node.tables().with(table, |table| {
+        table.write(NOW, b"k", Change::Put { value: b"v", expires: None, owner: None });
+        table.seen()
+    });
+    let mut now = NOW;
+    for fingerprint in 1..20 {
+        let message = Message::Report { table, about: from, seen: seen.clone(), fingerprint };
+        node.handle(now, Event::Received { from, message });
+        assert_eq!(notices(&mut node, &mut now, 1), 0);
+    }
+    assert!(notices(&mut node, &mut now, 10) > 0, "the peer has come to rest");
+}
