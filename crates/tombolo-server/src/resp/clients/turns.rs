@@ -5,39 +5,61 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::available_parallelism;
 
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tombolo_data::Allowance;
 
 use crate::lock::lock;
 
 /// Least number of threads on which the long reads of one user run at the same time.
 const THREADS: usize = 2;
 
+/// A 32nd of [`Allowance::SHORT`].
+const CROWDED: Allowance = Allowance::Fixed(1 << 12);
+
 pub(crate) struct Turns {
-    /// Held by the one busy connection that waits for the next round of the scheduler.
-    line: tokio::sync::Mutex<()>,
+    /// Held by the busy connections that wait for the next round of the scheduler: one for each of
+    /// its threads.
+    line: Semaphore,
     /// The threads of each user that has long work.
     of_users: Mutex<HashMap<String, Weak<Semaphore>>>,
     threads: usize,
+    /// Has a clone for each long read that runs or waits.
+    long_reads: Arc<()>,
 }
 
 impl Default for Turns {
     fn default() -> Turns {
         let threads = (available_parallelism().map_or(1, NonZeroUsize::get) / 2).max(THREADS);
-        Turns { line: tokio::sync::Mutex::default(), of_users: Mutex::default(), threads }
+        let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        Turns {
+            line: Semaphore::new(workers),
+            of_users: Mutex::default(),
+            threads,
+            long_reads: Arc::default(),
+        }
     }
 }
 
 impl Turns {
-    /// Lets other tasks run. Busy connections pass one at a time, so that a quiet one waits for the
-    /// turn of one of them, however many there are.
+    /// Lets other tasks run. On each thread busy connections pass one at a time, so that a quiet
+    /// one waits for the turn of one of them, however many there are.
     pub(crate) async fn give_way(&self) {
-        let _first = self.line.lock().await;
+        let _first = self.line.acquire().await;
         tokio::task::yield_now().await;
+    }
+
+    /// Returns the work that a command may do on the thread of its connection. It shrinks while
+    /// long reads run, so that a crowd of connections does not spend a full one each in vain.
+    #[inline]
+    pub(crate) fn allowance(&self) -> Allowance {
+        if Arc::strong_count(&self.long_reads) > 1 { CROWDED } else { Allowance::SHORT }
     }
 
     /// Waits until `user` may occupy another thread. The long reads of one user never wait for
     /// those of another.
-    pub(crate) async fn of_thread(&self, user: &str) -> OwnedSemaphorePermit {
+    pub(crate) async fn of_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
+        let counted = Arc::clone(&self.long_reads);
         let threads = {
             let mut of_users = lock(&self.of_users);
             of_users.retain(|_, threads| threads.strong_count() > 0);
@@ -47,6 +69,20 @@ impl Turns {
                 threads
             })
         };
-        threads.acquire_owned().await.expect("the semaphore is never closed")
+        (threads.acquire_owned().await.expect("the semaphore is never closed"), counted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn commands_get_less_of_their_thread_while_a_long_read_runs() {
+        let turns = Turns::default();
+        let read = turns.of_thread("ada").await;
+        assert_eq!(turns.allowance(), CROWDED);
+        drop(read);
+        assert_eq!(turns.allowance(), Allowance::SHORT);
     }
 }

@@ -92,7 +92,7 @@ pub(crate) async fn ask_leader(
 /// Executes a call that only reads, within the short allowance, on this thread.
 pub(crate) fn read_short(session: &mut Session, call: &Call) -> Arc<[u8]> {
     let answer = session.table.look(|at| {
-        session.meter.give_short_allowance(at);
+        session.meter.allow(at, session.shared.turns.allowance());
         serve(at, session.shared.commands, call.bytes(), &|| false)
     });
     session.meter.count_work();

@@ -44,7 +44,7 @@ pub(crate) fn execute_here(
         // The transaction runs again if another thread has changed what it read.
         reply.truncate(start);
         notes.clear();
-        meter.give_short_allowance(transaction);
+        meter.allow(transaction, shared.turns.allowance());
         let executed = execute(transaction, shared.commands, header, spec, args, reply, &mut notes);
         meter.count_work();
         executed

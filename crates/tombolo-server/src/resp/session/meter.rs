@@ -29,6 +29,8 @@ pub(crate) struct Meter {
     runs: Vec<(u16, u64)>,
     /// True once the current command has passed all checks and runs.
     started: bool,
+    /// True if the work of the current command is counted.
+    is_metered: bool,
     commands: u64,
     /// Number of keys that reads have found. `misses` counts those not found.
     hits: u64,
@@ -45,6 +47,7 @@ impl Default for Meter {
             busy: 0,
             runs: Vec::new(),
             started: false,
+            is_metered: false,
             commands: 0,
             hits: 0,
             misses: 0,
@@ -76,14 +79,15 @@ impl Meter {
 
     /// Limits a transaction to the work that other connections may wait for.
     #[inline]
-    pub(crate) fn give_short_allowance(&self, transaction: &mut Transaction<'_>) {
-        self.work.begin(Allowance::SHORT);
+    pub(crate) fn allow(&self, transaction: &mut Transaction<'_>, allowance: Allowance) {
+        self.work.begin(allowance);
         transaction.set_meter(self.work.clone());
     }
 
     /// Adds the work of that transaction to the turn.
     #[inline]
     pub(crate) fn count_work(&mut self) {
+        self.is_metered = true;
         self.busy += UNIT * self.work.spent().min(TURN);
     }
 
@@ -91,6 +95,7 @@ impl Meter {
     #[inline]
     pub(crate) fn received(&mut self) {
         self.started = false;
+        self.is_metered = false;
         self.commands += 1;
         self.busy += COMMAND;
     }
@@ -126,6 +131,10 @@ impl Meter {
         // In a shared measurement the slow command is unknown.
         let is_alone = self.runs == [(spec.number, 1)];
         let time = self.read_clock(statistics);
+        // Its work is counted. If it took longer, it has waited for the table or the processor.
+        if self.is_metered && spec.is_short() {
+            self.busy -= time.as_nanos() as u64;
+        }
         let is_slow = statistics.slow_log.wants(time) || statistics.monitor.wants(time);
         (is_alone && is_slow).then_some(time)
     }
