@@ -125,10 +125,11 @@ impl Tour<'_> {
     }
 
     /// Checks that all nodes have equal tables, and prints a line about it.
-    pub(super) fn tell_equal(&self) -> Result<()> {
+    pub(super) fn tell_equal(&mut self) -> Result<()> {
+        // After a merge the leader writes the outcomes of conflicts, which change the fingerprint.
+        self.wait_until("equal tables", are_equal)?;
         let views = self.cluster.statuses()?;
         let table = views.first().and_then(default_table).context("there is no table")?;
-        ensure!(are_equal(&views), "the nodes are not equal any more");
         let compared = self.check_all_values()?;
         tell(format!(
             "equal on all nodes: {} records, fingerprint {:016x}; {} values are those of the story",

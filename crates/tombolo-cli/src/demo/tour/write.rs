@@ -2,7 +2,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use super::stage::{Tour, are_equal, tell};
+use super::stage::{Tour, tell};
 use super::story::Op;
 use crate::client::Reply;
 use crate::text::{grouped, measured};
@@ -54,6 +54,5 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     for key in KEPT {
         tour.act(tour.count() - 1, key, Op::Set("old"))?;
     }
-    tour.wait_until("equal tables", are_equal)?;
     tour.tell_equal()
 }
