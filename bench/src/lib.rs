@@ -25,3 +25,21 @@ pub mod stream;
 pub mod syscalls;
 pub mod target;
 pub mod usage;
+
+/// The programs in `docs/from/`, as doctests. They are here because this crate is not published,
+/// and so may read the repository's docs.
+#[cfg(doctest)]
+mod from {
+    #[doc = include_str!("../../docs/from/cets.md")]
+    struct Cets;
+    #[doc = include_str!("../../docs/from/groot.md")]
+    struct Groot;
+    #[doc = include_str!("../../docs/from/hazelcast.md")]
+    struct Hazelcast;
+    #[doc = include_str!("../../docs/from/lbm_kv.md")]
+    struct LbmKv;
+    #[doc = include_str!("../../docs/from/mnesplit.md")]
+    struct Mnesplit;
+    #[doc = include_str!("../../docs/from/pekko.md")]
+    struct Pekko;
+}

@@ -8,8 +8,8 @@ mod memory;
 use libfuzzer_sys::fuzz_target;
 use memory::{Memory, NOW, me, peer};
 use tombolo_core::{
-    Answer, Change, Declaration, Effect, Epochs, Event, JoinState, Message, Millis, Node,
-    Policy, Request, Settings, TableId, Tables,
+    Answer, Change, Declaration, Effect, Epochs, Event, JoinState, Message, Millis, Node, Policy,
+    Request, Settings, TableId, Tables,
 };
 use tombolo_wire::{Frame, decode_frame};
 

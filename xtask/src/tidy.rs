@@ -8,9 +8,11 @@ mod habits;
 mod imports;
 mod layers;
 mod limits;
+mod names;
 mod purity;
 mod references;
 mod source;
+mod surface;
 mod words;
 
 use std::fmt;
@@ -56,6 +58,8 @@ pub fn run() -> Result<ExitCode> {
     let mut violations = arrows::check(&files)?;
     violations.extend(layers::check(&files));
     violations.extend(purity::check_crate(&files));
+    violations.extend(surface::check(&files));
+    violations.extend(names::check(&files));
     violations.extend(references::check(&files)?);
     for file in &files {
         violations.extend(words::check_text(file));

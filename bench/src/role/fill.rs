@@ -23,12 +23,12 @@ pub fn play(options: &Fill) -> Result<()> {
         let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
         // The table keeps the node running after this block has dropped it.
         let declaration = Declaration { kind, ..Declaration::default() };
-        Ok::<_, anyhow::Error>(node.create_table("table", declaration).await?)
+        Ok::<_, anyhow::Error>(node.raw_table_with("table", declaration).await?)
     })?;
     // The memory of the empty node does not count.
     let before = resident()?;
     for number in 0..options.records {
-        table.put(&key(number), &value(number), None)?;
+        table.insert(&key(number), &value(number), None)?;
     }
     super::result("bytes_per_record", (resident()? - before) / options.records as f64);
     super::end();

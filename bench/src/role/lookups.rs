@@ -60,7 +60,7 @@ impl Subject for Raw {
     }
 
     fn write(&self, number: u64, value: &Value) -> Result<()> {
-        self.1.put(&key(number), value, None)?;
+        self.1.insert(&key(number), value, None)?;
         Ok(())
     }
 }
@@ -94,7 +94,7 @@ pub fn play(options: &Lookups) -> Result<()> {
     })?;
     let table = |name, kind| {
         let declaration = Declaration { kind, ..Declaration::default() };
-        runtime.block_on(node.create_table(name, declaration))
+        runtime.block_on(node.raw_table_with(name, declaration))
     };
     let subjects: [Box<dyn Subject>; 4] = [
         Box::new(Papaya(HashMap::with_hasher(RandomState::default()))),

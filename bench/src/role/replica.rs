@@ -65,7 +65,7 @@ pub fn run(options: Replica) -> Result<()> {
     };
     let builder = Node::builder().name(&options.name).listen("127.0.0.1:0".parse()?);
     let node = runtime.block_on(builder.join(options.join).on_event(hear).start())?;
-    let table = runtime.block_on(node.create_table("t", Declaration::default()))?;
+    let table = runtime.block_on(node.raw_table_with("t", Declaration::default()))?;
     say(&format!("READY {}", node.status().address));
     let mut running = Running { runtime, node, table, told, writer: None };
     // The node has a thread of its own, so waiting for commands does not stop it.
@@ -110,7 +110,7 @@ impl Running {
 
     fn put(&self, number: u64, salt: u64) -> Result<Receipt> {
         // The salt gives the same key another value. It is above all bits of a number.
-        Ok(self.table.put(&key(number), &value(number ^ salt << 48), None)?)
+        Ok(self.table.insert(&key(number), &value(number ^ salt << 48), None)?)
     }
 
     /// Writes the first `count` keys.
@@ -143,7 +143,7 @@ impl Running {
             let start = Instant::now();
             let receipt = match put {
                 true => self.put(number, 3)?,
-                false => self.table.delete(&key(number))?.context("nothing to delete")?,
+                false => self.table.remove(&key(number))?.context("nothing to delete")?,
             };
             let applied = start.elapsed();
             if waits || number % UNDER_WAY == 0 {
@@ -174,7 +174,7 @@ impl Running {
                 let mut count = 0;
                 while Instant::now() < end {
                     let number = (first + count * 7_919) % records;
-                    let receipt = table.put(&key(number), &value(count), None)?;
+                    let receipt = table.insert(&key(number), &value(count), None)?;
                     table.acknowledged(receipt, Ack::All, PATIENCE).await?;
                     count += 1;
                 }
@@ -280,7 +280,7 @@ async fn write_on(table: &RawTable, stopped: &AtomicBool) -> Result<Written> {
         let mine = u64::from(std::process::id()) * WRITER_SPREAD;
         let key = key(WRITER_KEYS + mine + written.count % WRITER_SPREAD);
         let start = Instant::now();
-        let receipt = table.put(&key, &value(written.count), None)?;
+        let receipt = table.insert(&key, &value(written.count), None)?;
         written.applied = written.applied.max(start.elapsed());
         let acked = table.acknowledged(receipt, Ack::All, PATIENCE).await?;
         written.gap = written.gap.max(last.elapsed());

@@ -197,7 +197,7 @@ const DEFAULT_TABLE: &str = "default";
 /// Options of `tombolo get`.
 #[derive(Args, Clone, Debug)]
 pub struct GetArgs {
-    /// The key.
+    /// The key. A typed table takes JSON, or a string without its quotes.
     pub key: String,
     /// Table of the key.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
@@ -207,9 +207,9 @@ pub struct GetArgs {
 /// Options of `tombolo set`.
 #[derive(Args, Clone, Debug)]
 pub struct SetArgs {
-    /// The key.
+    /// The key. A typed table takes JSON, or a string without its quotes.
     pub key: String,
-    /// The value. A table of kind bag adds it to those that the key has.
+    /// The value; JSON in a typed table. A table of kind bag adds it to those that the key has.
     #[arg(allow_hyphen_values = true)]
     pub value: String,
     /// Time after which the record expires.
@@ -431,6 +431,9 @@ pub struct CreateArgs {
     /// set, ordered_set or bag [default: set].
     #[arg(long, value_parser = word::<tombolo::Kind>)]
     pub kind: Option<String>,
+    /// bytes, or typed for a table that Rust programs open with their types [default: bytes].
+    #[arg(long, value_parser = word::<tombolo::Encoding>)]
+    pub encoding: Option<String>,
     /// Number of fragments that the keys are spread over, for parallel writers [default: 1].
     #[arg(long, value_name = "COUNT")]
     pub fragments: Option<u16>,

@@ -6,7 +6,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
-use tombolo::status::CertificateStatus;
 use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
@@ -209,8 +208,8 @@ fn certificates(config: &Config) -> anyhow::Result<Vec<String>> {
     let now = SystemTime::now();
     let mut weak = Vec::new();
     for (whom, opened) in clients.into_iter().chain(nodes) {
-        let all = CertificateStatus::list(whom, opened?);
-        weak.extend(all.iter().filter_map(|it| it.warning(now)));
+        let all = tombolo_tls::statuses(whom, opened?);
+        weak.extend(all.iter().filter_map(|it| tombolo_tls::warning(it, now)));
     }
     Ok(weak)
 }

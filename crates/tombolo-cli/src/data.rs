@@ -22,7 +22,8 @@ pub fn get(api: &Api, args: &GetArgs) -> Exit {
     // The HTTP interface truncates long values, and a partial value must not be printed.
     let bytes = record.bytes;
     ensure!(value.len() >= bytes, "the value has {bytes} bytes: get it with redis-cli");
-    print_value(&value);
+    let is_json = record.collection.as_deref() == Some(RecordView::JSON);
+    print_value(if is_json { record.value.as_bytes() } else { &value });
     Ok(ExitCode::SUCCESS)
 }
 

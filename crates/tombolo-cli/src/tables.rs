@@ -19,6 +19,7 @@ pub fn create(api: &Api, args: &CreateArgs) -> Exit {
     declared.max_memory.take_if(|bytes| *bytes == 0);
     let mut body = json!(declared);
     body["kind"] = json!(args.kind);
+    body["encoding"] = json!(args.encoding);
     body["fragments"] = json!(args.fragments);
     declare(api, "tables/create", &args.table, body)
 }

@@ -160,6 +160,9 @@ pub enum Change<'a> {
     },
     /// Deletes the key.
     Delete,
+    /// Deletes the key, and ranks like a renewal: below every write that replaced the value, also
+    /// one that has not arrived yet (rule 7).
+    Retract,
 }
 
 impl<'a> Change<'a> {
@@ -167,7 +170,7 @@ impl<'a> Change<'a> {
     pub fn value(self) -> Option<&'a [u8]> {
         match self {
             Change::Put { value, .. } | Change::Renew { value, .. } => Some(value),
-            Change::Delete => None,
+            Change::Delete | Change::Retract => None,
         }
     }
 }

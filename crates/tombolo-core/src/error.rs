@@ -3,6 +3,7 @@
 use crate::declaration::{Declaration, DeclarationError, Kind};
 use alloc::boxed::Box;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 /// A table is already declared differently, on this node or another. The requested declaration was
 /// not made.
@@ -26,6 +27,9 @@ impl DeclarationMismatch {
     fn remedy(&self) -> &'static str {
         if self.theirs.can_become(&self.ours) {
             "declare it the same way on both, or alter it (node.admin().alter, tombolo alter)"
+        } else if self.theirs.encoding != self.ours.encoding {
+            "Rust types (node.table, records, bag) and bytes (node.database, raw_table, Redis \
+             clients) cannot share a table: open it as it was created, or give it another name"
         } else {
             "declare it the same way on both, or give it another name"
         }
@@ -58,36 +62,44 @@ impl DeclareError {
     pub const MOST: usize = 16_384;
 }
 
-/// Error of dropping a table. Nothing was changed.
+/// Maximum number of dropped table names. A full list takes about 10 MB on every node, and is sent
+/// on every new link.
+pub(crate) const MOST_DROPPED: usize = 100_000;
+
+/// Error of an administrative operation. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum DropError {
+pub enum AdminError {
     /// There is no such table.
-    #[error("there is no table {0:?}")]
-    Unknown(String),
+    #[error("there is no table {0:?}; create it")]
+    NoTable(String),
+    /// No other member has this name.
+    #[error(
+        "no member is called {name:?}, or it is forgotten already; there is {}",
+        if .known.is_empty() { "no other".into() } else { .known.join(", ") }
+    )]
+    NoMember {
+        /// The name that was asked for.
+        name: String,
+        /// Names of other members.
+        known: Vec<String>,
+    },
+    /// The member to forget is this node.
+    #[error("{0:?} is this node; stop it, and it leaves the cluster")]
+    OneSelf(String),
+    /// The member to forget is up, and would be a member again at once.
+    #[error("{0:?} is up; stop it, and it leaves the cluster")]
+    Up(String),
+    /// The table to merge is not held apart from any node.
+    #[error("table {0:?} is not kept apart from any linked node")]
+    NothingHeld(String),
     /// The limit of dropped names is reached. The name of every dropped table is remembered for
     /// ever.
     #[error(
-        "tables of {most} names were dropped, and no more are remembered; delete the records of \
-         {0:?} instead, and use the same names again",
-        most = DropError::MOST
+        "tables of {MOST_DROPPED} names were dropped, and no more are remembered; delete the \
+         records of {0:?} instead, and use the same names again"
     )]
     TooMany(String),
-}
-
-impl DropError {
-    /// Maximum number of dropped table names. A full list takes about 10 MB on every node, and is
-    /// sent on every new link.
-    pub const MOST: usize = 100_000;
-}
-
-/// Error of altering a table. Nothing was changed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum AlterError {
-    /// There is no such table.
-    #[error("there is no table {0:?}; create it")]
-    Unknown(String),
     /// The new declaration is invalid.
     #[error(transparent)]
     Invalid(#[from] DeclarationError),
@@ -104,6 +116,9 @@ pub enum AlterError {
         /// The requested kind.
         wanted: Kind,
     },
+    /// The encoding cannot be altered, because the records would not fit it.
+    #[error("the encoding of table {0:?} cannot be altered; create another and move the records")]
+    Encoding(String),
     /// The second key of a bag cannot be altered, because the bag's objects are stored under that
     /// key.
     #[error(

@@ -30,6 +30,7 @@ mod fragment;
 pub mod glob;
 mod id;
 mod lease;
+mod list;
 mod members;
 mod message;
 mod node;
@@ -48,27 +49,27 @@ mod word;
 pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
 pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
 pub use declaration::{
-    Arguments, Consistency, Declaration, DeclarationError, Epochs, Evict, Kind, Merge, OwnerDown,
-    Past, Policy, PolicyFacts, Versioned,
+    Arguments, Consistency, Declaration, DeclarationError, Encoding, Epochs, Evict, Kind, Merge,
+    OwnerDown, Past, Policy, PolicyFacts, Versioned,
 };
 pub use entry::{Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, fingerprint_of};
-pub use error::{AlterError, DeclarationMismatch, DeclareError, DropError};
+pub use error::{AdminError, DeclarationMismatch, DeclareError};
 pub use feed::{ChangeKind, KeyChange, TooOld};
 pub use fragment::{fragment_of, full_name, is_full_name, is_table_name};
 pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};
+pub use list::some_of;
 pub use members::{
-    DownCause, Evidence, ForgetError, Known, LATEST_START, Member, MemberState, Members,
-    latest_believed_start,
+    DownCause, Evidence, Known, LATEST_START, Member, MemberState, Members, latest_believed_start,
 };
 pub use message::{
     Ask, AtomicMessage, Begin, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef,
     Purpose, Rest, SyncBody, part_of,
 };
 pub use node::{
-    Answer, BeginRule, Effect, Event, HeldView, HoldError, LinkView, Met, NewTable, Node, Notice,
-    Settings, TableView, Tables, Unready, Unshared,
+    Answer, BeginRule, Effect, Event, HeldView, LinkView, Met, NewTable, Node, Notice, Settings,
+    TableView, Tables, Unready, Unshared,
 };
 pub use roster::Roster;
 

@@ -9,6 +9,7 @@ mod former;
 mod known;
 mod roster;
 
+use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
 use crate::time::Millis;
 use crate::word::words;
@@ -112,29 +113,6 @@ pub struct Members {
     /// The newest process that has this node's name and started later, as other nodes report.
     rival: Option<NodeId>,
     version: u64,
-}
-
-/// Error of forgetting a member. Nothing was changed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ForgetError {
-    /// No member has this name.
-    #[error(
-        "no member is called {name:?}, or it is forgotten already; there is {}",
-        if .known.is_empty() { "no other".into() } else { .known.join(", ") }
-    )]
-    Unknown {
-        /// The name that was asked for.
-        name: String,
-        /// The other members, at most twenty.
-        known: Vec<String>,
-    },
-    /// The name is this node's own.
-    #[error("{0:?} is this node; stop it, and it leaves the cluster")]
-    OneSelf(String),
-    /// The member is up, and would be a member again at once.
-    #[error("{0:?} is up; stop it, and it leaves the cluster")]
-    Up(String),
 }
 
 /// Latest start time that a message can contain, in microseconds since the Unix epoch: the year
@@ -523,16 +501,16 @@ impl Members {
 
     /// Forgets a member that is down, on all nodes. Its writes stay, and `seen` keeps its
     /// component, because the member may return.
-    pub fn forget(&mut self, name: &str) -> Result<(), ForgetError> {
+    pub fn forget(&mut self, name: &str) -> Result<(), AdminError> {
         if name == self.me.member.id.name {
-            return Err(ForgetError::OneSelf(name.into()));
+            return Err(AdminError::OneSelf(name.into()));
         }
         let Some(known) = self.others.get_mut(name) else {
             let known = self.others.keys().take(20).cloned().collect();
-            return Err(ForgetError::Unknown { name: name.into(), known });
+            return Err(AdminError::NoMember { name: name.into(), known });
         };
         if known.state == MemberState::Up {
-            return Err(ForgetError::Up(name.into()));
+            return Err(AdminError::Up(name.into()));
         }
         // A goodbye is final, so the `forgotten` count need not change.
         if !known.member.left {

@@ -49,6 +49,7 @@ enum Proposed<'a> {
     Put { record: &'a [u8], value: &'a [u8], expires: Option<u64>, owner: Option<u64> },
     Renew { record: &'a [u8], expires: Option<u64> },
     Delete { record: &'a [u8] },
+    Retract { record: &'a [u8] },
 }
 
 impl<'a> Call<'a> {
@@ -82,6 +83,7 @@ impl<'a> Call<'a> {
                     Proposed::Put { record, value: &write.value, expires, owner }
                 }
                 Kind::Renew(..) => Proposed::Renew { record, expires },
+                Kind::Delete if draft.writes.is_spared.is_some() => Proposed::Retract { record },
                 Kind::Delete => Proposed::Delete { record },
             }
         });
@@ -134,7 +136,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 
 fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
     let operations: Vec<AtomicOp> = postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
-    let results: Result<Vec<_>, _> = operations.iter().map(|op| transaction.execute(op)).collect();
+    let results: Result<Vec<_>, _> = operations.iter().map(|op| transaction.apply(op)).collect();
     if results.is_err() {
         transaction.roll_back();
     }
@@ -161,6 +163,11 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
             ),
             Proposed::Renew { record, expires } => transaction.renew(record, expires.map(Millis)),
             Proposed::Delete { record } => transaction.write(record, Kind::Delete, &[], None),
+            Proposed::Retract { record } => {
+                // The asker has left out the records to spare.
+                transaction.spare(|_| false);
+                transaction.write(record, Kind::Delete, &[], None)
+            }
         };
         // The asker made the same writes without an error, so only the leader's memory can differ.
         done.or(Err(Refused::Memory))?;

@@ -169,7 +169,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
         // The asker owns the records, which matters in tables with `owner_down=hide`.
         let owner = request.map(|(request, _)| request.id.origin);
-        let changes = writes.iter().map(|(record, write)| (record, write.change(owner)));
+        let changes = writes.iter().map(|(record, write)| match write.change(owner) {
+            Change::Delete if writes.is_spared.is_some() => (record, Change::Retract),
+            change => (record, change),
+        });
         self.make_room(changes.clone(), &|key| writes.concern(key))?;
         let now = began.max(self.now);
         let late = self.expiring_meanwhile(writes, began, now);

@@ -3,8 +3,9 @@
 use crate::counter::as_integer;
 use crate::encoding::{CollectionType, PartKey, Sum, Total};
 use crate::error::TransactionError;
-use crate::members::{Members, ORDERED};
+use crate::members::Members;
 use crate::meter::LOOKUP;
+use crate::records::ORDERED;
 use crate::records::{Collection, Member};
 use crate::transaction::{Start, Transaction};
 use crate::value::{members_of, show};
@@ -56,17 +57,17 @@ impl<'t, 'a> Editor<'t, 'a> {
         let state = State::Read;
         let mut editor =
             Editor { transaction, key, before, earlier: None, last_position: None, state };
-        editor.read()?;
+        editor.read(Some(of))?;
         Ok(editor)
     }
 
-    fn read(&mut self) -> Done {
+    fn read(&mut self, lagging: Option<CollectionType>) -> Done {
         let of = self.before.of();
         let now = self.transaction.start.now;
         // Release the members first, so that the transaction's copy can change in place.
         self.before.found = None;
         self.transaction.charge(LOOKUP, self.key.len())?;
-        let found = self.transaction.collection(self.key);
+        let found = self.transaction.collection_lagging(self.key, lagging);
         self.transaction.earn_for(self.key, found.as_deref());
         self.earlier = found.clone().filter(|found| found.of().is_none());
         let members = |string: Option<EntryRef<'_>>| {
@@ -74,13 +75,14 @@ impl<'t, 'a> Editor<'t, 'a> {
         };
         self.before = self.transaction.record(self.key, members)?;
         self.before.meter.clone_from(&self.transaction.meter);
-        self.state = State::Read;
+        let lags = self.transaction.writes.as_ref().is_some_and(|writes| writes.lags(self.key));
+        self.state = if lags { State::Written } else { State::Read };
         Ok(())
     }
 
     /// Reads the collection again if it is at least in this state.
     fn read_if(&mut self, state: State) -> Done {
-        if self.state >= state { self.read() } else { Ok(()) }
+        if self.state >= state { self.read(None) } else { Ok(()) }
     }
 
     /// The members with all writes so far.

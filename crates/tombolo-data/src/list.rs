@@ -10,7 +10,7 @@ use crate::transaction::Transaction;
 type Done<T = ()> = Result<T, TransactionError>;
 
 /// An end of a list.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum End {
     /// The end with the rank 0.
     Left,

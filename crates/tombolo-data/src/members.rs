@@ -3,13 +3,11 @@
 use crate::counter::as_integer;
 use crate::encoding::CollectionType;
 use crate::meter::{LOOKUP, Meter, VISIT};
+use crate::records::ORDERED;
 use crate::records::{Collection, Member};
 use crate::time::moment;
 use std::{fmt, iter, ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::Millis;
-
-/// Number of members up to which Redis keeps a hash, or a set of integers, in order.
-pub(crate) const ORDERED: usize = 512;
 
 /// The members under a key, as they were when they were read. Later writes do not change them.
 ///

@@ -1,9 +1,11 @@
 //! Operations as data, so that a program can send them to the leader.
 
 use crate::error::TransactionError;
+use crate::list::End;
 use crate::transaction::Transaction;
 use crate::value::Value;
 use serde::{Deserialize, Serialize};
+use std::iter::once;
 use std::time::SystemTime;
 
 /// An operation on one key: a condition, and the change to make if it holds.
@@ -71,6 +73,14 @@ pub enum Edit {
     AddToScore(Box<[u8]>, f64),
     /// Removes a member of a sorted set. Returns 1 if it was there, else 0.
     RemoveScore(Box<[u8]>),
+    /// Pushes an element onto a list. Returns the new length.
+    Push(End, Box<[u8]>),
+    /// Removes the element at one end of a list, and returns it if there was any.
+    Pop(End),
+    /// Does the same as `Pop(End::Left)`, and pushes the element on the right of this list.
+    MoveTo(Box<[u8]>),
+    /// Removes the leftmost equal element of a list. Returns 1 if there was one, else 0.
+    RemoveElement(Box<[u8]>),
 }
 
 /// The expiry of a string that an operation writes.
@@ -80,6 +90,8 @@ pub enum Expiry {
     Default,
     /// The new value keeps the expiry of the old one. Without an old value, the TTL applies.
     Keep,
+    /// The key keeps its expiry. Without one, it expires at this time.
+    KeepOr(#[serde(with = "crate::time::in_millis")] SystemTime),
     /// The value expires at this time.
     At(#[serde(with = "crate::time::in_millis")] SystemTime),
 }
@@ -113,7 +125,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError`].
-    pub fn execute(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
+    pub fn apply(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
         let AtomicOp { key, expect, edit, tell_previous } = op;
         let mut previous = None;
         if *expect != Expect::Anything || *tell_previous {
@@ -133,13 +145,34 @@ impl Transaction<'_> {
                 return Ok(AtomicResult::Unmet(previous));
             }
         }
-        Ok(AtomicResult::Done(self.edit(key, edit)?.map(Vec::into).or(previous)))
+        Ok(AtomicResult::Done(self.edit_unless_spared(key, edit)?.map(Vec::into).or(previous)))
+    }
+
+    /// Makes a change. It has no result if it has left a record in place that it was to remove.
+    fn edit_unless_spared(
+        &mut self,
+        key: &[u8],
+        edit: &Edit,
+    ) -> Result<Option<Vec<u8>>, TransactionError> {
+        let spared = |it: &Self| it.writes.as_ref().map(|writes| writes.spared);
+        let before = spared(self);
+        let result = self.edit(key, edit)?;
+        let removes = matches!(
+            edit,
+            Edit::Pop(_)
+                | Edit::RemoveElement(_)
+                | Edit::RemoveField(_)
+                | Edit::RemoveMember(_)
+                | Edit::RemoveScore(_)
+        );
+        Ok(result.filter(|_| !removes || spared(self) == before))
     }
 
     fn expires(&mut self, key: &[u8], expiry: Expiry) -> Option<SystemTime> {
         match expiry {
             Expiry::Default => None,
             Expiry::Keep => self.value(key, |value| value.expires()),
+            Expiry::KeepOr(at) => self.expires(key, Expiry::Keep).or(Some(at)),
             Expiry::At(at) => Some(at),
         }
     }
@@ -154,7 +187,11 @@ impl Transaction<'_> {
             }
             Edit::Expire(expiry) => {
                 let expires = self.expires(key, *expiry);
-                return self.set_expiry(key, expires).map(|()| None);
+                let may_stay = matches!(expiry, Expiry::Keep | Expiry::KeepOr(_));
+                if !may_stay || expires != self.expires(key, Expiry::Keep) {
+                    self.set_expiry(key, expires)?;
+                }
+                return Ok(None);
             }
             Edit::Delete => return self.delete(key).map(|_| None),
             Edit::Append(bytes) => self.append(key, bytes)?.to_string(),
@@ -170,6 +207,25 @@ impl Transaction<'_> {
             }
             Edit::AddToScore(member, by) => self.sorted_set_mut(key)?.add(member, *by)?.to_string(),
             Edit::RemoveScore(member) => flag(self.sorted_set_mut(key)?.remove(member)?),
+            Edit::Push(end, element) => {
+                self.list_mut(key)?.push(*end, once(&element[..]))?.to_string()
+            }
+            Edit::Pop(end) => {
+                let mut popped = None;
+                self.list_mut(key)?.pop(*end, 1, |element| popped = Some(element.to_vec()))?;
+                return Ok(popped);
+            }
+            Edit::MoveTo(other) => {
+                let popped = self.edit_unless_spared(key, &Edit::Pop(End::Left))?;
+                self.list_mut(other)?.push(End::Right, popped.as_deref().into_iter())?;
+                return Ok(popped);
+            }
+            Edit::RemoveElement(element) => {
+                let mut list = self.list_mut(key)?;
+                let elements = list.elements()?;
+                let found = elements.iter().find(|it| *it.value() == **element);
+                flag(found.map(|found| list.remove(found)).transpose()?.is_some())
+            }
         };
         Ok(Some(digits.into_bytes()))
     }

@@ -6,6 +6,9 @@ use crate::usage::Usage;
 use std::{ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Millis};
 
+/// Number of members up to which Redis keeps a hash, or a set of integers, in order.
+pub(crate) const ORDERED: usize = 512;
+
 /// Number of places over which [`Records::sample`] spreads the keys.
 pub const PLACES: u64 = 1 << 32;
 

@@ -2,7 +2,7 @@
 //!
 //! This file knows records. The files of the types add the operations on values.
 
-use crate::encoding::{PartKey, RESERVED};
+use crate::encoding::{CollectionType, PartKey, RESERVED};
 use crate::error::TransactionError;
 use crate::meter::{Meter, WRITE};
 use crate::reads::Reads;
@@ -173,6 +173,16 @@ impl<'a> Transaction<'a> {
         self.meter = Some(meter);
     }
 
+    /// Makes deletes leave the records in place for whose keys `is_spared` returns true. The other
+    /// deletes lose against every concurrent write that replaced the value, under any policy.
+    pub fn spare(&mut self, is_spared: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
+        // A clear marker would delete all members of a collection.
+        self.start.few = usize::MAX;
+        if let Some(writes) = &mut self.writes {
+            writes.is_spared = Some(Box::new(is_spared));
+        }
+    }
+
     /// The meter of the transaction's work, if it has one.
     #[inline]
     pub fn meter(&self) -> Option<&Meter> {
@@ -336,6 +346,16 @@ impl<'a> Transaction<'a> {
     /// of one is left.
     #[inline]
     pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
+        self.collection_lagging(key, None)
+    }
+
+    /// Does the same as [`Transaction::collection`]. [`Writes::collection`] explains `lagging`.
+    #[inline]
+    pub(crate) fn collection_lagging(
+        &mut self,
+        key: &[u8],
+        lagging: Option<CollectionType>,
+    ) -> Option<Arc<dyn Collection>> {
         let Transaction { records, start, reads, version, writes, latest, .. } = self;
         let mut stored = || {
             if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
@@ -357,7 +377,10 @@ impl<'a> Transaction<'a> {
             found
         };
         let or_new = || stored().unwrap_or_else(|| records.new_collection(key));
-        writes.as_mut().and_then(|writes| writes.collection(key, start.now, or_new)).or_else(stored)
+        writes
+            .as_mut()
+            .and_then(|writes| writes.collection(key, start.now, lagging, or_new))
+            .or_else(stored)
     }
 
     /// Returns a number that is greater than `floor`, and than all that this writer has used.
@@ -384,6 +407,10 @@ impl<'a> Transaction<'a> {
             self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
         if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
+        }
+        if kind == Kind::Delete && writes.is_spared.as_ref().is_some_and(|spared| spared(record)) {
+            writes.spared += 1;
+            return Ok(());
         }
         let expires = self.start.rules.expiry(expires, self.start.now);
         writes.set(record, is_part, kind, value, expires);

@@ -1,7 +1,7 @@
 //! The writes that a transaction has gathered, and its collections as these writes leave them.
 
-use crate::encoding::{Lifetime, PartKey, Role};
-use crate::records::Collection;
+use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
+use crate::records::{Collection, ORDERED};
 use crate::slots::{Reusable, Slots};
 use crate::written_keys::WrittenKeys;
 use std::ops::Range;
@@ -83,6 +83,8 @@ struct Touched {
     all: Vec<usize>,
     /// The numbers of the writes that the copy lacks.
     pending: Vec<usize>,
+    /// The role of the records of `pending`, if they all have the same.
+    role: Option<Role>,
     /// True if a member was removed, or a new collection has replaced one that expired.
     has_shrunk: bool,
 }
@@ -92,6 +94,7 @@ impl Reusable for Touched {
         self.copy = None;
         self.all.reset();
         self.pending.reset();
+        self.role = None;
         self.has_shrunk = false;
     }
 }
@@ -144,7 +147,14 @@ pub(crate) struct Writes {
     pub(crate) keys: Option<Box<WrittenKeys>>,
     /// Buffer for the key of a collection's record.
     pub(crate) scratch: Vec<u8>,
+    /// See [`Transaction::spare`](crate::Transaction::spare).
+    pub(crate) is_spared: Option<Box<Spared>>,
+    /// Number of deletes that this test has stopped.
+    pub(crate) spared: usize,
 }
+
+/// A test for the records that deletes leave in place.
+type Spared = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 impl Writes {
     /// Prepares the buffer for a transaction of `writer` whose first write has the stamp `first`.
@@ -274,22 +284,37 @@ impl Writes {
 
     /// Returns the collection under `key` with the writes to it, or `None` if there were none.
     /// `stored` returns the collection as the table has it.
+    ///
+    /// With `lagging`, a large collection of that type may lack the latest writes of whole members,
+    /// which [`Writes::pending`] has. Applying each would copy a path of its index.
     #[inline]
     pub(crate) fn collection(
         &mut self,
         key: &[u8],
         now: Millis,
+        lagging: Option<CollectionType>,
         stored: impl FnOnce() -> Arc<dyn Collection>,
     ) -> Option<Arc<dyn Collection>> {
         let (_, touched) = self.touched.get_mut(self.touched.find(key)?);
         let mut copy = touched.copy.take().unwrap_or_else(stored);
-        for at in touched.pending.drain(..) {
+        let may_lag = lagging.is_some_and(|of| {
+            touched.role == Some(Role::Member(of))
+                && copy.of() == Some(of)
+                && copy.count() > ORDERED + touched.pending.len() + copy.expired(now)
+        });
+        let applied = if may_lag { 0 } else { touched.pending.len() };
+        for at in touched.pending.drain(..applied) {
             let (record, write) = self.records.get_mut(at);
             let part = PartKey::parse(record).expect("only records of collections are pending");
             write.is_pending = false;
             copy = copy.with(part, write.entry(self.first), now);
         }
         Some(Arc::clone(touched.copy.insert(copy)))
+    }
+
+    /// Returns true if the copy of the collection under `key` lacks writes.
+    pub(crate) fn lags(&self, key: &[u8]) -> bool {
+        self.touched.find(key).is_some_and(|at| !self.touched.get(at).1.pending.is_empty())
     }
 
     /// Orders the writes for the commit, and releases the copies of collections. A write to the
@@ -378,6 +403,7 @@ impl Writes {
         self.replaced.reset();
         self.patches.reset();
         self.keys = None;
+        self.is_spared = None;
         self.scratch.reset();
         self.order.reset();
         self.serials = 0;
@@ -408,6 +434,8 @@ fn touch(
         touched.all.push(at);
     }
     if !std::mem::replace(&mut write.is_pending, true) {
+        let is_alike = touched.pending.is_empty() || touched.role == Some(part.role);
+        touched.role = is_alike.then_some(part.role);
         touched.pending.push(at);
     }
 }

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tombolo::conflict::{Conflict, Undecided};
-use tombolo::status::LedgerStatus;
+use tombolo::status::{Conflict, LedgerStatus, Undecided};
 
 /// `/api/v1/conflicts`: the newest conflicts of some tables.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -50,7 +50,7 @@ pub(crate) fn release_numbers(node: &Node, name: &str) {
     for database in 0..DATABASES {
         let key = database.to_string();
         if numbers.get(key.as_bytes()).is_some_and(|given| *given == *name.as_bytes())
-            && let Err(error) = numbers.delete(key.as_bytes())
+            && let Err(error) = numbers.remove(key.as_bytes())
         {
             tracing::warn!(database, name, "the number stays with the dropped table: {error}");
         }
@@ -84,8 +84,8 @@ pub(crate) struct Selected {
     pub(crate) number: Option<u8>,
 }
 
-/// True if a table can serve as a database: each key has one value, and one transaction can reach
-/// all keys.
+/// True if a table can serve as a database: each key has one value of any bytes, and one
+/// transaction can reach all keys.
 pub(crate) fn has_keys(table: &RawTable) -> bool {
-    table.kind() != Kind::Bag && table.declaration().fragments == 1
+    table.kind() != Kind::Bag && table.declaration().fragments == 1 && !table.is_typed()
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tombolo::UnknownWord;
 use tombolo::raw::RawTable;
-use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Merge, Node, OwnerDown, Policy};
+use tombolo::{
+    Consistency, CreateError, Declaration, Encoding, Evict, Kind, Merge, Node, OwnerDown, Policy,
+};
 
 use crate::time::unix_millis;
 
@@ -22,6 +24,7 @@ pub(crate) enum Field {
     Merge,
     Consistency,
     Evict,
+    Encoding,
 }
 
 /// The fields of a declaration that a client gave. A field that was not given keeps its default in
@@ -34,6 +37,7 @@ pub(crate) struct DeclarationChanges {
     merge: Option<Merge>,
     consistency: Option<Consistency>,
     evict: Option<Evict>,
+    encoding: Option<Encoding>,
     /// Time to live in milliseconds. When a table is altered, 0 removes its time to live.
     pub(crate) ttl: Option<u64>,
     pub(crate) fragments: Option<u16>,
@@ -52,6 +56,7 @@ impl DeclarationChanges {
             Field::Merge => self.merge = Some(in_any_case(word)?),
             Field::Consistency => self.consistency = Some(in_any_case(word)?),
             Field::Evict => self.evict = Some(in_any_case(word)?),
+            Field::Encoding => self.encoding = Some(in_any_case(word)?),
         }
         Ok(())
     }
@@ -84,6 +89,7 @@ impl DeclarationChanges {
                 given => given.or(old.max_memory),
             },
             evict: self.evict.unwrap_or(old.evict),
+            encoding: self.encoding.unwrap_or(old.encoding),
         }
     }
 }
@@ -143,10 +149,12 @@ pub(crate) async fn declare(
     declaration: Declaration,
     patience: Duration,
 ) -> Result<RawTable, CreateError> {
-    match tokio::time::timeout(patience, node.create_table(name, declaration)).await {
+    match tokio::time::timeout(patience, node.raw_table_with(name, declaration)).await {
+        // The table was created when the call began. Only the wait for its content has ended.
+        Err(_) | Ok(Err(CreateError::ShutOut(_))) => {
+            node.raw_table(name).ok_or(CreateError::Stopped)
+        }
         Ok(created) => created,
-        // The table was created when the call began. Only the wait for its content timed out.
-        Err(_) => node.raw_table(name).ok_or(CreateError::Stopped),
     }
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tombolo::admin::{AlterError, DropError, ForgetError, HoldError};
+use tombolo::admin::AdminError;
 use tombolo::conflict::{Choice, ResolveError};
 use tombolo::raw::RawTable;
 use tombolo::status::LedgerStatus;
-use tombolo::{Ack, AtomicError, Kind, Node, Receipt, Refused, WriteError};
+use tombolo::{Ack, Kind, Node, Receipt, Refused, WriteError};
 use tombolo_redis::acl::OWN_TABLES;
 
 use crate::conflicts::ConflictsView;
@@ -38,15 +38,16 @@ pub(crate) enum OperationError {
     /// The leader has not made the write, or has not confirmed it within this time. Unlike the
     /// other variants, this one says itself whether something has changed.
     #[error("{0}")]
-    Leader(AtomicError, Duration),
+    Leader(WriteError, Duration),
 }
 
 impl OperationError {
     /// Returns the error of a write that was given `timeout`.
-    pub(crate) fn of_request(error: AtomicError, timeout: Duration) -> OperationError {
+    pub(crate) fn of_request(error: WriteError, timeout: Duration) -> OperationError {
         match error {
-            AtomicError::Write(error) => OperationError::Write(error),
-            AtomicError::Refused(Refused::Memory) => OperationError::Write(WriteError::MemoryFull),
+            WriteError::Refused(Refused::Memory) => OperationError::Write(WriteError::MemoryFull),
+            WriteError::Refused(_) | WriteError::NoLeader => OperationError::Leader(error, timeout),
+            undone if undone.is_undone() => OperationError::Write(undone),
             other => OperationError::Leader(other, timeout),
         }
     }
@@ -56,36 +57,19 @@ impl OperationError {
             ResolveError::NoSibling { .. } | ResolveError::NoEntry { .. } => {
                 OperationError::Missing(error.to_string())
             }
-            ResolveError::Write(error) => OperationError::Write(error),
-            ResolveError::Unconfirmed(error) => OperationError::of_request(error, timeout),
+            ResolveError::Write(error) => OperationError::of_request(error, timeout),
             other => OperationError::Conflict(other.to_string()),
         }
     }
 }
 
-impl From<HoldError> for OperationError {
-    fn from(error: HoldError) -> OperationError {
+impl From<AdminError> for OperationError {
+    fn from(error: AdminError) -> OperationError {
         match error {
-            HoldError::Unknown(_) => OperationError::Missing(error.to_string()),
-            _ => OperationError::Conflict(error.to_string()),
-        }
-    }
-}
-
-impl From<ForgetError> for OperationError {
-    fn from(error: ForgetError) -> OperationError {
-        match error {
-            ForgetError::Unknown { .. } => OperationError::Missing(error.to_string()),
-            _ => OperationError::Conflict(error.to_string()),
-        }
-    }
-}
-
-impl From<AlterError> for OperationError {
-    fn from(error: AlterError) -> OperationError {
-        match error {
-            AlterError::Unknown(_) => OperationError::Missing(error.to_string()),
-            AlterError::Invalid(_) => OperationError::Bad(error.to_string()),
+            AdminError::NoTable(_) | AdminError::NoMember { .. } => {
+                OperationError::Missing(error.to_string())
+            }
+            AdminError::Invalid(_) => OperationError::Bad(error.to_string()),
             other => OperationError::Conflict(other.to_string()),
         }
     }
@@ -153,7 +137,12 @@ pub(crate) fn alter(
                     or evict";
         return Err(OperationError::Bad(text.to_owned()));
     }
-    Ok(node.admin().alter(name, changes.over(table.declaration()))?)
+    let declaration = changes.over(table.declaration());
+    // The library would take `bytes` for a default that the program did not mean.
+    if declaration.encoding != table.declaration().encoding {
+        return Err(AdminError::Encoding(name.to_owned()).into());
+    }
+    Ok(node.admin().alter(name, declaration)?)
 }
 
 /// Drops a table. The default table cannot be dropped, because clients use it without SELECT.
@@ -174,10 +163,7 @@ pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
         return Err(OperationError::Conflict(text));
     }
     let table = table(node, name)?;
-    node.admin().drop_table(table.name()).map_err(|error| match error {
-        DropError::Unknown(_) => OperationError::Missing(error.to_string()),
-        _ => OperationError::Conflict(error.to_string()),
-    })?;
+    node.admin().drop_table(table.name())?;
     // Release the database numbers last, so that a table keeps them if the drop is refused.
     databases::release_numbers(node, name);
     Ok(())

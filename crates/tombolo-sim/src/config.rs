@@ -289,9 +289,11 @@ fn some_declaration(rng: &mut Rng) -> Declaration {
         } else {
             Consistency::Eventual
         },
-        max_memory: None,
-        evict: Evict::NoEviction,
+        ..Declaration::default()
     };
+    if kind == Kind::Bag && matches!(declaration.policy, Policy::Resolve(_)) {
+        declaration.policy = Policy::Newest;
+    }
     // Not all draws are valid: hiding and last-writer-wins exclude each other (rule 10).
     if declaration.check().is_err() {
         declaration.owner_down = OwnerDown::Keep;

@@ -11,7 +11,7 @@ use crate::sight::Sight;
 use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
-    Declaration, Effect, ExclusiveWrite, HoldError, Kind, OwnerDown, Policy, Resolvable, Resolved,
+    AdminError, Declaration, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, Resolvable, Resolved,
     TableId,
 };
 
@@ -141,7 +141,7 @@ impl World {
     pub fn decide(&mut self, process: usize, name: &str, choose: bool) -> bool {
         let now = self.steady();
         let node = &mut self.procs[process].node;
-        let decided: Result<Vec<Effect>, HoldError> =
+        let decided: Result<Vec<Effect>, AdminError> =
             if choose { node.choose(now, name) } else { node.approve(now, name) };
         let Ok(effects) = decided else { return false };
         self.sight(if choose { Sight::Choose } else { Sight::Approve });

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tombolo_core::{
-    Declaration, Dot, Epochs, Incarnation, Mark, Millis, Original, OwnerDown, Rank, Stamp, TableId,
-    VersionVector,
+    Declaration, Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Stamp,
+    TableId, VersionVector,
 };
 use tombolo_data::{Aspect, Subject};
 
@@ -119,6 +119,12 @@ impl Log {
     pub fn ever_hid(&self) -> bool {
         let mut all = self.declared.values().flatten();
         all.any(|declaration| declaration.owner_down == OwnerDown::Hide)
+    }
+
+    /// Tests if the table is a bag.
+    pub fn is_bag(&self) -> bool {
+        let mut all = self.declared.values().flatten();
+        all.any(|declaration| declaration.kind == Kind::Bag)
     }
 
     /// Tests if the table was ever altered.

@@ -100,6 +100,16 @@ impl World {
         wrote
     }
 
+    /// Deletes `key` as a clean-up of `process` does. Returns true if something was written.
+    pub(crate) fn retract(&mut self, process: usize, table: TableId, key: &[u8]) -> bool {
+        self.as_client(process, table, None, |writer| {
+            let mut transaction = writer.begin();
+            transaction.spare(|_| false);
+            transaction.delete(key).expect("the write is small");
+            let _ = writer.commit(transaction.finish(), Order::Table);
+        })
+    }
+
     /// Deletes the overtaken renewals in all open tables of `process` (rule 9).
     pub(crate) fn delete_overtaken(&mut self, process: usize) {
         for table in self.procs[process].writable.clone() {

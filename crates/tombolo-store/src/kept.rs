@@ -11,11 +11,18 @@ pub struct Kept(pub(crate) Record);
 
 impl Kept {
     /// A record that does not belong to any table.
-    pub fn new(entry: EntryRef<'_>) -> Kept {
-        Kept(Record::new(&[], entry))
+    pub fn new(key: &[u8], entry: EntryRef<'_>) -> Kept {
+        Kept(Record::new(key, entry))
+    }
+
+    /// The key of the record.
+    #[inline]
+    pub fn key(&self) -> &[u8] {
+        self.0.key()
     }
 
     /// The content of the record.
+    #[inline]
     pub fn entry(&self) -> EntryRef<'_> {
         self.0.entry()
     }

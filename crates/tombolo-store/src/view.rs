@@ -145,7 +145,7 @@ impl<N: Fn() -> Millis> Look<'_, N> {
             None => self.sees(&record.entry()).then(|| Kept(record.clone())),
             Some(Rare::Siblings(siblings)) => {
                 let siblings = siblings.iter().map(Record::entry);
-                self.show_of(key, siblings, |seen| seen.map(Kept::new))
+                self.show_of(key, siblings, |seen| seen.map(|entry| Kept::new(key, entry)))
             }
             Some(Rare::Pending(pending)) => self.take(key, pending.shown()?),
         }

@@ -12,6 +12,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{self, CertificateError, RootCertStore};
 use tokio_util::sync::CancellationToken;
+use tombolo_status::CertificateStatus;
 
 use crate::TlsError;
 
@@ -29,12 +30,32 @@ const WARN_EVERY: Duration = Duration::from_secs(DAY);
 
 /// Says when a certificate ends, if that is within the next 14 days or over. Both times are in
 /// seconds since the Unix epoch.
-pub fn ending(expires: u64, now: u64) -> Option<String> {
+fn ending(expires: u64, now: u64) -> Option<String> {
     match expires.checked_sub(now).map(|left| left / DAY) {
         None => Some("has expired".to_owned()),
         Some(0) => Some("expires within a day".to_owned()),
         Some(days) => (days < SOON).then(|| format!("expires in {days} days")),
     }
+}
+
+/// Describes the files of a certificate that is shown to `nodes` or `clients`.
+pub fn statuses(shown_to: &str, ends: Vec<End>) -> Vec<CertificateStatus> {
+    let status = |end: End| CertificateStatus {
+        shown_to: shown_to.to_owned(),
+        file: end.file,
+        authority: end.is_authority,
+        expires: UNIX_EPOCH + Duration::from_secs(end.expires),
+    };
+    ends.into_iter().map(status).collect()
+}
+
+/// Returns a warning to replace the certificate, starting 14 days before its expiry.
+pub fn warning(certificate: &CertificateStatus, now: SystemTime) -> Option<String> {
+    let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let ending = ending(seconds(certificate.expires), seconds(now))?;
+    let whom = &certificate.shown_to;
+    let what = if certificate.authority { "authority" } else { "certificate" };
+    Some(format!("the {what} for {whom} {ending}: replace {}", certificate.file.display()))
 }
 
 /// The end of the certificates in a file: the earliest, if there are several.

@@ -17,7 +17,7 @@ mod server;
 mod trust;
 
 pub use error::TlsError;
-pub use files::{Certificate, End, ending};
+pub use files::{Certificate, End, statuses, warning};
 pub use mutual::{MutualTls, describe};
 pub use records::{Opener, Sealer, split};
 pub use server::Tls;

@@ -6,11 +6,12 @@ use crate::read::{Read, Reader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
-    Arguments, Consistency, Declaration, Epochs, Evict, Kind, Merge, Message, OwnerDown, Past,
-    Policy, is_full_name,
+    Arguments, Consistency, Declaration, Encoding, Epochs, Evict, Kind, Merge, Message, OwnerDown,
+    Past, Policy, is_full_name,
 };
 
 const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];
+const ENCODINGS: Tags<Encoding> = &[(0, Encoding::Bytes), (1, Encoding::Typed)];
 const OWNER_DOWNS: Tags<OwnerDown> = &[(1, OwnerDown::Keep), (2, OwnerDown::Hide)];
 const MERGES: Tags<Merge> = &[(1, Merge::Auto), (2, Merge::Hold)];
 const CONSISTENCIES: Tags<Consistency> = &[(0, Consistency::Eventual), (1, Consistency::Ordered)];
@@ -49,6 +50,7 @@ pub(crate) fn write_declare(
     // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
     write::varint(out, declaration.max_memory.unwrap_or(0));
     write::tag(out, EVICTS, &declaration.evict);
+    write::tag(out, ENCODINGS, &declaration.encoding);
     write::list(out, epochs.past(), |out, past| {
         write::u64(out, past.declaration);
         write::flag(out, past.last_writer_wins);
@@ -72,6 +74,7 @@ pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
             consistency: reader.tag("consistency", CONSISTENCIES)?,
             max_memory: Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0),
             evict: reader.tag("evict", EVICTS)?,
+            encoding: reader.tag("encoding", ENCODINGS)?,
         },
         epochs: read_epochs(reader)?,
     })
@@ -143,6 +146,10 @@ mod tests {
         check(OWNER_DOWNS, 2, |choice| match choice {
             OwnerDown::Keep => 1,
             OwnerDown::Hide => 2,
+        });
+        check(ENCODINGS, 2, |encoding| match encoding {
+            Encoding::Bytes => 0,
+            Encoding::Typed => 1,
         });
         check(MERGES, 2, |merge| match merge {
             Merge::Auto => 1,

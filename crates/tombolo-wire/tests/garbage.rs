@@ -247,9 +247,10 @@ fn declaration_refused(declaration: &[u8]) -> (&'static str, Problem) {
 
 #[test]
 fn unknown_values_in_a_declaration_are_refused() {
-    let good = b"\x02\x01t\x01\x01\x01\x01\0\x01\0\0\0\0\x01";
+    let good = b"\x02\x01t\x01\x01\x01\x01\0\x01\0\0\0\0\0\x01";
     assert!(decode_frame(good, SENDER, &mut Vec::new()).is_ok());
-    let cases: [(&[u8], &str); 4] = [
+    let cases: [(&[u8], &str); 5] = [
+        (b"\x01\x01\x01\x01\0\x01\0\0\0\x03", "encoding"),
         (b"\x04\x01\x01\x01\0\x01\0\0", "kind of table"),
         (b"\x01\x09\x01\x01\0\x01\0\0", "policy"),
         (b"\x01\x01\x03\x01\0\x01\0\0", "owner down"),
@@ -269,7 +270,7 @@ fn unknown_values_in_a_declaration_are_refused() {
 #[test]
 fn a_policy_whose_text_parses_to_another_one_is_refused() {
     let string = |text: &str| [&number(text.len())[..], text.as_bytes()].concat();
-    let end = b"\x01\x01\0\x01\0\0\0\0\x01";
+    let end = b"\x01\x01\0\x01\0\0\0\0\0\x01";
     let resolve = |name: &str| [b"\x01\x06", &string(name)[..], end].concat();
     let version = |field: &str, per: &str| {
         [b"\x01\x04", &string(field)[..], b"\x01", &string(per), end].concat()
@@ -305,14 +306,15 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
 #[test]
 fn a_table_with_too_many_alterations_is_refused() {
     let altered = |count: usize| {
-        [b"\x01\x01\x01\x01\0\x01\0\0\0", &number(count)[..], &vec![0; 9 * count], b"\x01"].concat()
+        let declaration = b"\x01\x01\x01\x01\0\x01\0\0\0\0";
+        [declaration, &number(count)[..], &vec![0; 9 * count], b"\x01"].concat()
     };
     let most = [b"\x02\x01t", &altered(255)[..]].concat();
     assert!(decode_frame(&most, SENDER, &mut Vec::new()).is_ok());
     let problem = Problem::Many { count: 256, limit: 255 };
     assert_eq!(declaration_refused(&altered(256)), ("epochs", problem));
     assert_eq!(problem.to_string(), "it has 256 items, more than the 255 allowed");
-    let past = b"\x01\x01\x01\x01\0\x01\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
+    let past = b"\x01\x01\x01\x01\0\x01\0\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
     assert_eq!(declaration_refused(past), ("epochs", Problem::Unknown(2)));
 }
 

@@ -1,4 +1,5 @@
-//! Size and speed of formats for typed values: `cargo bench -p tombolo --bench formats`.
+//! Size and speed of formats for typed values, and the time of a read:
+//! `cargo bench -p tombolo --bench formats`.
 //!
 //! Each round measures all formats, because the speed of a machine drifts. The output is the median
 //! of the rounds.
@@ -118,6 +119,48 @@ fn measure<T: Serialize + DeserializeOwned>(what: &str, value: &T) {
     }
 }
 
+#[derive(Serialize, Deserialize)]
+struct Login<Text> {
+    user: Text,
+    node: Text,
+    opened: u64,
+    port: u16,
+    is_admin: bool,
+}
+
+/// Times the reads of a table that fits the processor's caches.
+async fn measure_reads() -> Result<(), Box<dyn std::error::Error>> {
+    let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+    let logins = node.table::<String, Login<String>>("logins").await?;
+    let keys: Vec<String> = (0..1_000).map(|number| format!("token-{number}")).collect();
+    for key in &keys {
+        let login = Login {
+            user: "ada".into(),
+            node: "node-17".into(),
+            opened: 1 << 40,
+            port: 50_812,
+            is_admin: true,
+        };
+        logins.insert(key, &login).await?;
+    }
+    let contains: &dyn Fn(&str) -> bool = &|key| logins.contains(key);
+    let reads = [
+        ("contains", contains),
+        ("get_ref and decode", &|key| {
+            logins.get_ref(key).is_some_and(|it| black_box(it.decode::<Login<&str>>()).is_ok())
+        }),
+        ("get", &|key| black_box(logins.get(key)).is_ok()),
+    ];
+    println!("a read of five fields, ns");
+    for (name, read) in reads {
+        let mut keys = keys.iter().cycle();
+        let rounds =
+            (0..ROUNDS).map(|_| time(|| assert!(keys.next().is_some_and(|key| read(key)))));
+        println!("  {name:<26}{:>8.0}", median(rounds.collect()));
+    }
+    Ok(())
+}
+
 fn main() {
     // `cargo test` also runs benchmarks, but without this argument. Then there is nothing to
     // measure.
@@ -140,4 +183,6 @@ fn main() {
         roles: vec!["admin".to_owned(), "author".to_owned()],
     };
     measure("a session of eight fields", &session);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(measure_reads()).unwrap();
 }

@@ -33,11 +33,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let b = node("b").join([a.status().address]).start().await?;
     let here = baskets(&a).await?;
     let there = baskets(&b).await?;
-    here.put(b"ada", b"tea", None)?;
+    here.insert(b"ada", b"tea", None)?;
 
     a.admin().cut("b")?;
-    here.put(b"ada", b"bread tea", None)?;
-    there.put(b"ada", b"ink tea", None)?;
+    here.insert(b"ada", b"bread tea", None)?;
+    there.insert(b"ada", b"ink tea", None)?;
     println!("in the split: a reads {:?}, b reads {:?}", read(&here), read(&there));
 
     a.admin().heal();
@@ -71,7 +71,7 @@ fn node(name: &str) -> NodeBuilder {
 
 async fn baskets(node: &Node) -> Result<RawTable, Box<dyn Error>> {
     let policy = Policy::Resolve("union".to_owned());
-    Ok(node.create_table("baskets", Declaration { policy, ..Declaration::default() }).await?)
+    Ok(node.raw_table_with("baskets", Declaration { policy, ..Declaration::default() }).await?)
 }
 
 fn read(baskets: &RawTable) -> String {

@@ -25,7 +25,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         for fragments in [1, 8] {
             let name = format!("of-{fragments}");
             let declaration = Declaration { fragments, ..Declaration::default() };
-            let table = a.create_table(&name, declaration).await?;
+            let table = a.raw_table_with(&name, declaration).await?;
             let took = write(&table, writes).await?;
             let each = took.as_nanos() / u128::from(THREADS * writes);
             println!("round {round}, {fragments} fragments: {each} ns a write");
@@ -45,7 +45,7 @@ async fn write(table: &RawTable, writes: u32) -> Result<Duration, Box<dyn Error>
             std::thread::spawn(move || {
                 for number in 0..writes {
                     let key = format!("{thread}:{}", number % 50_000);
-                    table.put(key.as_bytes(), b"a value of some bytes", None)?;
+                    table.insert(key.as_bytes(), b"a value of some bytes", None)?;
                 }
                 Ok::<_, tombolo::WriteError>(())
             })
@@ -57,7 +57,7 @@ async fn write(table: &RawTable, writes: u32) -> Result<Duration, Box<dyn Error>
     let took = start.elapsed();
     // One more write to each fragment: whoever has those has all.
     for number in 0..100u32 {
-        let receipt = table.put(&number.to_be_bytes(), b"", None)?;
+        let receipt = table.insert(&number.to_be_bytes(), b"", None)?;
         table.acknowledged(receipt, Ack::All, Duration::from_secs(60)).await?;
     }
     Ok(took)

@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     first.abort();
     // Aborted, it may be in the middle of an announcement.
     let _ = first.await;
-    here.delete("search").await?;
+    here.remove("search").await?;
     println!("after all were taken out, {} are left", there.get_all("search")?.len());
     a.leave().await;
     b.leave().await;

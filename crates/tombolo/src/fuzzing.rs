@@ -80,6 +80,12 @@ pub fn record(bytes: &[u8]) {
         assert_eq!(decode_value::<Record>(&again.bytes).ok(), Some(value));
     }
     let _ = decode_value::<serde_json::Value>(bytes);
+    for kind in [tombolo_core::Kind::Set, tombolo_core::Kind::OrderedSet] {
+        let shown = crate::codec::json::show_key(kind, bytes);
+        if let Some(Ok(json)) = shown.as_deref().map(serde_json::from_str) {
+            let _ = crate::codec::json::write_key(kind, json, Some(bytes));
+        }
+    }
 }
 
 /// Looks for fields in JSON and MessagePack.

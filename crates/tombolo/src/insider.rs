@@ -4,13 +4,13 @@ use crate::mesh::handshake::{HandshakeError, Local, Peer};
 use crate::mesh::security::{self, Connection};
 use crate::model::receipt::Ack;
 use crate::node::Node;
-use crate::status::Verdict;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tombolo_core::{
     Declaration, Dot, EntryRef, Epochs, Mark, Member, Message, NodeId, OpRef, Stamp, TableId,
 };
+use tombolo_status::Verdict;
 use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
 use tombolo_wire::{encode_message, encode_op};
 
@@ -97,7 +97,7 @@ fn member(id: NodeId) -> Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     let [a, _b] = pair().await;
-    let table = a.create_table("t", Declaration::default()).await.unwrap();
+    let table = a.raw_table_with("t", Declaration::default()).await.unwrap();
     let message = |message: Message| {
         let mut frame = Vec::new();
         encode_message(&mut frame, &message);
@@ -140,7 +140,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
     }
     assert_eq!(a.status().members.len(), 2 + 9, "nobody was made up");
-    let receipt = table.put(b"key", b"value", None).unwrap();
+    let receipt = table.insert(b"key", b"value", None).unwrap();
     let acked = table.acknowledged(receipt, Ack::All, Duration::from_secs(10)).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
 }
@@ -205,7 +205,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let [a, b] = pair().await;
-    let table = a.create_table("t", Declaration::default()).await.unwrap();
+    let table = a.raw_table_with("t", Declaration::default()).await.unwrap();
     until("both have the table", || b.raw_table("t").is_some()).await;
     let mut insider = Insider::link(&a, "insider").await.unwrap();
     let id = TableId::of("t");
@@ -231,7 +231,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     insider.send(Lane::Data, write).await;
     until("the record came", || table.get(key).is_some()).await;
     for (node, value) in [(&a, b"one"), (&b, b"two"), (&a, b"now")] {
-        node.raw_table("t").unwrap().put(key, value, None).unwrap();
+        node.raw_table("t").unwrap().insert(key, value, None).unwrap();
         for reader in [&a, &b] {
             let reader = reader.raw_table("t").unwrap();
             let reads = || reader.get(key).is_some_and(|read| *read == *value);

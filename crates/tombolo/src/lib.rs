@@ -17,9 +17,9 @@ mod mesh;
 mod model;
 mod node;
 mod patience;
+mod report;
 mod shared;
 mod snapshot;
-pub mod status;
 mod swim;
 mod table;
 mod topics;
@@ -30,45 +30,46 @@ pub use builder::NodeBuilder;
 pub use builder::start_error::StartError;
 pub use callback::events::{EventStream, NodeEvent};
 pub use codec::{Compact, DecodeError, EncodeError, EncodesAs};
-pub use database::{Counter, Database, DatabaseError, Map, Set, SortedSet};
-pub use model::atomic::AtomicError;
-pub use model::error::{StopReason, WriteError};
-pub use model::freshness::{Freshness, Stale};
-pub use model::node::Status;
+pub use database::{
+    Counter, Database, DatabaseTransaction, List, Lock, LockGuard, Map, Set, SortedSet, Value,
+    Within,
+};
+pub use model::error::{ReadError, StopReason, WriteError};
 pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
-pub use node::health::{NotReady, PingAllError, PingError};
+pub use node::health::{NotReady, PingError};
 pub use node::{CreateError, Node};
 pub use table::dump::DumpError;
-pub use table::ordered::NotOrdered;
+pub use table::freshness::Stale;
 pub use table::pause::PauseGuard;
 pub use tombolo_core::{
-    Consistency, Declaration, DeclarationError, DeclarationMismatch, Evict, Kind, Merge, OwnerDown,
-    Policy, Refused, UnknownWord, Versioned,
+    Consistency, Declaration, DeclarationError, DeclarationMismatch, Encoding, Evict, Kind, Merge,
+    OwnerDown, Policy, Refused, UnknownWord, Versioned,
 };
 pub use tombolo_discovery as discovery;
+pub use tombolo_status as status;
+#[doc(no_inline)]
+pub use tombolo_status::Status;
 pub use tombolo_store::CountedSystem;
 pub use topics::{PublishError, Published, SubscribeError, Subscriber};
 pub use typed::{
-    Bag, BagKeys, Batch, BeginsWith, Compared, Insert, InsertError, Iter, Range, RangeError,
-    Record, Records, Replaced, Table, UpdateError, Write,
+    Bag, Batch, BeginsWith, Compared, Insert, Record, Records, Ref, Replaced, Table, Transaction,
+    Write,
 };
 pub use watch::{Cursor, TableWatch, WatchEvent};
 
-/// Administrative operations and their errors; see [`Node::admin`].
+/// Administrative operations and their error; see [`Node::admin`].
 pub mod admin {
-    pub use crate::node::admin::{Admin, DrillError};
-    pub use tombolo_core::{AlterError, DropError, ForgetError, HoldError};
+    pub use crate::node::admin::Admin;
+    pub use tombolo_core::AdminError;
 }
 
-/// Conflicts: values that were written concurrently, functions that settle them, and the ledger of
-/// what was discarded.
+/// Conflicts: values that were written concurrently, and functions that settle them.
 ///
-/// A [`RawTable`](raw::RawTable) lists and resolves them.
+/// A [`RawTable`](raw::RawTable) resolves them, and lists what was discarded as
+/// [`Conflict`](status::Conflict)s.
 pub mod conflict {
     pub use crate::callback::resolve::{Resolution, Resolver, Sibling, Version};
-    pub use crate::model::conflict::{Conflict, KeyEvent, Undecided};
     pub use crate::table::conflict::{Choice, ResolveError};
-    pub use tombolo_core::Outcome;
 }
 
 /// Tables of bytes, on which the tables of Rust types are built.
@@ -83,13 +84,13 @@ pub mod raw {
     pub use crate::model::record::RawRecord;
     pub use crate::patience::{aside, runtime};
     pub use crate::table::batch::RawBatch;
-    pub use crate::table::convergence::{DIGEST_PARTS, Digest};
+    pub use crate::table::convergence::Digest;
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
     pub use crate::table::pause::Turn;
     pub use crate::table::transact::Call;
     pub use crate::table::{RawTable, Value, Version};
-    pub use crate::watch::{CursorError, Filter, Watch};
+    pub use crate::watch::{Filter, Watch};
     pub use tombolo_data::{
         AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,
         Transaction, TransactionError,

@@ -8,14 +8,15 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 15] = [
+const ARROWS: [(&str, &[&str]); 16] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
     ("tombolo-store", &["tombolo-core", "tombolo-data"]),
     ("tombolo-redis", &["tombolo-core", "tombolo-data"]),
     ("tombolo-discovery", &[]),
-    ("tombolo-tls", &[]),
+    ("tombolo-status", &["tombolo-core", "tombolo-data"]),
+    ("tombolo-tls", &["tombolo-status"]),
     (
         "tombolo",
         &[
@@ -23,12 +24,13 @@ const ARROWS: [(&str, &[&str]); 15] = [
             "tombolo-wire",
             "tombolo-data",
             "tombolo-store",
+            "tombolo-status",
             "tombolo-discovery",
             "tombolo-tls",
         ],
     ),
     ("tombolo-server", &["tombolo", "tombolo-data", "tombolo-redis", "tombolo-tls"]),
-    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-discovery", "tombolo-tls"]),
+    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-tls"]),
     (
         "tombolo-sim",
         &["tombolo-core", "tombolo-wire", "tombolo-data", "tombolo-store", "tombolo-redis"],

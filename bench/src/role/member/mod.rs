@@ -18,8 +18,8 @@ use std::io::BufRead;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tombolo::{Node, Table};
-use writers::Writers;
+use tombolo::Node;
+use writers::{Tables, Writers};
 
 /// Number of records that one call writes while the table is filled.
 const FILL: u64 = 1_000;
@@ -71,8 +71,8 @@ async fn serve(options: Member) -> Result<()> {
     }
     let node = builder.join(options.join).start().await?;
     say(&format!("READY {}", node.status().address));
-    let table = node.table("bench").await?;
-    let mut process = Process { node, table, writers: None, begun: None };
+    let tables = Tables::open(&node).await?;
+    let mut process = Process { node, tables, writers: None, begun: None };
     let mut lines = commands();
     while let Some(line) = lines.recv().await {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -101,7 +101,7 @@ fn commands() -> UnboundedReceiver<String> {
 
 struct Process {
     node: Node,
-    table: Table<String, String>,
+    tables: Tables,
     writers: Option<Writers>,
     begun: Option<(Instant, Usage)>,
 }
@@ -114,14 +114,14 @@ impl Process {
             }
             ["open"] => {
                 self.node.wait_for_ready(TIMEOUT).await?;
-                self.table.raw().writable().await?;
+                self.tables.typed.raw().writable().await?;
             }
             ["fill", count] => self.fill(count.parse()?).await?,
             ["load", way, writers, seed] => {
                 let way = Way::parse(way)?;
                 let writers = writers.parse()?;
                 let seed = seed.parse()?;
-                self.writers = Some(Writers::start(&self.table, way, writers, seed));
+                self.writers = Some(Writers::start(&self.tables, way, writers, seed));
             }
             ["begin"] => {
                 if let Some(writers) = &self.writers {
@@ -131,8 +131,9 @@ impl Process {
             }
             ["end"] => self.end().await?,
             ["state"] => {
-                let fingerprint = self.table.fingerprint();
-                result("length", self.table.len() as f64);
+                let Tables { typed, raw } = &self.tables;
+                let fingerprint = typed.fingerprint() ^ raw.fingerprint();
+                result("length", (typed.len() + raw.len()) as f64);
                 // A number of an answer is a float, which cannot hold all 64 bits.
                 result("fingerprint_high", (fingerprint >> 32) as f64);
                 result("fingerprint_low", (fingerprint & 0xffff_ffff) as f64);
@@ -148,7 +149,7 @@ impl Process {
             let numbers = first..(first + FILL).min(count);
             records.clear();
             records.extend(numbers.map(|number| Record::new(number, number)));
-            self.table.insert_many(records.iter().map(|one| (&one.key, &one.value))).await?;
+            self.tables.typed.insert_many(records.iter().map(|one| (&one.key, &one.value))).await?;
         }
         Ok(())
     }
@@ -162,7 +163,7 @@ impl Process {
             // follows them, so its end is the end of them all.
             if wrote.only_local {
                 let Record { key, value } = Record::new(0, 0);
-                self.table.insert(&key, &value).await?;
+                self.tables.typed.insert(&key, &value).await?;
             }
             let latencies = &wrote.latencies;
             result("records", wrote.records as f64);

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use tombolo::{Ack, Table};
+use tombolo::raw::RawTable;
+use tombolo::{Ack, Declaration, Node, Table};
 
 /// Number of records that a call of `insert_many` writes.
 const MANY: usize = 100;
@@ -51,6 +52,24 @@ impl Way {
     }
 }
 
+/// The tables that writers write to.
+#[derive(Clone)]
+pub struct Tables {
+    /// The table of all ways but [`Way::Put`].
+    pub typed: Table<String, String>,
+    /// The table of bytes.
+    pub raw: RawTable,
+}
+
+impl Tables {
+    /// Opens both tables.
+    pub async fn open(node: &Node) -> Result<Tables> {
+        let raw = node.raw_table_with("bytes", Declaration::default());
+        let (typed, raw) = tokio::try_join!(node.table("bench"), raw)?;
+        Ok(Tables { typed, raw })
+    }
+}
+
 /// Running writers.
 pub struct Writers {
     tasks: JoinSet<Result<Wrote>>,
@@ -77,11 +96,11 @@ pub struct Wrote {
 
 impl Writers {
     /// Starts writers. Each `seed` gives other records.
-    pub fn start(table: &Table<String, String>, way: Way, count: u64, seed: u64) -> Writers {
+    pub fn start(tables: &Tables, way: Way, count: u64, seed: u64) -> Writers {
         let control = Arc::new(Control::default());
         let mut tasks = JoinSet::new();
         for number in 0..count {
-            let writer = Writer::new(table.clone(), way, seed * count + number);
+            let writer = Writer::new(tables.clone(), way, seed * count + number);
             tasks.spawn(writer.run(Arc::clone(&control)));
         }
         Writers { tasks, control, way }
@@ -107,7 +126,7 @@ impl Writers {
 }
 
 struct Writer {
-    table: Table<String, String>,
+    tables: Tables,
     way: Way,
     dice: Dice,
     /// Number of the next unused key.
@@ -117,12 +136,12 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(table: Table<String, String>, way: Way, number: u64) -> Writer {
+    fn new(tables: Tables, way: Way, number: u64) -> Writer {
         // All other ways write one record in a call.
         let count = if way == Way::Many { MANY } else { 1 };
         let records = vec![Record::new(0, 0); count];
         // The unused keys of each writer lie far from those of all others.
-        Writer { table, way, dice: Dice::new(number), fresh: KEYS + (number << 32), records }
+        Writer { tables, way, dice: Dice::new(number), fresh: KEYS + (number << 32), records }
     }
 
     async fn run(mut self, control: Arc<Control>) -> Result<Wrote> {
@@ -152,13 +171,12 @@ impl Writer {
     }
 
     async fn write(&self) -> Result<()> {
-        let Writer { table, records, .. } = self;
+        let Writer { tables: Tables { typed: table, raw }, records, .. } = self;
         let Record { key, value } = &records[0];
         match self.way {
             Way::Insert => drop(table.insert(key, value).await?),
             Way::Put => {
-                let raw = table.raw();
-                let receipt = raw.put(key.as_bytes(), value.as_bytes(), None)?;
+                let receipt = raw.insert(key.as_bytes(), value.as_bytes(), None)?;
                 raw.acknowledged(receipt, Ack::All, TIMEOUT).await?;
             }
             Way::Local => drop(table.insert(key, value).ack(Ack::Local).await?),
@@ -192,9 +210,9 @@ mod tests {
     async fn every_way_writes_and_only_the_window_counts() {
         let listen = "127.0.0.1:0".parse().unwrap();
         let node = tombolo::Node::builder().name("a").listen(listen).start().await.unwrap();
-        let table = node.table("t").await.unwrap();
+        let tables = Tables::open(&node).await.unwrap();
         for (_, way) in Way::NAMES {
-            let writers = Writers::start(&table, way, 2, 1);
+            let writers = Writers::start(&tables, way, 2, 1);
             tokio::time::sleep(Duration::from_millis(5)).await;
             writers.measure();
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -71,7 +71,7 @@ impl Config {
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
             let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));
-            tombolo_discovery::parse(description).map_err(wrong)?;
+            tombolo::discovery::parse(description).map_err(wrong)?;
         }
         if self.tls_cert.is_some() != self.tls_key.is_some() {
             let half = "--tls-cert and --tls-key belong together: give both, or neither";

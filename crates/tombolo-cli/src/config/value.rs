@@ -49,7 +49,7 @@ pub(super) const HOST_PORT: Value<String> = Value {
 };
 
 fn host_port(text: &str) -> Option<String> {
-    tombolo_discovery::check_address(text).ok().map(|()| text.to_owned())
+    tombolo::discovery::check_address(text).ok().map(|()| text.to_owned())
 }
 
 pub(super) const SEEDS: Value<Vec<String>> = Value {

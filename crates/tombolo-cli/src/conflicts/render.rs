@@ -1,7 +1,7 @@
 use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tombolo::conflict::{Conflict, KeyEvent, Outcome, Undecided};
+use tombolo::status::{Conflict, KeyEvent, Outcome, Undecided};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::terminal::{Page, Tone};
@@ -95,6 +95,8 @@ fn key_words(waiting: &Undecided) -> (String, &'static str) {
         // clap would read a key that begins with a dash as an option.
         !key.contains(crate::terminal::is_harmful) && !key.starts_with('-') && !key.is_empty()
     });
+    // The bytes of a typed key may look like text, and mean another one.
+    let typed = typed.filter(|key| *key == waiting.key_text);
     match typed {
         Some(key) => (shell_word(key), ""),
         None => (shell_word(&BASE64_STANDARD.encode(&waiting.key)), " --base64"),
@@ -126,8 +128,8 @@ fn event(event: &KeyEvent) -> String {
 }
 
 fn value(event: &KeyEvent) -> String {
-    match &event.value {
-        Some(value) => shortened(&String::from_utf8_lossy(value), SHOWN),
+    match &event.value_text {
+        Some(value) => shortened(value, SHOWN),
         None => "a delete".to_owned(),
     }
 }

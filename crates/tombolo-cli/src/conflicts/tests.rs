@@ -1,21 +1,22 @@
 use clap::Parser;
-use tombolo::conflict::{Conflict, KeyEvent, Outcome, Undecided};
-use tombolo::status::LedgerStatus;
+use tombolo::status::{Conflict, KeyEvent, LedgerStatus, Outcome, Undecided};
 
 use super::*;
 use crate::args::{Cli, Command};
-use crate::fixtures::{at, build};
+use crate::fixtures::at;
 
 fn event(dot: &str, value: Option<&str>) -> KeyEvent {
-    build!(KeyEvent {
+    KeyEvent {
         dot: dot.into(),
         written: at(90_000),
-        value: value.map(|text| text.as_bytes().to_vec())
-    })
+        value_text: value.map(str::to_owned),
+        value: value.map(|text| text.as_bytes().to_vec()),
+        ..Default::default()
+    }
 }
 
 fn conflict(id: &str, outcome: Outcome) -> Conflict {
-    build!(Conflict {
+    Conflict {
         id: id.into(),
         at: at(95_000),
         table: "carts".into(),
@@ -26,20 +27,20 @@ fn conflict(id: &str, outcome: Outcome) -> Conflict {
         kept: Some(event("n2:9", Some("two"))),
         lost: vec![event("n1:4", Some("one")), event("n1:5", None)],
         settled: None,
-    })
+    }
 }
 
 fn view() -> ConflictsView {
-    let waiting = build!(Undecided {
+    let waiting = Undecided {
         table: "carts".into(),
         key: b"it's".to_vec(),
         key_text: "it's".into(),
         since: at(90_000),
         cause: "the policy merge_only keeps all values".into(),
         siblings: vec![event("n1:7", Some("a\x1b[2J")), event("n3:2", Some("b"))],
-    });
-    let open = build!(Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Undecided) });
-    let ledger = build!(LedgerStatus { dropped: 1_200, limit: 1 << 20 });
+    };
+    let open = Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Undecided) };
+    let ledger = LedgerStatus { dropped: 1_200, limit: 1 << 20, ..Default::default() };
     ConflictsView {
         conflicts: vec![conflict("00000000000000aa", Outcome::Discarded), open],
         undecided: vec![waiting],

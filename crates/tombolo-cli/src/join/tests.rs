@@ -4,10 +4,10 @@ use tombolo::{Declaration, Merge, Policy, Status};
 
 use super::progress::{is_complete, lines};
 use super::rehearsal::render;
-use crate::fixtures::{at, build};
+use crate::fixtures::at;
 
 fn table(name: &str) -> TableStatus {
-    build!(TableStatus {
+    TableStatus {
         name: name.into(),
         declaration: Declaration {
             policy: Policy::Newest,
@@ -16,17 +16,18 @@ fn table(name: &str) -> TableStatus {
         },
         records: 1_200,
         writable: true,
-        complete: true
-    })
+        complete: true,
+        ..Default::default()
+    }
 }
 
 fn view(tables: Vec<TableStatus>) -> Status {
-    build!(Status { name: "n1".into(), now: at(100_000), tables })
+    Status { name: "n1".into(), now: at(100_000), tables, ..Default::default() }
 }
 
 #[test]
 fn a_preview_lists_the_changes_and_the_next_commands() {
-    let preview = build!(PreviewStatus {
+    let preview = PreviewStatus {
         adds: 1_000,
         updates: 2,
         deletes: 0,
@@ -37,16 +38,11 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
             vec![b"a\x1bb".to_vec()],
         ],
         looked: at(96_000),
-    });
-    let apart = build!(HeldStatus {
-        peer: "n2".into(),
-        since: at(90_000),
-        apart: true,
-        preview: Some(preview)
-    });
-    let early =
-        build!(HeldStatus { peer: "n3".into(), since: at(99_500), apart: false, preview: None });
-    let carts = build!(TableStatus { held: vec![apart, early], ..table("carts") });
+    };
+    let apart =
+        HeldStatus { peer: "n2".into(), since: at(90_000), apart: true, preview: Some(preview) };
+    let early = HeldStatus { peer: "n3".into(), since: at(99_500), apart: false, preview: None };
+    let carts = TableStatus { held: vec![apart, early], ..table("carts") };
     let view = view(vec![carts, table("other")]);
     let golden = "\
 what a join would do on n1
@@ -69,15 +65,15 @@ island
 
 #[test]
 fn the_first_sync_of_a_table_is_shown_with_a_bar_and_a_time() {
-    let progress = build!(ProgressStatus {
+    let progress = ProgressStatus {
         expected: 100_000,
         received: 41_200,
         remaining: Some(Duration::from_millis(3_400)),
-        from: vec!["n2".into()]
-    });
-    let filling = build!(TableStatus { complete: false, progress: Some(progress), ..table("big") });
-    let waiting =
-        build!(TableStatus { writable: false, missing: vec!["n3".into()], ..table("waiting") });
+        from: vec!["n2".into()],
+        ..Default::default()
+    };
+    let filling = TableStatus { complete: false, progress: Some(progress), ..table("big") };
+    let waiting = TableStatus { writable: false, missing: vec!["n3".into()], ..table("waiting") };
     let view = view(vec![waiting, filling, table("a")]);
     assert!(!is_complete(&view));
     assert_eq!(

@@ -214,7 +214,7 @@ async fn start(config: &Config, started_after: SystemTime) -> anyhow::Result<Nod
         builder = builder.accept_secret("");
     }
     for spec in &config.discovery {
-        builder = builder.discovery(tombolo_discovery::parse(spec).context("--discovery")?);
+        builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
     }
     builder.start().await.map_err(|error| match error {
         StartError::Listen { address, error } => listen::cannot_listen("listen", address, &error),

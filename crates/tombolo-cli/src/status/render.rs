@@ -95,7 +95,8 @@ fn remarks(view: &Status) -> Vec<String> {
         let time = since.map(|since| format!(" (for {})", age(since, view.now)));
         lines.push(format!("discovery: {error}{}", time.unwrap_or_default()));
     }
-    lines.extend(view.certificates.iter().filter_map(|shown| shown.warning(view.now)));
+    lines
+        .extend(view.certificates.iter().filter_map(|shown| tombolo_tls::warning(shown, view.now)));
     lines.extend(changes(view));
     lines.extend(life(view));
     for table in &view.tables {

@@ -6,10 +6,10 @@ use tombolo::status::{
 };
 
 use super::*;
-use crate::fixtures::{at, build};
+use crate::fixtures::at;
 
 fn view() -> Status {
-    build!(Status {
+    Status {
         name: "n1".into(),
         cluster: "tombolo".into(),
         version: "0.1.0".into(),
@@ -25,7 +25,7 @@ fn view() -> Status {
             member("n2", MemberState::Up, &["n3", "n1"]),
             member("n3", MemberState::Down, &[]),
         ],
-        links: vec![build!(LinkStatus {
+        links: vec![LinkStatus {
             peer: "n2".into(),
             since: at(1_100_000),
             old_secret: false,
@@ -40,28 +40,35 @@ fn view() -> Status {
             ops_in: 3,
             ops_out: 1_000,
             overflows: 0,
-        })],
-        tables: vec![build!(TableStatus {
+        }],
+        tables: vec![TableStatus {
             name: "default".into(),
             records: 1_002_003,
             bytes: 90 << 20,
             tombstones: 4,
             fingerprint: 0xff,
             writable: true,
-            complete: true
-        })],
-        discovery: build!(DiscoveryStatus { works: true }),
-        refusals: vec![build!(Refusal {
+            complete: true,
+            ..Default::default()
+        }],
+        discovery: DiscoveryStatus { works: true, ..Default::default() },
+        refusals: vec![Refusal {
             at: at(1_120_000),
             peer: "10.0.0.9:7381".into(),
             reason: "another cluster name\x1b[2J".into(),
-        })],
-        memory: build!(MemoryStatus { used: 120 << 20, limit: Some(360 << 20), evicted: 0 })
-    })
+        }],
+        memory: MemoryStatus {
+            used: 120 << 20,
+            limit: Some(360 << 20),
+            evicted: 0,
+            ..Default::default()
+        },
+        ..Status::default()
+    }
 }
 
 fn member(name: &str, state: MemberState, linked_to: &[&str]) -> MemberStatus {
-    build!(MemberStatus {
+    MemberStatus {
         name: name.into(),
         address: format!("127.0.0.1:{name}"),
         state,
@@ -70,7 +77,7 @@ fn member(name: &str, state: MemberState, linked_to: &[&str]) -> MemberStatus {
         started: at(1_000_000),
         linked_to: linked_to.iter().map(|name| (*name).to_owned()).collect(),
         is_self: name == "n1",
-    })
+    }
 }
 
 #[test]
@@ -141,7 +148,7 @@ fn warnings_are_on_top() {
     view.missing = vec!["no table is there yet".into()];
     view.cuts = vec!["n2".into(), "n3".into()];
     view.discovery.error = Some("no database".into());
-    view.discovery.backends = vec![build!(BackendStatus {
+    view.discovery.backends = vec![BackendStatus {
         name: "the database".into(),
         phase: DiscoveryPhase::Retrying,
         answered: None,
@@ -149,7 +156,7 @@ fn warnings_are_on_top() {
         error: Some("no database".into()),
         failing_since: Some(view.now - Duration::from_secs(9)),
         addresses: vec![],
-    })];
+    }];
     view.tables[0].conflict = Some("here a, on n2 b".into());
     let text = render(&view, false);
     let head: Vec<&str> = text.lines().skip(2).take(4).collect();
@@ -169,20 +176,18 @@ fn warnings_are_on_top() {
 fn the_effects_of_a_split_are_shown() {
     let mut view = view();
     view.rehearsing = true;
-    let sync = |peer: &str, brought| {
-        build!(SyncStatus {
-            peer: peer.into(),
-            at: at(1_120_000),
-            brought,
-            removed: 2,
-            conflicts: 1,
-        })
+    let sync = |peer: &str, brought| SyncStatus {
+        peer: peer.into(),
+        at: at(1_120_000),
+        brought,
+        removed: 2,
+        conflicts: 1,
     };
-    let idle = build!(SyncStatus { peer: "n9".into(), at: at(1_120_000) });
-    let held = build!(HeldStatus { peer: "n2".into(), since: at(0), apart: true, preview: None });
+    let idle = SyncStatus { peer: "n9".into(), at: at(1_120_000), ..Default::default() };
+    let held = HeldStatus { peer: "n2".into(), since: at(0), apart: true, preview: None };
     let table = &mut view.tables[0];
     table.syncs = vec![sync("n3", 1_000), idle];
-    table.ledger = build!(LedgerStatus { undecided: 2, dropped: 5 });
+    table.ledger = LedgerStatus { undecided: 2, dropped: 5, ..Default::default() };
     table.hidden = 12;
     table.siblings = 3;
     table.held = vec![held];
@@ -206,12 +211,13 @@ fn the_effects_of_a_split_are_shown() {
 fn the_first_sync_of_a_table_is_shown_with_its_progress() {
     let mut view = view();
     view.tables[0].complete = false;
-    view.tables[0].progress = Some(build!(ProgressStatus {
+    view.tables[0].progress = Some(ProgressStatus {
         expected: 1_000,
         received: 400,
         remaining: Some(Duration::from_millis(2_100)),
-        from: vec!["n2".into()]
-    }));
+        from: vec!["n2".into()],
+        ..Default::default()
+    });
     let text = render(&view, false);
     assert!(text.contains("400 of 1,000 records from n2, about 2 s to go"), "{text}");
 }

@@ -11,7 +11,6 @@ use super::compare::{FirstKey, differing_parts, first_difference, judge};
 use super::nodes::guess;
 use super::render::{self, render};
 use super::*;
-use crate::fixtures::build;
 
 fn digest(seen: &[(&str, u64)], fingerprint: &str) -> DigestView {
     DigestView {
@@ -119,13 +118,13 @@ fn fake_node(name: &'static str, fingerprint: &'static str, keys: &'static [&str
     let address = listener.local_addr().unwrap().to_string();
     let answer = move |request: &str| -> serde_json::Value {
         if request.starts_with("GET /api/v1/status") {
-            let table = build!(TableStatus { name: "carts".into() });
-            let view = build!(Status {
+            let table = TableStatus { name: "carts".into(), ..Default::default() };
+            let view = Status {
                 name: name.into(),
                 cluster_names: vec!["tombolo".into()],
                 tables: vec![table],
                 ..Default::default()
-            });
+            };
             return serde_json::to_value(view).unwrap();
         }
         if request.starts_with("GET /api/v1/digest?table=carts&") && request.contains("part=1") {

@@ -133,6 +133,23 @@ async function browseTypes(page, redis) {
   }
 }
 
+async function browseTyped(page) {
+  const flag = { table: "flags", key: "signup", value: '{"id": 18446744073709551615}' };
+  for (const path of [
+    "tables/create?name=flags&encoding=typed",
+    `records/set?${new URLSearchParams(flag)}`,
+  ]) {
+    const answer = await fetch(`${home}api/v1/${path}`, { method: "POST" });
+    assert.ok(answer.ok, await answer.text());
+  }
+  await page.getByLabel("Table").fill("flags");
+  await page.getByLabel("Key").fill("sign*");
+  await page.getByRole("button", { name: "Search" }).click();
+  await page.getByRole("row", { name: /"signup" json \{"id":/ }).getByRole("button").click();
+  await page.getByRole("dialog").getByText("18446744073709551615").waitFor();
+  await page.keyboard.press("Escape");
+}
+
 async function lookWithoutWriting(browser, problems, redis) {
   await redis.call("ACL", "SETUSER", "guest", "on", ">word", "~*", "alldbs", "+@read");
   const credentials = Buffer.from("guest:word").toString("base64");
@@ -164,6 +181,7 @@ async function main() {
   await resolve(page, problems, redis);
   await search(page);
   await browseTypes(page, redis[0]);
+  await browseTyped(page);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };
   const small = await open(browser, problems, phone);
   await verdict(small, "whole");

@@ -4,7 +4,7 @@ use std::process::Output;
 
 use crate::common::{Node, Process, tombolo};
 
-fn run(node: &Node, arguments: &[&str]) -> Output {
+pub fn run(node: &Node, arguments: &[&str]) -> Output {
     let mut command = tombolo();
     command.args(arguments).args(["--http", &node.http()]);
     command.output().unwrap()
@@ -12,7 +12,7 @@ fn run(node: &Node, arguments: &[&str]) -> Output {
 
 /// Runs a command that must succeed, and returns what it printed.
 #[track_caller]
-fn done(node: &Node, arguments: &[&str]) -> String {
+pub fn done(node: &Node, arguments: &[&str]) -> String {
     let Output { status, stdout, stderr } = run(node, arguments);
     assert!(status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&stderr));
     String::from_utf8(stdout).unwrap()

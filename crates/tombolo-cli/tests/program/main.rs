@@ -15,3 +15,4 @@ mod serve;
 mod snapshots;
 mod tls;
 mod transactions;
+mod typed;

@@ -92,11 +92,11 @@ impl Epochs {
     }
 
     /// Returns true if the declaration `mine` wins over `theirs`. A declaration in use beats one
-    /// that was never used. Then the number of alterations decides, then a hash. So all nodes pick
-    /// the same one.
+    /// that was never used. Then the number of alterations decides. Then a time to live beats none,
+    /// and a longer one a shorter. Last comes a hash. So all nodes pick the same one.
     pub fn outlasts(&self, mine: &Declaration, other: &Epochs, theirs: &Declaration) -> bool {
         let rank = |epochs: &Epochs, declaration: &Declaration| {
-            (epochs.settled, epochs.past.len(), hash_of(declaration))
+            (epochs.settled, epochs.past.len(), declaration.ttl, hash_of(declaration))
         };
         rank(self, mine) > rank(other, theirs)
     }
@@ -131,6 +131,18 @@ mod tests {
             assert!(used.outlasts(mine, &fresh, theirs) && !fresh.outlasts(theirs, &used, mine));
             let altered = used.after(theirs).unwrap();
             assert!(altered.outlasts(mine, &used, theirs), "altered later");
+        }
+    }
+
+    #[test]
+    fn a_time_to_live_beats_none_and_every_shorter_one() {
+        let fresh = Epochs::default();
+        let lasting = |ttl| Declaration { ttl, ..Declaration::default() };
+        let mut shorter = lasting(None);
+        for seconds in 1..20 {
+            let longer = lasting(Some(core::time::Duration::from_secs(seconds)));
+            assert!(fresh.outlasts(&longer, &fresh, &shorter));
+            shorter = longer;
         }
     }
 

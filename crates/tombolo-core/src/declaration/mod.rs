@@ -37,6 +37,9 @@ pub struct Declaration {
     pub max_memory: Option<u64>,
     /// The eviction policy, which applies when the table or a node's memory is full.
     pub evict: Evict,
+    /// The form of keys and values. It cannot be altered. The calls that open a table of Rust types
+    /// set it by themselves.
+    pub encoding: Encoding,
 }
 
 impl Default for Declaration {
@@ -53,6 +56,7 @@ impl Default for Declaration {
             consistency: Consistency::default(),
             max_memory: None,
             evict: Evict::default(),
+            encoding: Encoding::default(),
         }
     }
 }
@@ -67,6 +71,16 @@ pub enum Kind {
     OrderedSet,
     /// Any number of distinct values per key: a set of key-value pairs.
     Bag,
+}
+
+/// The form of a table's keys and values.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Encoding {
+    /// Any bytes, as Redis clients and databases write them.
+    #[default]
+    Bytes,
+    /// Rust values. Tools show and take them as JSON, and other bytes are refused.
+    Typed,
 }
 
 /// The visibility of a node's records while that node is down.
@@ -186,6 +200,13 @@ pub enum DeclarationError {
          by the node that is asked; declare consistency=eventual"
     )]
     BagOrdered,
+    /// The objects of a bag never differ under one key, so no resolver would be called.
+    #[error(
+        "kind=bag and policy={0} do not go together: the objects of both sides are united, and \
+         no resolver is called; declare policy=newest, or last_version(FIELD,per=FIELD), or keep \
+         the objects as one value of a set"
+    )]
+    BagResolves(Policy),
     /// A table with fragments cannot be ordered: each fragment would have an order of its own.
     #[error("a table with consistency=ordered has one order, and so one fragment; leave one out")]
     FragmentsOrdered,
@@ -224,6 +245,7 @@ impl Declaration {
     /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
     pub fn takes_collections(&self) -> bool {
         self.kind == Kind::Set
+            && self.encoding == Encoding::Bytes
             // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
             // seen.
             && self.policy == Policy::Newest
@@ -264,6 +286,9 @@ impl Declaration {
         if self.consistency == Consistency::Ordered && self.kind == Kind::Bag {
             return Err(DeclarationError::BagOrdered);
         }
+        if matches!(self.policy, Policy::Resolve(_)) && self.kind == Kind::Bag {
+            return Err(DeclarationError::BagResolves(self.policy.clone()));
+        }
         if self.consistency == Consistency::Ordered && self.fragments > 1 {
             return Err(DeclarationError::FragmentsOrdered);
         }
@@ -279,16 +304,16 @@ impl Declaration {
         Ok(())
     }
 
-    /// True if this declaration can be altered to `other`: kind, fragments and second key stay the
-    /// same.
+    /// True if this declaration can be altered to `other`: kind, encoding, fragments and second key
+    /// stay the same.
     pub fn can_become(&self, other: &Declaration) -> bool {
         self.kind == other.kind
+            && self.encoding == other.encoding
             && self.fragments == other.fragments
             && self.policy.per() == other.policy.per()
     }
 
-    /// Returns the time to live in milliseconds. Internal to the crates of Tombolo.
-    #[doc(hidden)]
+    /// Returns the time to live in milliseconds.
     pub fn ttl_millis(&self) -> Option<u64> {
         self.ttl.map(|ttl| ttl.as_millis() as u64)
     }
@@ -320,12 +345,16 @@ impl fmt::Display for Declaration {
         if self.evict != Evict::NoEviction {
             write!(f, " evict={}", self.evict)?;
         }
+        if self.encoding != Encoding::Bytes {
+            write!(f, " encoding={}", self.encoding)?;
+        }
         Ok(())
     }
 }
 
 words!(Kind, "kind",
     Kind::Set => "set", Kind::OrderedSet => "ordered_set", Kind::Bag => "bag");
+words!(Encoding, "choice for encoding", Encoding::Bytes => "bytes", Encoding::Typed => "typed");
 words!(OwnerDown, "choice for owner_down",
     OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
 words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Hold => "hold");

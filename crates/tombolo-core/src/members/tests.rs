@@ -220,8 +220,8 @@ fn only_a_member_that_is_down_can_be_forgotten() {
     let b = member("b", 1);
     members.learn(&b, Millis(0));
     members.linked(&b, Millis(0));
-    assert_eq!(members.forget("b"), Err(ForgetError::Up("b".to_string())));
-    assert_eq!(members.forget("a"), Err(ForgetError::OneSelf("a".to_string())));
+    assert_eq!(members.forget("b"), Err(AdminError::Up("b".to_string())));
+    assert_eq!(members.forget("a"), Err(AdminError::OneSelf("a".to_string())));
     let unknown = members.forget("c").unwrap_err().to_string();
     assert_eq!(unknown, "no member is called \"c\", or it is forgotten already; there is b");
 }

@@ -2,7 +2,7 @@
 
 use super::host::{NewTable, Tables};
 use crate::declaration::{Declaration, Epochs, OwnerDown};
-use crate::error::{AlterError, DeclarationMismatch, DropError};
+use crate::error::{AdminError, DeclarationMismatch, MOST_DROPPED};
 use crate::fragment;
 use crate::id::{Incarnation, TableId};
 use crate::members::Members;
@@ -37,7 +37,15 @@ pub(super) struct Declared {
     pub(super) writable: bool,
     /// The linked peers whose declaration cannot be altered into this one, nor this one into
     /// theirs.
-    pub(super) mismatches: BTreeMap<Incarnation, Declaration>,
+    pub(super) mismatches: BTreeMap<Incarnation, Mismatch>,
+}
+
+/// The incompatible declaration of a peer.
+#[derive(Clone, Debug)]
+pub(super) struct Mismatch {
+    pub(super) theirs: Declaration,
+    /// True if the declaration is in use. Otherwise the peer is about to take over this node's.
+    pub(super) lasts: bool,
 }
 
 impl Declared {
@@ -61,19 +69,22 @@ impl Declared {
     }
 
     /// Checks that an alteration to `wanted` keeps what the records depend on.
-    pub(super) fn check_alteration(&self, wanted: &Declaration) -> Result<(), AlterError> {
+    pub(super) fn check_alteration(&self, wanted: &Declaration) -> Result<(), AdminError> {
         wanted.check()?;
         let table = self.name.clone();
         let ours = &self.declaration;
         if ours.kind != wanted.kind {
-            return Err(AlterError::Kind { table, ours: ours.kind, wanted: wanted.kind });
+            return Err(AdminError::Kind { table, ours: ours.kind, wanted: wanted.kind });
+        }
+        if ours.encoding != wanted.encoding {
+            return Err(AdminError::Encoding(table));
         }
         if ours.fragments != wanted.fragments {
             let ours = ours.fragments;
-            return Err(AlterError::Fragments { table, ours, wanted: wanted.fragments });
+            return Err(AdminError::Fragments { table, ours, wanted: wanted.fragments });
         }
         if ours.policy.per() != wanted.policy.per() {
-            return Err(AlterError::Per(table));
+            return Err(AdminError::Per(table));
         }
         Ok(())
     }
@@ -245,7 +256,7 @@ impl<T: Tables> Catalog<T> {
         &mut self,
         id: TableId,
         peer: Incarnation,
-        theirs: Option<&Declaration>,
+        theirs: Option<&Mismatch>,
     ) {
         let mismatches = &mut self.of(id).mismatches;
         match theirs {
@@ -297,7 +308,7 @@ impl<T: Tables> Catalog<T> {
 
     /// Returns true if a drop of `name` can be remembered.
     pub(super) fn has_room_for_drop(&self, name: &str) -> bool {
-        self.dropped.contains_key(name) || self.dropped.len() < DropError::MOST
+        self.dropped.contains_key(name) || self.dropped.len() < MOST_DROPPED
     }
 
     /// Remembers a drop. Returns the id that the name had, or `None` if the drop is ignored.

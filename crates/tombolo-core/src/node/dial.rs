@@ -30,6 +30,8 @@ pub(super) struct Dials {
     me: NodeId,
     own: String,
     pause: (u64, u64),
+    /// See [`Settings::reconnect`](super::Settings::reconnect).
+    reconnect: Option<u64>,
     addresses: BTreeMap<String, Dial>,
     /// True once every discovery back-end has answered.
     complete: bool,
@@ -46,6 +48,8 @@ struct Dial {
     /// True if `owner` was forgotten.
     forgotten: bool,
     linked: bool,
+    /// The fixed pause that applies because the link to this address was lost.
+    reconnect: Option<u64>,
     dialling: bool,
     /// The outcome of the last attempt; none before the first has ended.
     met: Option<Met>,
@@ -67,6 +71,7 @@ impl Dial {
             advertised: false,
             forgotten: false,
             linked: false,
+            reconnect: None,
             dialling: false,
             met: None,
             met_process: now,
@@ -100,7 +105,20 @@ impl Dial {
 
 impl Dials {
     pub(super) fn new(me: NodeId, own: String, pause: (u64, u64)) -> Dials {
-        Dials { me, own, pause, addresses: BTreeMap::new(), complete: false }
+        Dials { me, own, pause, reconnect: None, addresses: BTreeMap::new(), complete: false }
+    }
+
+    /// Sets a fixed pause for the addresses of peers whose links are lost.
+    pub(super) fn reconnecting(self, reconnect: Option<u64>) -> Dials {
+        Dials { reconnect, ..self }
+    }
+
+    /// Ends the fixed pauses. Their addresses are dialled like new ones, until they are linked.
+    pub(super) fn reconnect(&mut self, now: Millis) {
+        for dial in self.addresses.values_mut().filter(|dial| dial.reconnect.is_some()) {
+            dial.reconnect = None;
+            dial.next = now;
+        }
     }
 
     /// Replaces the addresses from discovery. `complete` is true once every back-end has answered.
@@ -176,6 +194,7 @@ impl Dials {
         for dial in self.addresses.values_mut() {
             if dial.owner.as_ref().is_some_and(|owner| owner.name == peer.name) {
                 dial.linked = true;
+                dial.reconnect = None;
                 dial.pause = self.pause.0;
                 // An incoming link from the peer counts as a successful dial of its address.
                 dial.met.get_or_insert_with(|| Met::Node(peer.clone()));
@@ -190,7 +209,8 @@ impl Dials {
         let dials = self.addresses.values_mut();
         for dial in dials.filter(|dial| dial.owner.as_ref().is_some_and(was_there)) {
             dial.linked = false;
-            dial.next = now.plus(dial.pause);
+            dial.reconnect = self.reconnect;
+            dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
             // A process was at this address until now, so the waiting times of `BeginRule` start
             // again.
             dial.met_process = now;
@@ -208,7 +228,7 @@ impl Dials {
         let rarely = dial.forgotten && !dial.discovered;
         let longest = self.pause.1 * if rarely { RARELY } else { 1 };
         dial.dialling = false;
-        dial.next = now.plus(dial.pause);
+        dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
         // Exponential backoff: the doubled pause follows the next failure. A link resets the pause.
         dial.pause = (dial.pause * 2).min(longest);
         // An address that led back here may be a name that leads elsewhere next time.
@@ -246,7 +266,8 @@ impl Dials {
     /// maximum.
     pub(super) fn is_patient(&self) -> bool {
         let is_wanted = |dial: &&Dial| dial.is_wanted() && !dial.linked;
-        self.addresses.values().filter(is_wanted).all(|dial| dial.pause >= self.pause.1)
+        let is_slow = |dial: &Dial| dial.reconnect.unwrap_or(dial.pause) >= self.pause.1;
+        self.addresses.values().filter(is_wanted).all(is_slow)
     }
 
     /// True once every discovery back-end has answered.
@@ -343,6 +364,23 @@ mod tests {
         assert!(dials.due(Millis(60_000)).is_empty());
         dials.unlinked(&id("b"), Millis(60_000));
         assert_eq!(dials.due(Millis(60_100)), ["b:1"]);
+    }
+
+    #[test]
+    fn a_lost_peer_is_dialled_at_the_interval_that_was_set() {
+        let dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        let mut dials = dials.reconnecting(Some(5_000));
+        dials.discovered(vec!["b:1".to_string()], true, Millis(0));
+        dials.due(Millis(0));
+        dials.ended("b:1", Met::Node(id("b")), true, Millis(0));
+        dials.unlinked(&id("b"), Millis(0));
+        for now in [5_000, 10_000] {
+            assert!(dials.due(Millis(now - 1)).is_empty());
+            assert_eq!(dials.due(Millis(now)), ["b:1"]);
+            dials.ended("b:1", Met::Silence, false, Millis(now));
+        }
+        dials.reconnect(Millis(10_001));
+        assert_eq!(dials.due(Millis(10_001)), ["b:1"]);
     }
 
     #[test]

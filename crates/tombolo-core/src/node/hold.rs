@@ -16,6 +16,7 @@ use super::replication::Replication;
 use super::view::HeldView;
 use crate::clock::VersionVector;
 use crate::declaration::Policy;
+use crate::error::AdminError;
 use crate::id::{Incarnation, TableId};
 use crate::message::Message;
 use crate::sync::{Aim, Preview};
@@ -26,18 +27,6 @@ use alloc::vec::Vec;
 
 /// Maximum number of differing keys for which the preview of a join is repeated.
 const REPEATED: u64 = 10_000;
-
-/// Error of joining tables that are kept apart. Nothing was changed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum HoldError {
-    /// There is no such table.
-    #[error("there is no table {0:?}")]
-    Unknown(String),
-    /// The table is not held apart from any node.
-    #[error("table {0:?} is not kept apart from any linked node")]
-    NothingHeld(String),
-}
 
 /// An island: the number of its nodes, and their lowest name.
 type Island = (u32, String);
@@ -453,28 +442,28 @@ impl<T: Tables> Holding<'_, T> {
 /// The decisions of an operator.
 impl<T: Tables> Holding<'_, T> {
     /// Merges a table with every peer that it is held apart from.
-    pub(super) fn approve(&mut self, name: &str) -> Result<(), HoldError> {
+    pub(super) fn approve(&mut self, name: &str) -> Result<(), AdminError> {
         self.held_of(name)?.into_iter().for_each(|(peer, id)| self.release(peer, id));
         Ok(())
     }
 
     /// Lets this island's content replace that of every peer that the table is held apart from.
-    pub(super) fn choose(&mut self, name: &str) -> Result<(), HoldError> {
+    pub(super) fn choose(&mut self, name: &str) -> Result<(), AdminError> {
         let held = self.held_of(name)?;
         let home = self.cx.catalog.id_of(name);
         // A table that is being filled cannot be chosen as a side yet.
         if !self.cx.catalog[home].writable {
-            return Err(HoldError::NothingHeld(name.into()));
+            return Err(AdminError::NothingHeld(name.into()));
         }
         self.cx.wake(home);
         held.into_iter().for_each(|(peer, id)| self.speak(peer, id));
         Ok(())
     }
 
-    fn held_of(&self, name: &str) -> Result<Vec<(Incarnation, TableId)>, HoldError> {
-        let home = self.cx.catalog.find(name).ok_or_else(|| HoldError::Unknown(name.into()))?;
+    fn held_of(&self, name: &str) -> Result<Vec<(Incarnation, TableId)>, AdminError> {
+        let home = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         let held = self.holds.within(&self.cx.catalog[home].fragments);
-        if held.is_empty() { Err(HoldError::NothingHeld(name.into())) } else { Ok(held) }
+        if held.is_empty() { Err(AdminError::NothingHeld(name.into())) } else { Ok(held) }
     }
 
     /// Starts or ends a rehearsal. At its end, tables with `merge=auto` join.

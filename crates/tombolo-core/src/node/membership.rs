@@ -8,8 +8,9 @@ use super::hearsay::Hearsay;
 use super::host::Tables;
 use super::replication::Replication;
 use super::settings::Settings;
+use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
-use crate::members::{DownCause, Evidence, ForgetError, Member, MemberState};
+use crate::members::{DownCause, Evidence, Member, MemberState};
 use crate::time::Millis;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -28,7 +29,8 @@ pub(super) struct Membership {
 impl Membership {
     pub(super) fn new(settings: &Settings) -> Membership {
         Membership {
-            dials: Dials::new(settings.id.clone(), settings.address.clone(), settings.redial),
+            dials: Dials::new(settings.id.clone(), settings.address.clone(), settings.redial)
+                .reconnecting(settings.reconnect),
             hearsay: Hearsay::default(),
             gossip: Gossip::default(),
             states: BTreeMap::new(),
@@ -46,6 +48,12 @@ impl Membership {
     /// Dials the addresses that are due.
     pub(super) fn dial(&mut self, cx: &mut Context<impl Tables>, now: Millis) {
         cx.effects.extend(self.dials.due(now).into_iter().map(|address| Effect::Dial { address }));
+    }
+
+    /// Dials the lost peers that wait for the interval of reconnects.
+    pub(super) fn reconnect(&mut self, cx: &mut Context<impl Tables>, now: Millis) {
+        self.dials.reconnect(now);
+        self.dial(cx, now);
     }
 
     /// Records what a dial attempt revealed about the member that is expected at `address`.
@@ -170,7 +178,7 @@ impl Membership {
         cx: &mut Context<impl Tables>,
         replication: &mut Replication,
         name: &str,
-    ) -> Result<(), ForgetError> {
+    ) -> Result<(), AdminError> {
         cx.members.forget(name)?;
         self.members_changed(cx, replication);
         self.tell(cx);

@@ -43,7 +43,6 @@ mod membership;
 mod machine;
 
 pub use event::{Effect, Event, Met, Notice};
-pub use hold::HoldError;
 pub use host::{NewTable, Tables};
 pub use machine::Node;
 pub use replication::Answer;

@@ -22,6 +22,9 @@ pub struct Settings {
     pub forget_after: u64,
     /// The first and the longest pause between two attempts to dial an address.
     pub redial: (u64, u64),
+    /// A fixed pause in place of `redial`, for the address of a peer whose link was lost. With
+    /// `u64::MAX` the address is not dialled.
+    pub reconnect: Option<u64>,
     /// The time in which a node that starts tries the addresses that it knows, before it is filled
     /// by the peers that are linked by then. A new table waits as long for the declaration of each
     /// linked peer.
@@ -48,6 +51,7 @@ impl Settings {
             ask_timeout: 5_000,
             forget_after: 3_600_000,
             redial: (100, 3_000),
+            reconnect: None,
             patience: 1_500,
             steady_after: 60_000,
             begin: BeginRule::default(),

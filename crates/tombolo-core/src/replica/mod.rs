@@ -22,7 +22,7 @@ use horizon::Horizon;
 pub use write::Written;
 
 use crate::clock::{Clock, Dot, Origins, VersionVector};
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Declaration, Epochs, Kind};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
 use crate::store::{NO_KEYS, Store};
@@ -46,6 +46,7 @@ pub struct Replica<S> {
     precedence: Precedence,
     /// False if no key has a special meaning, even if it looks like that of a clear marker.
     has_collections: bool,
+    is_bag: bool,
     horizon: Horizon,
     basis: Basis,
     /// The cluster time that was passed to the last step.
@@ -75,6 +76,7 @@ impl<S: Store> Replica<S> {
             owners: Owners::default(),
             precedence: Precedence::new(declaration, epochs),
             has_collections: declaration.takes_collections(),
+            is_bag: declaration.kind == Kind::Bag,
             horizon: Horizon::default(),
             basis: Basis::default(),
             time: Millis(0),

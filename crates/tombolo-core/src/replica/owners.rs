@@ -27,6 +27,11 @@ pub(super) struct Owners {
 }
 
 impl Owners {
+    /// Returns true if the table hides the records of owners that are down.
+    pub(super) fn are_watched(&self) -> bool {
+        self.up.is_some()
+    }
+
     /// Returns true if readers do not see the records of `owner`.
     pub(super) fn hides(&self, owner: Incarnation) -> bool {
         self.up.as_ref().is_some_and(|up| !up.contains(&owner))

@@ -60,11 +60,18 @@ impl<S: Store> Replica<S> {
         let mut visible = false;
         let mut kept = 0;
         let mut newest = None;
-        let Replica { store, delta, owners, precedence, .. } = self;
+        let Replica { me, store, delta, owners, precedence, is_bag, .. } = self;
+        // Each node that adds an object owns a copy, so the object outlasts all but the last.
+        let is_copy_of_another = |entry: &EntryRef<'_>| {
+            let Change::Put { value, owner, .. } = change else { return false };
+            entry.value == Some(value) && entry.owner() != owner.unwrap_or(*me)
+        };
+        let keeps_copies = *is_bag && owners.are_watched();
         store.entries(key, &mut |entry| {
             let hidden = owners.hides(entry.owner());
-            if hidden && !precedence.removes_unseen(entry.mark.epoch) {
-                // The writer does not see this hidden value, so the write keeps it. Under
+            let stays = hidden || keeps_copies && is_copy_of_another(&entry);
+            if stays && !precedence.removes_unseen(entry.mark.epoch) {
+                // The writer does not see a hidden value, so the write keeps it. Under
                 // last-writer-wins the value is removed anyway, because every other node will
                 // remove it.
                 kept += usize::from(entry.value.is_some());
@@ -78,7 +85,8 @@ impl<S: Store> Replica<S> {
             Change::Put { expires, owner, .. } => (expires, owner, None),
             Change::Renew { expires, owner, .. } => (expires, Some(owner), newest),
             // Only the delta has changed so far, so returning leaves the table untouched.
-            Change::Delete if !visible => return None,
+            Change::Delete | Change::Retract if !visible => return None,
+            Change::Retract => (None, None, newest),
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.
             Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),

@@ -3,8 +3,8 @@
 use crate::memory::{Memory, NOW, linked, me, peer};
 use std::collections::BTreeMap;
 use tombolo_core::{
-    AlterError, Declaration, DeclarationError, DeclareError, Dropped, Effect, Epochs, Event, Merge,
-    Message, Node, Notice, Policy, Settings, TableId, full_name,
+    AdminError, Declaration, DeclarationError, DeclareError, Dropped, Effect, Epochs, Event,
+    JoinState, Merge, Message, Node, Notice, Policy, Settings, TableId, full_name,
 };
 
 fn hears(
@@ -118,7 +118,7 @@ fn an_alteration_of_one_fragment_is_one_of_all() {
     let fewer = Declaration { fragments: 2, ..again };
     assert!(matches!(
         node.alter("t", fewer),
-        Err(AlterError::Fragments { ours: 3, wanted: 2, .. })
+        Err(AdminError::Fragments { ours: 3, wanted: 2, .. })
     ));
 }
 
@@ -210,4 +210,22 @@ fn a_peer_cannot_declare_tables_without_end() {
         refused += notices(&effects).iter().filter(is_refusal).count();
     }
     assert_eq!((node.tables().made.len(), refused), (512 * 64, 8));
+}
+
+/// A table that opened before would not wait for that peer at its first write.
+#[test]
+fn a_table_stays_closed_while_the_declaration_of_a_peer_gives_way() {
+    let opens = |in_use| {
+        let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
+        node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
+        node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+        let message = Message::Join(JoinState::Joined);
+        node.handle(NOW, Event::Received { from: peer().incarnation(), message });
+        let used = Epochs::from_past(Vec::new(), true).unwrap();
+        node.restore(NOW, "t", three(), used, &[]).unwrap();
+        let epochs = Epochs::from_past(Vec::new(), in_use).unwrap();
+        hears(&mut node, 0, &Declaration::default(), &epochs);
+        node.table_views().iter().all(|view| view.writable)
+    };
+    assert!(opens(true) && !opens(false));
 }

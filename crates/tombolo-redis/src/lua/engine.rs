@@ -158,8 +158,8 @@ impl Run {
 
     /// Calls `convert`, which makes values of Lua from `bytes` bytes.
     ///
-    /// While Lua's memory has a limit, `mlua` makes each value in a protected call, at five times the
-    /// cost. So the limit is lifted for values that surely fit.
+    /// While Lua's memory has a limit, `mlua` makes each value in a protected call, at five times
+    /// the cost. So the limit is lifted for values that surely fit.
     fn converting<R>(
         &self,
         lua: &Lua,

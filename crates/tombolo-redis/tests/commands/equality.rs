@@ -160,3 +160,38 @@ proptest! {
         prop_assert_eq!(found, expected);
     }
 }
+
+#[test]
+fn changes_of_large_collections_in_one_call_equal_those_in_many() {
+    let numbered = |each: fn(usize) -> String| (0..600).map(each).collect::<Vec<_>>().join(" ");
+    let fill = [
+        format!("sadd s {}", numbered(|at| format!("m{at}"))),
+        format!("zadd z {}", numbered(|at| format!("{at} m{at}"))),
+        format!("hset h {}", numbered(|at| format!("m{at} {at}"))),
+    ];
+    let mut lines = Vec::new();
+    for at in 0..700 {
+        let [one, other] = [at * 7 % 650, at * 11 % 650];
+        lines.extend([
+            format!("sadd s m{one}"),
+            format!("srem s m{other} m{at} m{one}"),
+            format!("zadd z gt ch {at} m{one}"),
+            format!("zrem z m{other}"),
+            format!("hsetnx h m{one} 1"),
+            format!("hdel h m{other}"),
+        ]);
+        if at % 50 == 0 {
+            lines.extend(
+                ["scard s", "zincrby z 1 m7", "hincrby h m7 1", "zpopmin z"].map(String::from),
+            );
+        }
+    }
+    lines.extend(["exists s", "zrange z 0 -1 withscores", "hlen h"].map(String::from));
+    let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+    let [singly, together] = [alone as Way, in_exec].map(|way| {
+        let mut database = Database::new();
+        fill.iter().for_each(|line| drop(database.run(line)));
+        way(&mut database, Protocol::Resp2, &lines)
+    });
+    assert_eq!(singly, together);
+}

@@ -138,7 +138,8 @@ function Detail(props: { record: StoredRecord; now: number; close: () => void })
 
 /** JSON with line breaks, and any other text as it is. */
 function indented(text: string): string {
-  if (!/^\s*[[{]/.test(text)) return text;
+  // JavaScript would round a long number.
+  if (!/^\s*[[{]/.test(text) || /\d{16}/.test(text)) return text;
   try {
     return JSON.stringify(JSON.parse(text), null, 2);
   } catch {

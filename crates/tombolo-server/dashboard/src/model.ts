@@ -62,6 +62,7 @@ export interface Preview {
 export interface Table {
   name: string;
   kind: string;
+  encoding: "bytes" | "typed";
   policy: string;
   ttl_ms: number | null;
   fragments: number;
@@ -153,7 +154,7 @@ export interface StoredRecord {
   value_base64: string;
   bytes: number;
   expires: number | null;
-  /** Redis's name of a collection's type; null for a string. */
+  /** Redis's name of a collection's type, or json in a typed table; null for a string. */
   type: string | null;
 }
 

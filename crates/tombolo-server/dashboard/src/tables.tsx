@@ -83,6 +83,7 @@ const needsSomebody = (table: Table) =>
 
 function declared(table: Table) {
   const parts = [table.kind, table.policy];
+  if (table.encoding === "typed") parts.push("typed");
   if (table.ttl_ms !== null) parts.push(`expires after ${span(table.ttl_ms)}`);
   if (table.fragments > 1) parts.push(`${table.fragments} fragments`);
   return parts.join(", ");

@@ -4,7 +4,8 @@ use tombolo::Ack;
 use tombolo::conflict::Choice;
 use tombolo::raw::RawTable;
 
-use super::params::{Call, one_of, required};
+use super::given::{one_of, required};
+use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::view::{ConflictsQuery, ResolveQuery, UndoQuery};
@@ -24,6 +25,8 @@ pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
     let what = "give the new content as one of take, value, value_base64 and delete: true";
     let value = one_of(query.value, query.value_base64, what)?;
+    let (table, key) = caller.locate(&query.table, key)?;
+    let value = value.map(|value| value.value(&table, &key)).transpose()?;
     // Exactly one of `take`, `value`, `value_base64` and `delete` must be given.
     let choice = match (&query.take, &value, query.delete.unwrap_or(false)) {
         (Some(dot), None, false) => Choice::Take(dot),
@@ -31,7 +34,6 @@ pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
         (None, None, true) => Choice::Delete,
         _ => return Err(bad(what)),
     };
-    let table = caller.table(&query.table, &key)?;
     let receipt = operate::resolve(&table, &key, choice, Ack::Local, PATIENCE).await?;
     written(&table, receipt)
 }

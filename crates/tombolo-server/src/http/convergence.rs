@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use tombolo::raw::DIGEST_PARTS;
+use tombolo::raw::Digest;
 use tombolo_data::Subject;
 
+use super::given::name_of;
 use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
 use super::view::{DigestPartView, DigestQuery, DigestView, TableQuery};
@@ -22,8 +23,8 @@ pub(super) async fn converged(Call(caller, query): Call<TableQuery>) -> Answer {
 }
 
 pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
-    if query.part.is_some_and(|part| part >= DIGEST_PARTS) {
-        return Err(bad(format!("part is a number from 0 to {}", DIGEST_PARTS - 1)));
+    if query.part.is_some_and(|part| part >= Digest::PARTS) {
+        return Err(bad(format!("part is a number from 0 to {}", Digest::PARTS - 1)));
     }
     let table = caller.filled_table(&query.table)?;
     // Each digest walks a whole table. The semaphore admits one at a time, and the walk runs on a
@@ -35,7 +36,9 @@ pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
             Some(part) => {
                 let mut keys = table.digest_part(part, moment(query.lasting));
                 // The digest reveals key names, so omit the keys that the user may not read.
-                keys.retain(|(record, _)| caller.may_read(table.name(), Subject::of(record).key));
+                keys.retain(|(record, _)| {
+                    caller.may_read(table.name(), &name_of(&table, Subject::of(record).key))
+                });
                 response::ok(&DigestPartView::new(&keys))
             }
         };

@@ -4,11 +4,11 @@
 use std::fmt::{Display, Write};
 use std::time::SystemTime;
 
+use tombolo::Status;
 use tombolo::status::{
-    CertificateStatus, ClockStatus, Latencies, LinkStatus, MemberState, MemoryStatus, TableStatus,
-    Verdict,
+    CertificateStatus, ClockStatus, Freshness, Latencies, LinkStatus, MemberState, MemoryStatus,
+    TableStatus, Verdict,
 };
-use tombolo::{Freshness, Status};
 
 use crate::time::millis;
 

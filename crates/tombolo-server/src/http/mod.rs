@@ -12,6 +12,7 @@ mod convergence;
 mod drills;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod given;
 mod history;
 mod idle;
 mod live;

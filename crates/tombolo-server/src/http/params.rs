@@ -71,29 +71,6 @@ async fn read(body: Body) -> Result<body::Bytes, ApiError> {
     })
 }
 
-/// The value of a parameter that can be given as text or as base64, but not as both.
-pub(super) fn one_of(
-    text: Option<String>,
-    exact: Option<String>,
-    what: &str,
-) -> Result<Option<Vec<u8>>, ApiError> {
-    match (text, exact) {
-        (Some(_), Some(_)) => Err(bad(what)),
-        (text, None) => Ok(text.map(String::into_bytes)),
-        (None, Some(exact)) => decoded(&exact).map(Some),
-    }
-}
-
-/// Like [`one_of`], for a parameter that must be given. `name` is that of the text.
-pub(super) fn required(
-    text: Option<String>,
-    exact: Option<String>,
-    name: &str,
-) -> Result<Vec<u8>, ApiError> {
-    let what = format!("give the {name} as one of {name} and {name}_base64");
-    one_of(text, exact, &what)?.ok_or_else(|| bad(what))
-}
-
 pub(super) fn decoded(text: &str) -> Result<Vec<u8>, ApiError> {
     BASE64_STANDARD.decode(text).map_err(|_| bad(format!("{text:?} is not base64 with padding")))
 }

@@ -10,7 +10,8 @@ use tombolo::raw::{RawRecord, RawTable};
 use tombolo_data::Members;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::params::{Call, decoded, one_of};
+use super::given::{Given, name_of, one_of};
+use super::params::{Call, decoded};
 use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
@@ -71,24 +72,25 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     let what = "name the record by one of key, key_base64 and id";
     let id = match (one_of(query.key, query.key_base64, what)?, query.id) {
         (Some(key), None) => key,
-        (None, Some(id)) => decoded(&id)?,
+        (None, Some(id)) => Given::Bytes(decoded(&id)?),
         _ => return Err(bad(what)),
     };
-    if table.kind() != Kind::Bag {
+    let id = match table.kind() {
+        Kind::Bag => id.bytes().to_vec(),
         // Check the rights before the lookup, whose result would reveal whether the key exists.
-        caller.check(Some(table.name()), Some(&id))?;
-    }
+        Kind::Set | Kind::OrderedSet => caller.locate(table.name(), id)?.1,
+    };
     // In a bag, the key is known only after the object is found, so the rights are checked then.
     let found = table.read(&id, |record| {
         let record = record?;
         let (key, value) = key_and_value(&table, &id, record);
-        let may_read = caller.check(Some(table.name()), Some(&key));
-        Some(may_read.map(|()| RecordView::new(&id, &key, value, record.expires, LONGEST)))
+        let may_read = caller.check(Some(table.name()), Some(&name_of(&table, &key)));
+        Some(may_read.map(|()| RecordView::new(&table, &id, &key, value, record.expires, LONGEST)))
     });
     let found = found.or_else(|| {
         let members = members(&table, &id)?;
         let may_read = caller.check_members(table.name(), &id, members.of());
-        Some(may_read.map(|()| RecordView::of_collection(&id, &members, LONGEST)))
+        Some(may_read.map(|()| RecordView::of_collection(&table, &id, &members, LONGEST)))
     });
     let gone = || {
         let error = format!("table {:?} has no such record now", query.table);
@@ -118,9 +120,11 @@ impl<'t> Page<'t> {
     fn see(&mut self, id: &[u8], record: RawRecord<'_>) {
         self.searched += 1;
         let (key, value) = key_and_value(self.table, id, record);
-        if self.matcher.matches(&key) && self.caller.may_read(self.table.name(), &key) {
+        let name = name_of(self.table, &key);
+        if self.matcher.matches(&name) && self.caller.may_read(self.table.name(), &name) {
             self.bytes += key.len() + value.len().min(BEGINNING);
-            self.records.push(RecordView::new(id, &key, value, record.expires, BEGINNING));
+            let view = RecordView::new(self.table, id, &key, value, record.expires, BEGINNING);
+            self.records.push(view);
         }
     }
 
@@ -135,7 +139,7 @@ impl<'t> Page<'t> {
         for (key, members) in found {
             let may_read = || self.caller.may_read_members(self.table.name(), &key, members.of());
             if self.matcher.matches(&key) && may_read() {
-                let view = RecordView::of_collection(&key, &members, BEGINNING);
+                let view = RecordView::of_collection(self.table, &key, &members, BEGINNING);
                 self.bytes += view.key.len() + view.value.len();
                 self.records.push(view);
             }
@@ -182,7 +186,8 @@ impl<'t> Page<'t> {
     /// last key that was searched.
     fn walk(&mut self, cursor: Option<&str>, pattern: &[u8]) -> Result<Option<String>, ApiError> {
         // All keys that match begin with the part of the pattern before its first wildcard.
-        let prefix = literal_prefix(pattern);
+        // The bytes of typed keys are not those that the pattern matches.
+        let prefix = if self.table.is_typed() { &[] } else { literal_prefix(pattern) };
         let after = cursor.map(decoded).transpose()?;
         let from = match &after {
             Some(after) => Bound::Excluded(after.as_slice()),

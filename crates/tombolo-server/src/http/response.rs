@@ -56,9 +56,12 @@ impl From<OperationError> for ApiError {
         let code = match &error {
             OperationError::Missing(_) => StatusCode::NOT_FOUND,
             OperationError::Bad(_)
-            | OperationError::Write(WriteError::TooLarge { .. } | WriteError::Invalid(_)) => {
-                StatusCode::BAD_REQUEST
-            }
+            | OperationError::Write(
+                WriteError::TooLarge { .. }
+                | WriteError::Invalid(_)
+                | WriteError::Typed
+                | WriteError::Json(_),
+            ) => StatusCode::BAD_REQUEST,
             OperationError::Write(WriteError::MemoryFull) => StatusCode::INSUFFICIENT_STORAGE,
             OperationError::Leader(..) => StatusCode::SERVICE_UNAVAILABLE,
             OperationError::Conflict(_) | OperationError::Write(_) => StatusCode::CONFLICT,

@@ -12,6 +12,7 @@ use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::Command;
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
+use super::given::{Given, name_of};
 use super::response::ApiError;
 use super::settings::Access;
 use super::state::ApiState;
@@ -93,10 +94,19 @@ impl Caller {
         &self.state.node
     }
 
-    /// Looks up a table to write it, if the user has the rights on the table and the key.
-    pub(super) fn table(&self, name: &str, key: &[u8]) -> Result<RawTable, ApiError> {
-        self.check(Some(name), Some(key))?;
-        Ok(operate::table(self.node(), name)?)
+    /// Looks up a table and a key in it, if the user has the rights on both.
+    pub(super) fn locate(&self, name: &str, key: Given) -> Result<(RawTable, Vec<u8>), ApiError> {
+        let found = operate::table(self.node(), name).and_then(|table| {
+            let key = key.key(&table)?;
+            Ok((table, key))
+        });
+        // The rights come first, because an error tells something about the table.
+        let key_name = match &found {
+            Ok((table, key)) => name_of(table, key),
+            Err(_) => key.bytes().into(),
+        };
+        self.check(Some(name), Some(&key_name))?;
+        Ok(found?)
     }
 
     /// Looks up a table to read it, if the user has the rights on the table.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tombolo::status::CertificateStatus;
 use tombolo::{Node, Status};
 
 use super::history::History;
@@ -58,7 +57,7 @@ impl ApiState {
     pub(super) fn status(&self) -> Status {
         let mut status = self.node.status();
         if let Some(tls) = &self.settings.tls {
-            status.certificates.extend(CertificateStatus::list("clients", tls.ends()));
+            status.certificates.extend(tombolo_tls::statuses("clients", tls.ends()));
         }
         status
     }

@@ -52,6 +52,7 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
         (Field::Merge, &query.merge),
         (Field::Consistency, &query.consistency),
         (Field::Evict, &query.evict),
+        (Field::Encoding, &query.encoding),
     ];
     for (field, word) in words {
         if let Some(word) = word {

@@ -2,12 +2,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tombolo::status::{
     BackendStatus, CertificateStatus, ClockOffset, ClockStatus, DiscoveredStatus, DiscoveryPhase,
-    DiscoveryStatus, DownReason, Evidence, FaultStatus, HeldStatus, Latencies, LedgerStatus,
-    LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus, NodeDown,
-    PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
+    DiscoveryStatus, DownReason, Evidence, FaultStatus, Freshness, HeldStatus, Latencies,
+    LedgerStatus, LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus,
+    NodeDown, PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
     SnapshotStatus, SyncStatus, TableSnapshot, TableStatus, Verdict,
 };
-use tombolo::{Declaration, Freshness, Kind, Status};
+use tombolo::{Declaration, Kind, Status};
 
 use super::metrics;
 use super::view::Json;

@@ -10,6 +10,7 @@ use tombolo::{Cursor, WatchEvent};
 use tombolo_data::{Aspect, Subject};
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
+use super::given::name_of;
 use super::params::Call;
 use super::response::{self, Answer, bad};
 use super::rights::Caller;
@@ -33,8 +34,9 @@ pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQue
     let place = caller.state.watches.take()?;
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
     // `follow` matches the full pattern. A prefix only keeps most other keys out of the queue.
-    let filter = match table.takes_collections() {
-        // The records of members do not begin with the key of their collection.
+    let filter = match table.takes_collections() || table.is_typed() {
+        // The records of members do not begin with the key of their collection, nor the bytes of
+        // typed keys with their text.
         true => Filter::All,
         false => Filter::Prefix(literal_prefix(pattern.as_bytes()).to_vec()),
     };
@@ -76,7 +78,8 @@ async fn follow(
             Ok(Some(event)) => {
                 // Reset the matcher's work limit, which applies to each event separately.
                 matcher.go_on();
-                let subject = key_of(&event).map(Subject::of);
+                let name = key_of(&event).map(|key| name_of(table, key));
+                let subject = name.as_deref().map(Subject::of);
                 // A member is visible to users who may read its collection.
                 let may_read = |Subject { key, aspect }| match aspect {
                     Aspect::Member(of, _) | Aspect::Increments(of, _) => {
@@ -91,7 +94,7 @@ async fn follow(
                 }
                 let view = match subject.filter(|it| it.aspect != Aspect::String) {
                     Some(subject) => ChangeView::of_member(table, subject),
-                    None => Some(ChangeView::from(&event)),
+                    None => Some(ChangeView::new(table, &event)),
                 };
                 let Some(view) = view else { continue };
                 let json = serde_json::to_string(&view).unwrap_or_default();

@@ -4,7 +4,8 @@ use axum::http::StatusCode;
 use tombolo::raw::{AtomicOp, Edit, Expiry, RawTable};
 use tombolo::{Ack, Kind, Receipt};
 
-use super::params::{Call, required};
+use super::given::required;
+use super::params::Call;
 use super::response::{self, Answer, ApiError};
 use super::view::{DeleteQuery, SetQuery};
 use crate::declare::PATIENCE;
@@ -15,11 +16,14 @@ use crate::time::{moment, unix_millis};
 pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
     let value = required(query.value, query.value_base64, "value")?;
-    let table = caller.table(&query.table, &key)?;
+    let (table, key) = caller.locate(&query.table, key)?;
+    let value = value.value(&table, &key)?;
     let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
     let receipt = match table.kind() {
         // A bag has no single value that could be replaced.
-        Kind::Bag => Some(table.add(&key, &value, expires).map_err(OperationError::from)?),
+        Kind::Bag => {
+            Some(table.insert_object(&key, &value, expires).map_err(OperationError::from)?)
+        }
         Kind::Set | Kind::OrderedSet => {
             let expiry = expires.map_or(Expiry::Default, Expiry::At);
             write(&table, key, Edit::Put { value: value.into(), expiry }).await?
@@ -31,9 +35,9 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
 /// Deletes a record. In a bag it deletes all objects of the key.
 pub(super) async fn delete(Call(caller, query): Call<DeleteQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
-    let table = caller.table(&query.table, &key)?;
+    let (table, key) = caller.locate(&query.table, key)?;
     let receipt = match table.kind() {
-        Kind::Bag => table.delete(&key).map_err(OperationError::from)?,
+        Kind::Bag => table.remove(&key).map_err(OperationError::from)?,
         Kind::Set | Kind::OrderedSet => write(&table, key, Edit::Delete).await?,
     };
     written(&table, receipt)

@@ -50,7 +50,7 @@ impl Shared {
         for table in tables {
             self.give_policy(&table, evict)?;
         }
-        let receipt = settings.put(POLICY.as_bytes(), evict.to_string().as_bytes(), None);
+        let receipt = settings.insert(POLICY.as_bytes(), evict.to_string().as_bytes(), None);
         Ok((settings, receipt.map_err(failure::of_write)?))
     }
 
@@ -72,7 +72,7 @@ impl Shared {
         settings.writable().await.map_err(failure::of_write)?;
         if self.stored_policy(AT_START) != Some(evict) {
             self.set_eviction_policy(evict).await?;
-            let stored = settings.put(AT_START.as_bytes(), evict.to_string().as_bytes(), None);
+            let stored = settings.insert(AT_START.as_bytes(), evict.to_string().as_bytes(), None);
             stored.map_err(failure::of_write)?;
         }
         Ok(())

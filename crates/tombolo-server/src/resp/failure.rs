@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{AckTimeout, AtomicError, CreateError, Refused, WriteError};
+use tombolo::{AckTimeout, CreateError, Refused, WriteError};
 use tombolo_redis::protocol::Failure;
 
 use crate::operate::OperationError;
@@ -27,17 +27,16 @@ pub(crate) fn of_create(error: CreateError) -> Failure {
 }
 
 /// Returns the reply to a request to the leader that was given `waited` in all.
-pub(crate) fn of_call(error: AtomicError, waited: Duration) -> Failure {
+pub(crate) fn of_call(error: WriteError, waited: Duration) -> Failure {
     match error {
-        AtomicError::Write(error) => of_write(error),
-        AtomicError::Timeout(lacking) => unacknowledged(&lacking, waited),
-        AtomicError::Refused(Refused::Memory) => Failure::MemoryFull,
-        AtomicError::Refused(Refused::TooLarge) => Failure::OverBudget,
-        AtomicError::NoLeader => Failure::Other(format!("TRYAGAIN {error}")),
-        AtomicError::Uncertain { .. } | AtomicError::Lost => {
+        WriteError::Timeout(lacking) => unacknowledged(&lacking, waited),
+        WriteError::Refused(Refused::Memory) => Failure::MemoryFull,
+        WriteError::Refused(Refused::TooLarge) => Failure::OverBudget,
+        WriteError::NoLeader => Failure::Other(format!("TRYAGAIN {error}")),
+        WriteError::Uncertain { .. } | WriteError::Lost => {
             Failure::Other(format!("UNCERTAIN {error}"))
         }
-        other => Failure::Other(format!("ERR {other}")),
+        other => of_write(other),
     }
 }
 
@@ -63,12 +62,16 @@ impl From<OperationError> for Failure {
     }
 }
 
+/// Returns the reply to a command on the data of a typed table.
+#[cold]
+pub(crate) fn typed() -> Failure {
+    Failure::other(
+        "WRONGTYPE the table is typed: it holds the values of a Rust program. Use `tombolo get`, \
+         `set`, `del` and `scan` or HTTP, which show and take JSON",
+    )
+}
+
 /// Returns the reply to a command on a table that was dropped.
 pub(crate) fn dropped(table: &RawTable) -> Failure {
     Failure::Other(format!("ERR the table {} was dropped; SELECT another", table.name()))
-}
-
-/// True if a request to the leader is known to have had no effect.
-pub(crate) fn has_done_nothing(error: &AtomicError) -> bool {
-    matches!(error, AtomicError::Write(_) | AtomicError::Refused(_) | AtomicError::NoLeader)
 }

@@ -173,9 +173,9 @@ impl Libraries {
         new: &[Loaded],
     ) -> Result<Option<Receipt>, Failure> {
         let mut batch =
-            gone.iter().fold(table.batch(), |batch, name| batch.delete(name.as_bytes()));
+            gone.iter().fold(table.batch(), |batch, name| batch.remove(name.as_bytes()));
         for loaded in new {
-            batch = batch.put(loaded.library.name.as_bytes(), &loaded.to_bytes(), None);
+            batch = batch.insert(loaded.library.name.as_bytes(), &loaded.to_bytes(), None);
         }
         batch.write().map_err(failure::of_write)
     }

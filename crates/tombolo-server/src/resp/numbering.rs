@@ -56,7 +56,7 @@ impl Shared {
         // Atomic, so that two clients on different nodes cannot both take the number.
         let op = AtomicOp { expect: Expect::Absent, ..AtomicOp::new(key, put) };
         let settings = &self.settings;
-        let answer = numbers.execute(op, settings.ack, settings.ack_timeout).await;
+        let answer = numbers.write_atomic(op, settings.ack, settings.ack_timeout).await;
         match answer.map_err(|error| self.failure_of(error))? {
             // If the same table already has the number, succeed, so that the command is idempotent.
             (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tombolo::raw::RawTable;
-use tombolo::{AtomicError, Node};
+use tombolo::{Node, WriteError};
 use tombolo_redis::CommandTable;
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::Failure;
@@ -176,7 +176,7 @@ impl Shared {
     }
 
     /// Returns the reply to a request that the leader has not answered with success.
-    pub(crate) fn failure_of(&self, error: AtomicError) -> Failure {
+    pub(crate) fn failure_of(&self, error: WriteError) -> Failure {
         failure::of_call(error, self.settings.ack_timeout)
     }
 

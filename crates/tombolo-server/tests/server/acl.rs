@@ -397,6 +397,23 @@ fn http_has_the_same_users() {
 }
 
 #[test]
+fn rights_apply_to_the_text_of_typed_keys() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser reader on >secret ~app:* alldbs +@read", "+OK|");
+    admin.ask("tombolo create flags encoding typed", "+OK|");
+    for key in ["app:a", "other"] {
+        let path = format!("/api/v1/records/set?table=flags&key={key}&value=1");
+        assert_eq!(request(server.http, "POST", &path, "", "").0, 200);
+    }
+    let reader = "Authorization: Bearer reader:secret\r\n";
+    let get = |path: &str| request(server.http, "GET", &format!("/api/v1/{path}"), reader, "");
+    let listed = get("records?table=flags").1;
+    assert!(listed.contains("app:a") && !listed.contains("other"), "{listed}");
+    assert_eq!(get("record?table=flags&key=%22app:a%22").0, 200);
+    assert_eq!(get("record?table=flags&key=other").0, 403);
+}
+
+#[test]
 fn refusals_over_http_are_in_the_log() {
     let (server, mut admin) = server();
     admin.ask("acl setuser reader on >secret ~app:* +@read db=0", "+OK|");

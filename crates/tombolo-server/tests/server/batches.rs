@@ -50,7 +50,8 @@ fn transactions_travel_with_the_pipeline_around_them() {
 #[test]
 fn transactions_in_a_pipeline_are_answered_as_if_sent_command_by_command() {
     let round = "multi;incr n;lpush n x;blpop l 0;rpush l a b;exec;lpop l;multi;get n;exec;\
-                 multi;exec;multi;incr n;nonsense;exec;multi;incr n;discard;multi;incr n;multi;exec;\
+                 multi;exec;multi;incr n;nonsense;exec;multi;incr n;discard;\
+                 multi;incr n;multi;exec;\
                  multi;incr n;publish c m;exec;watch n;incr n;multi;incr n;exec;del l;exec;\
                  multi;incr n;select 1;exec;multi;set a 1;exec;select 0;blpop l 0.001;get n;";
     let commands = round.repeat(5);

@@ -180,12 +180,12 @@ fn one_side_of_a_held_table_is_chosen() {
 fn bags_of_two_islands_are_united() {
     let (servers, mut clients) = declared("kind bag policy newest");
     let bags = servers.each_ref().map(|server| server.node.raw_table("t").unwrap());
-    bags[0].add(b"k", b"common", None).unwrap();
+    bags[0].insert_object(b"k", b"common", None).unwrap();
     until("both have the object", || bags[1].contains_object(b"k", b"common"));
     cut(&servers);
-    bags[0].add(b"k", b"one", None).unwrap();
-    bags[1].add(b"k", b"two", None).unwrap();
-    bags[1].delete_object(b"k", b"common").unwrap();
+    bags[0].insert_object(b"k", b"one", None).unwrap();
+    bags[1].insert_object(b"k", b"two", None).unwrap();
+    bags[1].remove_object(b"k", b"common").unwrap();
     heal(&servers);
     whole(&servers);
     until("both are united", || bags.iter().all(|bag| bag.objects(b"k") == [b"one", b"two"]));

@@ -17,7 +17,7 @@ fn declare(servers: &[Server], table: &Value) {
 }
 
 fn put(server: &Server, table: &str, key: &[u8], value: &[u8]) {
-    server.node.raw_table(table).unwrap().put(key, value, None).unwrap();
+    server.node.raw_table(table).unwrap().insert(key, value, None).unwrap();
 }
 
 fn value(server: &Server, table: &str, key: &[u8]) -> Option<Vec<u8>> {

@@ -164,7 +164,7 @@ fn a_table_of_several_fragments_is_read_by_ranges_only() {
     client.ask("select f", "+OK|");
     let numbers = (0..40).map(|n| format!("{n:02}"));
     let table = server.node.raw_table("f").unwrap();
-    numbers.clone().for_each(|key| _ = table.put(key.as_bytes(), b"v", None).unwrap());
+    numbers.clone().for_each(|key| _ = table.insert(key.as_bytes(), b"v", None).unwrap());
     let read = client.call("tombolo range - +");
     let read: Vec<_> = read.as_array().unwrap().iter().map(|pair| pair[0].clone()).collect();
     assert_eq!(read, numbers.clone().map(|n| json!(n)).collect::<Vec<_>>());

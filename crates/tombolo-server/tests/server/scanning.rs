@@ -85,7 +85,7 @@ fn a_program_may_begin_keys_with_any_bytes() {
     let mut client = server.connect();
     client.ask("tombolo create bytes", "+OK|");
     client.ask("select bytes", "+OK|");
-    server.node.raw_table("bytes").unwrap().put(b"\xffT\xffkey", b"v", None).unwrap();
+    server.node.raw_table("bytes").unwrap().insert(b"\xffT\xffkey", b"v", None).unwrap();
     client.send("keys *\r\n");
     client.expect(b"*1\r\n$6\r\n\xffT\xffkey\r\n");
     client.send("randomkey\r\n");

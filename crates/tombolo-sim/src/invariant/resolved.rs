@@ -19,7 +19,11 @@ pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
     }
     for older in &op.replaces {
         for newer in op.replaces.iter().filter_map(|dot| view.log.find(*dot)) {
-            if newer.knew.contains(older) && counts(world, view, *older) {
+            // In a bag that hides, a write keeps the copies that other nodes own (rule 11).
+            let is_copy = |older: &Op| older.value == newer.value && older.owner != newer.owner;
+            let keeps_copies = view.log.is_bag() && view.log.ever_hid();
+            let was_kept = keeps_copies && view.log.find(*older).is_some_and(is_copy);
+            if newer.knew.contains(older) && !was_kept && counts(world, view, *older) {
                 let text = format!(
                     "{:?} takes the place of {older:?} and of {:?}, whose writer had seen it",
                     op.dot, newer.dot

@@ -32,6 +32,7 @@
 //! | `wrong N MS` | sets the clock of N further ahead, beyond what clocks may differ |
 //! | `put N KEY VALUE [MS]`, `del N KEY` | a client of N writes (expiring after MS) or deletes |
 //! | `renew N KEY MS` | a client of N changes only the expiry of a value |
+//! | `retract N KEY` | N deletes a key as a clean-up after another node does |
 //! | `claim N KEY VALUE` | sends an atomic insert of a new key as a client of N |
 //! | `database TEXT` | makes the table a database with the keys `k0` to `k3` |
 //! | `send N COMMAND ; …` | a client of N sends commands of Redis; `+MS` is a time from now |
@@ -194,11 +195,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
         }
         "finish" => drop(world.finish(process)),
         "put" | "del" => write(world, process, words)?,
-        "renew" => {
-            let expires = Some(world.local(process).plus(count(words[3])));
-            let done = world.renew(process, TableId::of("t0"), words[2].as_bytes(), expires);
-            return require(world, process, done, || "there is no value".to_string());
-        }
+        "renew" | "retract" => change(world, process, words)?,
         "claim" => {
             let key = words[2].as_bytes();
             let value = words[3].as_bytes().into();
@@ -289,6 +286,19 @@ fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
     };
     let written = world.write(process, &wanted);
     require(world, process, written, || "nothing was written".to_string())
+}
+
+/// Renews or retracts the value of a key.
+fn change(world: &mut World, process: usize, words: &[&str]) -> Checked {
+    let table = TableId::of("t0");
+    let key = words[2].as_bytes();
+    let done = if words[0] == "renew" {
+        let expires = Some(world.local(process).plus(count(words[3])));
+        world.renew(process, table, key, expires)
+    } else {
+        world.retract(process, table, key)
+    };
+    require(world, process, done, || "there is no value".to_string())
 }
 
 fn wait(world: &mut World, span: usize) -> Checked {

@@ -394,3 +394,27 @@ fn an_altered_policy_decides_what_waited_for_somebody() {
          whole",
     );
 }
+
+#[test]
+fn an_object_that_two_nodes_added_is_hidden_only_with_both() {
+    scenario(
+        3,
+        "declare kind=bag policy=newest owner_down=hide
+         start all
+         link all
+         wait 60
+         put 1 a x
+         wait 20
+         put 2 a x
+         put 2 a x
+         wait 60
+         siblings 0 a x x
+         crash 2
+         wait 60
+         down 0 2
+         expect 0 a x
+         del 0 a
+         expect 0 a -
+         whole",
+    );
+}

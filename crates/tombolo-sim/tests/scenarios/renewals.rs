@@ -114,3 +114,13 @@ fn the_renewal_of_a_chosen_island_stays() {
          expect 0 a old",
     );
 }
+
+#[test]
+fn a_clean_up_does_not_undo_an_earlier_write_that_it_has_not_seen() {
+    in_a_split("put 1 a new \n wait 20 \n retract 0 a \n expect 0 a -", "new");
+}
+
+#[test]
+fn a_clean_up_outlasts_the_value_and_its_earlier_renewals() {
+    in_a_split("renew 1 a 90000 \n wait 20 \n retract 0 a", "-");
+}

@@ -166,7 +166,8 @@ impl Collection {
             let mut spread = Spread::new(page.key().into());
             for record in page.records() {
                 if let Some(part) = PartKey::parse(record.key()) {
-                    // The writes of an open transaction have the number 0, and no marker can name them.
+                    // The writes of an open transaction have the number 0, and no marker can name
+                    // them.
                     if record.events().iter().all(|event| event.entry().dot.seq > 0) {
                         spread.count(part, &[], record.events());
                     }

@@ -34,7 +34,6 @@ const ALREADY_LINKED: u8 = 10;
 const TOO_LARGE: u8 = 11;
 const GARBLED: u8 = 12;
 const DAMAGED: u8 = 13;
-const CLEANING_UP: u8 = 14;
 const NO_CERTIFICATE: u8 = 15;
 const BARRED: u8 = 16;
 
@@ -208,7 +207,6 @@ fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
         }
         Refusal::OneSelf => out.push(ONE_SELF),
         Refusal::Cut => out.push(CUT),
-        Refusal::CleaningUp => out.push(CLEANING_UP),
         Refusal::Barred => out.push(BARRED),
         Refusal::AlreadyLinked => out.push(ALREADY_LINKED),
         Refusal::TooLarge { length, limit } => {
@@ -253,7 +251,6 @@ fn read_refusal(reader: &mut Reader<'_>) -> Read<Refusal> {
         },
         ONE_SELF => Refusal::OneSelf,
         CUT => Refusal::Cut,
-        CLEANING_UP => Refusal::CleaningUp,
         BARRED => Refusal::Barred,
         ALREADY_LINKED => Refusal::AlreadyLinked,
         TOO_LARGE => {

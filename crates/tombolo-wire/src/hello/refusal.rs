@@ -105,12 +105,6 @@ pub enum Refusal {
          POST /api/v1/drills/heal on the refusing node"
     )]
     Cut,
-    /// The refusing node's program is still cleaning up after the refused node, which was down.
-    #[error(
-        "the program on the refusing node still cleans up after the refused node went down: \
-         nothing to do, the two link when that is done"
-    )]
-    CleaningUp,
     /// The refused node violated the protocol on an earlier link.
     #[error(
         "the refused node sent what no node sends, and is kept out for a minute: the status of \

@@ -7,8 +7,8 @@ use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Declaration,
-    Done, Dot, DotSet, Dropped, Entry, Epochs, Evict, Following, Incarnation, JoinState, Kind,
-    LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
+    Done, Dot, DotSet, Dropped, Encoding, Entry, Epochs, Evict, Following, Incarnation, JoinState,
+    Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
     OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
     Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
 };
@@ -358,22 +358,23 @@ fn declaration() -> impl Strategy<Value = Declaration> {
         Just(Evict::VolatileRandom),
         Just(Evict::VolatileTtl),
     ];
-    let parts = (kind, policy(), owner_down, merge, ttl, counts, evict);
-    parts.prop_map(
-        |(kind, policy, owner_down, merge, ttl, (fragments, consistency, max_memory), evict)| {
-            Declaration {
-                kind,
-                policy,
-                owner_down,
-                merge,
-                ttl: ttl.map(std::time::Duration::from_millis),
-                fragments,
-                consistency,
-                max_memory,
-                evict,
-            }
-        },
-    )
+    let encoding = prop_oneof![Just(Encoding::Bytes), Just(Encoding::Typed)];
+    let parts = (kind, policy(), owner_down, merge, ttl, counts, evict, encoding);
+    parts.prop_map(|(kind, policy, owner_down, merge, ttl, counts, evict, encoding)| {
+        let (fragments, consistency, max_memory) = counts;
+        Declaration {
+            kind,
+            policy,
+            owner_down,
+            merge,
+            ttl: ttl.map(std::time::Duration::from_millis),
+            fragments,
+            consistency,
+            max_memory,
+            evict,
+            encoding,
+        }
+    })
 }
 
 fn epochs() -> impl Strategy<Value = Epochs> {
@@ -485,7 +486,6 @@ fn refusal() -> impl Strategy<Value = Refusal> {
         }),
         Just(Refusal::OneSelf),
         Just(Refusal::Cut),
-        Just(Refusal::CleaningUp),
         Just(Refusal::Barred),
         Just(Refusal::AlreadyLinked),
         Just(Refusal::Damaged),

@@ -15,7 +15,7 @@
 //!     file.extend(bytes?);
 //! }
 //!
-//! online.delete("ada").await?;
+//! online.remove("ada").await?;
 //! let mut restore = node.restore(RestoreOptions::default());
 //! restore.feed(&file).await?;
 //! assert_eq!(restore.finish().await?.tables[0].added, 1);

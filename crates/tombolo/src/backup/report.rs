@@ -1,6 +1,6 @@
 //! The results of a restore.
 
-use crate::model::atomic::AtomicError;
+use crate::model::error::WriteError;
 use crate::node::CreateError;
 use crate::snapshot::Damage;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ pub enum RestoreError {
         /// Name of the table.
         table: String,
         /// Reason why the write failed.
-        error: Box<AtomicError>,
+        error: Box<WriteError>,
     },
     /// Everything is restored on this node, but nodes that were up have not confirmed it in time.
     #[error(

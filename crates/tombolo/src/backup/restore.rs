@@ -166,7 +166,7 @@ impl Restore {
             }
             None if self.options.dry_run => {}
             None => {
-                let created = self.node.create_table(&report.name, saved).await;
+                let created = self.node.raw_table_with(&report.name, saved).await;
                 let failed = |error| RestoreError::Create { table: report.name.clone(), error };
                 table = Some(created.map_err(failed)?);
             }

@@ -3,7 +3,6 @@
 use super::report::{RestoreError, RestoredTable};
 use crate::clock::now;
 use crate::engine::rounds::give_way;
-use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::snapshot::content;
@@ -128,7 +127,7 @@ impl Target {
         let begun = Instant::now();
         while !table.is_withdrawn() && (!table.is_writable() || table.is_catching_up()) {
             if begun.elapsed() >= CAUGHT_UP_WITHIN {
-                return Err(self.failure(WriteError::NotReady.into()));
+                return Err(self.failure(WriteError::NotReady));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -198,7 +197,7 @@ impl Target {
             Ok(()) => {}
             // Acknowledgements only keep the send queues short. A peer that is too slow for that
             // gets the rest by a sync, and the end of the restore waits for it.
-            Err(AtomicError::Timeout(_)) => self.ack = Ack::Local,
+            Err(WriteError::Timeout(_)) => self.ack = Ack::Local,
             Err(error) => return Err(self.failure(error)),
         }
         Ok(())
@@ -206,10 +205,10 @@ impl Target {
 
     /// The error for a key that is larger than the node's memory.
     pub(super) fn too_large(&self) -> RestoreError {
-        self.failure(WriteError::MemoryFull.into())
+        self.failure(WriteError::MemoryFull)
     }
 
-    fn failure(&self, error: AtomicError) -> RestoreError {
+    fn failure(&self, error: WriteError) -> RestoreError {
         RestoreError::Write { table: self.report.name.clone(), error: Box::new(error) }
     }
 }

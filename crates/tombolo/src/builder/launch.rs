@@ -2,8 +2,8 @@
 
 use super::NodeBuilder;
 use crate::builder::start_error::StartError;
-use crate::callback::cleaning::Cleaning;
-use crate::callback::events::{Hook, run_hook};
+use crate::callback::departure::Departure;
+use crate::callback::events::{Hook, NodeEvent, run_hook};
 use crate::clock::{now, steady, unix_micros};
 use crate::engine::discovery::{self, Search};
 use crate::engine::driver;
@@ -71,19 +71,19 @@ impl NodeBuilder {
             registry: Arc::clone(&registry),
             common: common.clone(),
         };
+        let begin_after = self.begin.after.map(Duration::from_millis);
         let settings = Settings {
             forget_after: self.forget_after.as_millis() as u64,
             max_drift,
             begin: self.begin,
+            reconnect: self.reconnect,
             clock_interval: self.detector.clock_interval().as_millis() as u64,
             ..Settings::new(id.clone(), address.clone())
         };
         let node = tombolo_core::Node::new(settings, host, steady());
         let throttle = self.sync_rate.map(Throttle::new);
-        let cleaners = self.hooks.iter().filter(|hook| hook.cleans_up).count();
-        let cleaning = Arc::new(Cleaning::new(cleaners, self.hold_back));
         let detector = self.detector;
-        let parts = Parts { local, common, registry, node, throttle, detector, cleaning };
+        let parts = Parts { local, common, registry, node, throttle, detector, begin_after };
         let (engine, orders) = Engine::new(parts, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
@@ -93,7 +93,7 @@ impl NodeBuilder {
             engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
         let pulse = Pulse::start(Arc::clone(&engine.mesh), detector).map_err(StartError::Thread)?;
-        spawn_hooks(&engine, self.hooks);
+        spawn_hooks(&engine, self.hooks, self.down_hooks);
         spawn_tasks(&engine, listener, orders, pulse);
         discovery::spawn(&search(&engine), backends);
         let ack = (self.ack, self.ack_timeout);
@@ -189,18 +189,21 @@ fn search(engine: &Arc<Engine>) -> Arc<Search> {
     })
 }
 
-fn spawn_hooks(engine: &Arc<Engine>, hooks: Vec<Hook>) {
-    for hook in hooks {
-        let events = engine.events.listen(engine.running.clone());
-        let tasks = Arc::clone(&engine.tasks);
-        let cleaning = Arc::clone(&engine.cleaning);
-        engine.runtime.spawn(run_hook(events, hook, tasks, cleaning));
+fn spawn_hooks(engine: &Engine, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Arc<Departure>>>) {
+    for hook in all {
+        let events = engine.events.all(engine.running.clone());
+        engine.runtime.spawn(run_hook(events, hook, Arc::clone(&engine.tasks)));
+    }
+    for hook in down {
+        let departures = engine.events.departures(engine.running.clone());
+        engine.runtime.spawn(run_hook(departures, hook, Arc::clone(&engine.tasks)));
     }
 }
 
 fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, pulse: Pulse) {
     let mesh = Arc::clone(&engine.mesh);
-    engine.spawn(accept::run(Arc::clone(engine), listener));
+    let port = accept::Port::new(engine, listener);
+    engine.spawn(accept::run(Arc::clone(engine), port));
     engine.spawn(async move { mesh.run_flusher().await });
     engine.spawn(driver::run_swim_timers(Arc::clone(engine), orders.timers));
     engine.spawn(dial::run(Arc::clone(engine), orders.addresses));

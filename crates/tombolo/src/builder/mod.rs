@@ -4,6 +4,7 @@ mod launch;
 pub(crate) mod start_error;
 
 use crate::builder::start_error::StartError;
+use crate::callback::departure::Departure;
 use crate::callback::events::{Hook, NodeEvent};
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::codec::{Codec, decode_value};
@@ -41,13 +42,14 @@ pub struct NodeBuilder {
     forget_after: Duration,
     started_after: u64,
     begin: BeginRule,
+    reconnect: Option<u64>,
     detector: Detector,
     sync_rate: Option<u64>,
     ledger_bytes: usize,
     max_memory: Option<u64>,
     functions: Arc<Functions>,
-    hooks: Vec<Hook>,
-    hold_back: Duration,
+    hooks: Vec<Hook<NodeEvent>>,
+    down_hooks: Vec<Hook<Arc<Departure>>>,
     snapshots: Option<(PathBuf, Duration)>,
     on_current_runtime: bool,
 }
@@ -90,13 +92,14 @@ impl Default for NodeBuilder {
             forget_after: Duration::from_secs(3_600),
             started_after: 0,
             begin: BeginRule::default(),
+            reconnect: None,
             detector: Detector::default(),
             sync_rate: None,
             ledger_bytes: Limits::default().ledger_bytes,
             max_memory: None,
             functions: Arc::default(),
             hooks: Vec::new(),
-            hold_back: Duration::from_secs(30),
+            down_hooks: Vec::new(),
             snapshots: None,
             on_current_runtime: false,
         }
@@ -170,11 +173,14 @@ impl NodeBuilder {
     /// process may have been met at any known address. With `None` the node never begins one for
     /// that reason. Default: 30 s.
     ///
-    /// Until then the node is not ready, and its tables are closed. The node begins a cluster at
-    /// once if it knows no other address, or if every address leads to another new node. If the
-    /// machines refuse the connections, it waits only 3 s. Two conditions delay the start for as
-    /// long as they last: a process that accepts the connection but refuses the link or stays
-    /// silent, and a discovery back-end that has never answered.
+    /// Until then the node is not ready, and its tables are closed. It waits as long if a discovery
+    /// back-end answers with an empty list. It waits only 3 s if the machines refuse the
+    /// connections, and 2 s if only this node is listed. It begins at once without `join` and
+    /// `discovery`, or if every address leads to another new node.
+    ///
+    /// Two conditions delay the start for as long as they last: a process that accepts the
+    /// connection but refuses the link or stays silent, and a discovery back-end that has only
+    /// failed. [`Node::table`] then fails with the reason after this time, or 30 s with `None`.
     #[must_use]
     pub fn begin_after(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
@@ -198,6 +204,16 @@ impl NodeBuilder {
     #[must_use]
     pub fn begin(mut self) -> Self {
         self.begin.at_once = true;
+        self
+    }
+
+    /// Sets the pause between two attempts to link again with a node whose link was lost. With
+    /// `None` there is no attempt until [`Admin::heal`](crate::admin::Admin::heal) is called. A
+    /// node that dials is still accepted, so set it on every node. A restarted node must then find
+    /// the others by itself. Default: 0.1 s at first, doubled up to 3 s.
+    #[must_use]
+    pub fn reconnect(mut self, pause: impl Into<Option<Duration>>) -> Self {
+        self.reconnect = Some(pause.into().map_or(u64::MAX, crate::clock::millis));
         self
     }
 
@@ -392,7 +408,7 @@ impl NodeBuilder {
             let resolve = Arc::clone(&resolve);
             let codec = codec.clone();
             Arc::new(move |key: &[u8], siblings: &[Sibling<'_>]| {
-                let values = siblings.iter().map(|one| codec.decode_value(one.value));
+                let values = siblings.iter().map(|one| codec.decode_value(key, one.value));
                 let (Ok(key), Ok(values)) = (codec.decode_key(key), values.collect()) else {
                     // A value of another type, perhaps of a newer version of the program, must not
                     // be lost.
@@ -429,48 +445,28 @@ impl NodeBuilder {
     /// reported once, and the hook is called again for the next node. While a call takes more than
     /// a second, [`Status::long_tasks`](crate::Status) lists it.
     ///
-    /// Two things wait for the hook: its next calls, and the return of the node that went down.
-    /// This node does not link with the other node again until the hook has returned, or
-    /// [`NodeBuilder::hold_back`] has passed. So the hook may delete the other node's records
-    /// without hitting any that were written after its return. The hook may also write to tables:
-    /// no write waits for the node that is held back.
+    /// The node may return while the hook runs. A removal by the hook leaves every record in place
+    /// that the node wrote after it went down, by whatever way the record arrives. That holds for
+    /// the writes that run on the hook's thread: await them with
+    /// [`Handle::block_on`](tokio::runtime::Handle::block_on), and do not spawn them. It does not
+    /// hold inside of procedures.
     ///
-    /// Each node delays the link for its own hooks only. If hooks on several nodes delete the same
-    /// records, the node can return as soon as the fastest hook is done. So let one node delete
-    /// them, for example [the leader](crate::Node::leader).
+    /// [`Table::remove_when_down`](crate::Table::remove_when_down) cleans a table without a hook.
     #[must_use]
-    pub fn on_node_down(self, hook: impl Fn(&str) + Send + 'static) -> Self {
-        let call = move |event: &NodeEvent| {
-            if let NodeEvent::NodeDown { node, .. } = event {
-                hook(node);
-            }
-        };
-        self.hook("on_node_down", call, true)
-    }
-
-    /// Sets the longest time for which a node that went down is refused while the hooks of
-    /// [`NodeBuilder::on_node_down`] run. With zero it is not refused. Default: 30 s.
-    #[must_use]
-    pub fn hold_back(mut self, longest: Duration) -> Self {
-        self.hold_back = longest;
+    pub fn on_node_down(mut self, hook: impl Fn(&str) + Send + 'static) -> Self {
+        let call = move |down: &Arc<Departure>| down.during(|| hook(&down.node.name));
+        let name = format!("on_node_down hook {}", self.down_hooks.len() + 1);
+        self.down_hooks.push(Hook { name, call: Box::new(call) });
         self
     }
 
-    /// Calls `hook` with every event of the node, in the same way as [`NodeBuilder::on_node_down`].
-    /// A slow hook delays only its own later calls.
+    /// Calls `hook` with every event of the node, on a thread where it may block. A slow hook
+    /// delays only its own later calls. Its removals spare nothing: to clean up after a node, use
+    /// [`NodeBuilder::on_node_down`].
     #[must_use]
-    pub fn on_event(self, hook: impl Fn(&NodeEvent) + Send + 'static) -> Self {
-        self.hook("on_event", hook, false)
-    }
-
-    fn hook(
-        mut self,
-        kind: &str,
-        call: impl Fn(&NodeEvent) + Send + 'static,
-        cleans_up: bool,
-    ) -> Self {
-        let name = format!("{kind} hook {}", self.hooks.len() + 1);
-        self.hooks.push(Hook { name, call: Box::new(call), cleans_up });
+    pub fn on_event(mut self, hook: impl Fn(&NodeEvent) + Send + 'static) -> Self {
+        let name = format!("on_event hook {}", self.hooks.len() + 1);
+        self.hooks.push(Hook { name, call: Box::new(hook) });
         self
     }
 

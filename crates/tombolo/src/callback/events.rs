@@ -1,8 +1,7 @@
 //! Events of a node, and the hooks that are called with them.
 
-use crate::callback::cleaning::Cleaning;
+use crate::callback::departure::Departure;
 use crate::callback::tasks::Tasks;
-use crate::model::offset::ClockOffset;
 use futures_core::Stream;
 use std::fmt;
 use std::future::poll_fn;
@@ -11,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::sync::broadcast;
 use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
+use tombolo_status::ClockOffset;
 
 /// Number of events that a listener may be behind before it misses the oldest.
 const KEPT: usize = 1_024;
@@ -114,11 +114,12 @@ pub enum NodeEvent {
 #[derive(Clone)]
 pub(crate) struct Events {
     sender: broadcast::Sender<NodeEvent>,
+    departures: broadcast::Sender<Arc<Departure>>,
 }
 
 impl Default for Events {
     fn default() -> Events {
-        Events { sender: broadcast::Sender::new(KEPT) }
+        Events { sender: broadcast::Sender::new(KEPT), departures: broadcast::Sender::new(KEPT) }
     }
 }
 
@@ -128,9 +129,23 @@ impl Events {
         let _ = self.sender.send(event);
     }
 
+    /// Tells of a member that went down. `departure` is called only if there is a listener.
+    pub(crate) fn tell_departure(&self, departure: impl FnOnce() -> Departure) {
+        if self.departures.receiver_count() > 0 {
+            let _ = self.departures.send(Arc::new(departure()));
+        }
+    }
+
     pub(crate) fn listen(&self, running: CancellationToken) -> EventStream {
-        let listener = Listener { receiver: self.sender.subscribe(), running };
-        EventStream { next: ReusableBoxFuture::new(listener.next()) }
+        EventStream { next: ReusableBoxFuture::new(self.all(running).step()) }
+    }
+
+    pub(crate) fn all(&self, running: CancellationToken) -> Listener<NodeEvent> {
+        Listener { receiver: self.sender.subscribe(), running }
+    }
+
+    pub(crate) fn departures(&self, running: CancellationToken) -> Listener<Arc<Departure>> {
+        Listener { receiver: self.departures.subscribe(), running }
     }
 }
 
@@ -139,7 +154,7 @@ impl Events {
 /// The stream ends when the node stops. A listener that is more than 1,024 events behind misses the
 /// oldest.
 pub struct EventStream {
-    next: ReusableBoxFuture<'static, (Option<NodeEvent>, Listener)>,
+    next: ReusableBoxFuture<'static, (Option<NodeEvent>, Listener<NodeEvent>)>,
 }
 
 impl fmt::Debug for EventStream {
@@ -162,68 +177,63 @@ impl Stream for EventStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<NodeEvent>> {
         let (event, listener) = ready!(self.next.poll(context));
-        self.next.set(listener.next());
+        self.next.set(listener.step());
         Poll::Ready(event)
     }
 }
 
-struct Listener {
-    receiver: broadcast::Receiver<NodeEvent>,
+/// The receiving end of one kind of event.
+pub(crate) struct Listener<E> {
+    receiver: broadcast::Receiver<E>,
     /// Cancelled when the node ends.
     running: CancellationToken,
 }
 
-impl Listener {
-    async fn next(mut self) -> (Option<NodeEvent>, Listener) {
+impl<E: Clone> Listener<E> {
+    pub(crate) async fn next(&mut self) -> Option<E> {
         loop {
             let event = tokio::select! {
                 // Poll events first, so that a listener still gets those that were sent before the
                 // node stopped.
                 biased;
                 event = self.receiver.recv() => event,
-                () = self.running.cancelled() => return (None, self),
+                () = self.running.cancelled() => return None,
             };
             match event {
-                Ok(event) => return (Some(event), self),
+                Ok(event) => return Some(event),
                 Err(broadcast::error::RecvError::Lagged(missed)) => {
                     tracing::warn!(missed, "a listener is too slow for the node's events");
                 }
-                Err(broadcast::error::RecvError::Closed) => return (None, self),
+                Err(broadcast::error::RecvError::Closed) => return None,
             }
         }
     }
+
+    async fn step(mut self) -> (Option<E>, Listener<E>) {
+        (self.next().await, self)
+    }
 }
 
-/// Function that is called with every event.
-pub(crate) struct Hook {
+/// Function that is called with every event of one kind.
+pub(crate) struct Hook<E> {
     /// Name of the hook in the node's status and in the log.
     pub(crate) name: String,
-    pub(crate) call: Box<dyn Fn(&NodeEvent) + Send>,
-    /// True if a node that went down may link again only after the hook has returned.
-    pub(crate) cleans_up: bool,
+    pub(crate) call: Box<dyn Fn(&E) + Send>,
 }
 
 /// Calls one hook with each event in turn, on threads that may block. A hook that panics is called
 /// again with the next event. A slow hook delays only its own next events.
-pub(crate) async fn run_hook(
-    mut events: EventStream,
-    mut hook: Hook,
+pub(crate) async fn run_hook<E: Clone + Send + 'static>(
+    mut events: Listener<E>,
+    mut hook: Hook<E>,
     tasks: Arc<Tasks>,
-    cleaning: Arc<Cleaning>,
 ) {
     while let Some(event) = events.next().await {
         // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
         let tasks = Arc::clone(&tasks);
-        let cleaning = Arc::clone(&cleaning);
         let call = tokio::task::spawn_blocking(move || {
             // `Tasks::call` has already reported a panic.
             let _ = tasks.call(&hook.name, None, || (hook.call)(&event));
-            // End the hold-back even after a panic: a failing hook must not keep the node out.
-            if let NodeEvent::NodeDown { node, .. } = &event
-                && hook.cleans_up
-            {
-                cleaning.end(node);
-            }
             hook
         });
         // Panics are caught above, so the task fails only if the runtime shuts down.

@@ -1,6 +1,6 @@
 //! Functions of the program that the node calls: hooks, resolvers and version functions.
 
-pub(crate) mod cleaning;
+pub(crate) mod departure;
 pub(crate) mod events;
 pub(crate) mod policy;
 pub(crate) mod prepared;

@@ -7,10 +7,10 @@
 use crate::callback::events::{Events, NodeEvent};
 use crate::callback::resolve::guarded;
 use crate::clock::{steady, steady_moment};
-use crate::model::node::{FaultStatus, LongTask};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tombolo_status::{FaultStatus, LongTask};
 
 /// Age in milliseconds at which a running call appears in the status.
 const LONG: u64 = 1_000;

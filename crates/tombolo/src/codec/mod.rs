@@ -3,27 +3,30 @@
 mod borrow;
 mod compact;
 pub(crate) mod composite;
-mod error;
 pub(crate) mod field;
+pub(crate) mod json;
 pub(crate) mod key;
 mod msgpack;
 pub(crate) mod packed;
+pub(crate) mod plain;
 #[cfg(test)]
 mod tests;
 
+pub use crate::model::coding::{DecodeError, EncodeError};
 pub use borrow::EncodesAs;
 pub use compact::Compact;
-pub use error::{DecodeError, EncodeError};
 
 pub(crate) use msgpack::decode as decode_value;
 #[cfg(fuzzing)]
 pub(crate) use msgpack::encode as encode_value;
 
+use crate::model::coding::{KeyForm, Unreadable};
 use msgpack::Encoded;
 use packed::Packed;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
+use std::cell::Cell;
 use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -83,6 +86,25 @@ impl Codec {
         Q: Serialize + ?Sized,
     {
         self.add_key::<K, Q>(Vec::with_capacity(KEY_ROOM), key)
+    }
+
+    /// Calls `look` with the bytes of a key, without an allocation. `None` if it cannot be encoded,
+    /// and so cannot be in the table.
+    #[inline]
+    pub(crate) fn with_key<K, Q, R>(&self, key: &Q, look: impl FnOnce(&[u8]) -> R) -> Option<R>
+    where
+        K: Serialize + DeserializeOwned,
+        Q: Serialize + ?Sized,
+    {
+        thread_local!(static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+        let mut bytes =
+            self.add_key::<K, Q>(SPARE.try_with(Cell::take).unwrap_or_default(), key).ok()?;
+        let result = look(&bytes);
+        if bytes.capacity() <= 8 * KEY_ROOM {
+            bytes.clear();
+            let _ = SPARE.try_with(|spare| spare.set(bytes));
+        }
+        Some(result)
     }
 
     /// Encodes the first part of a key of an ordered table.
@@ -152,7 +174,7 @@ impl Codec {
     #[cold]
     fn try_key<K: Serialize + DeserializeOwned>(&self, bytes: &[u8]) -> Result<(), EncodeError> {
         let unreadable = |cause| EncodeError::unreadable("key", cause);
-        let key: K = self.decode_key(bytes).map_err(|error| unreadable(error.cause))?;
+        let key: K = self.decode_key(bytes).map_err(|error| unreadable(error.0.cause))?;
         // A program may look up a key that it has read from the table, which encodes the key again.
         // With different bytes the lookup would miss the record.
         if self.encode_key(Vec::new(), &key)?.bytes != bytes {
@@ -166,8 +188,7 @@ impl Codec {
     /// Checks that the bytes of a value are those of a `V`.
     #[cold]
     fn try_value<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<(), EncodeError> {
-        let value = self.decode_value::<V>(bytes);
-        value.map_err(|error| EncodeError::unreadable("value", error.cause))?;
+        decode_value::<V>(bytes).map_err(|cause| EncodeError::unreadable("value", cause))?;
         let _ = self.is_value_tried.set(());
         Ok(())
     }
@@ -219,12 +240,18 @@ impl Codec {
         &self,
         bytes: &[u8],
     ) -> Result<K, DecodeError> {
-        let decode = if self.is_ordered() { key::decode } else { msgpack::decode };
-        decode(bytes).map_err(|cause| self.error(cause))
+        let decoded = if self.is_ordered() { key::decode(bytes) } else { msgpack::decode(bytes) };
+        decoded.map_err(|cause| self.error(bytes, &[], cause))
     }
 
-    pub(crate) fn decode_value<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<V, DecodeError> {
-        decode_value(bytes).map_err(|cause| self.error(cause))
+    /// Decodes the value that `key` holds.
+    #[inline]
+    pub(crate) fn decode_value<'v, V: Deserialize<'v>>(
+        &self,
+        key: &[u8],
+        bytes: &'v [u8],
+    ) -> Result<V, DecodeError> {
+        decode_value(bytes).map_err(|cause| self.error(key, bytes, cause))
     }
 
     pub(crate) fn pair<K: Serialize + DeserializeOwned, V: DeserializeOwned>(
@@ -232,17 +259,83 @@ impl Codec {
         key: &[u8],
         value: &[u8],
     ) -> Result<(K, V), DecodeError> {
-        Ok((self.decode_key(key)?, self.decode_value(value)?))
+        Ok((self.decode_key(key)?, self.decode_value(key, value)?))
     }
 
     pub(crate) fn pairs<K: Serialize + DeserializeOwned, V: DeserializeOwned>(
         &self,
         records: &[(Vec<u8>, impl Deref<Target = [u8]>)],
-    ) -> Result<Vec<(K, V)>, DecodeError> {
-        records.iter().map(|(key, value)| self.pair(key, value)).collect()
+    ) -> Vec<(K, V)> {
+        readable(records.iter().map(|(key, value)| self.pair(key, value))).collect()
     }
 
-    pub(crate) fn error(&self, cause: impl Display) -> DecodeError {
-        DecodeError { table: self.table.to_string(), cause: cause.to_string() }
+    #[cold]
+    pub(crate) fn error(&self, key: &[u8], value: &[u8], cause: impl Display) -> DecodeError {
+        let form = if self.is_ordered() { KeyForm::Ordered } else { KeyForm::MessagePack };
+        DecodeError::new(&self.table, (key, form), value, cause)
     }
+}
+
+impl DecodeError {
+    pub(crate) fn new(
+        table: &str,
+        (key, form): (&[u8], KeyForm),
+        value: &[u8],
+        cause: impl Display,
+    ) -> DecodeError {
+        let json = match form {
+            KeyForm::MessagePack => json::show_key(Kind::Set, key),
+            KeyForm::Ordered => json::show_key(Kind::OrderedSet, key),
+            KeyForm::Plain => None,
+        };
+        let shown = json.unwrap_or_else(|| format!("\"{}\"", key.escape_ascii()));
+        let table = table.to_owned();
+        let cause = cause.to_string();
+        DecodeError(Box::new(Unreadable {
+            table,
+            key: key.to_vec(),
+            form,
+            shown,
+            value: value.to_vec(),
+            cause,
+        }))
+    }
+
+    /// Returns the key of the record. `None` if the key itself is not a `K`. In a
+    /// [`Database`](crate::Database) it is the key of the handle.
+    pub fn key<K: Serialize + DeserializeOwned>(&self) -> Option<K> {
+        decode_key(&self.0.key, self.0.form)
+    }
+
+    /// Returns the value as another type, such as `serde_json::Value`. `None` if it is no `V`
+    /// either.
+    pub fn value<V: DeserializeOwned>(&self) -> Option<V> {
+        match self.0.form {
+            KeyForm::Plain => plain::decode(&self.0.value).ok(),
+            KeyForm::MessagePack | KeyForm::Ordered => decode_value(&self.0.value).ok(),
+        }
+    }
+}
+
+fn decode_key<K: Serialize + DeserializeOwned>(bytes: &[u8], form: KeyForm) -> Option<K> {
+    match form {
+        KeyForm::MessagePack => msgpack::decode(bytes).ok(),
+        KeyForm::Ordered => key::decode(bytes).ok(),
+        KeyForm::Plain => plain::decode(bytes).ok(),
+    }
+}
+
+/// Leaves out the records that cannot be decoded, and logs the first of them.
+pub(crate) fn readable<T>(
+    records: impl Iterator<Item = Result<T, DecodeError>>,
+) -> impl Iterator<Item = T> {
+    let mut is_logged = false;
+    records.filter_map(move |record| {
+        if let Err(error) = &record
+            && !std::mem::replace(&mut is_logged, true)
+        {
+            tracing::warn!("unreadable records are left out: {error}");
+        }
+        record.ok()
+    })
 }

@@ -383,4 +383,6 @@ fn a_value_of_another_type_is_not_converted() {
     assert!(decode::<u128>(&bytes_of(&"007")).is_err());
     assert_eq!(decode::<f64>(&bytes_of(&0.1_f32)), Ok(f64::from(0.1_f32)));
     assert_eq!(decode::<f32>(&bytes_of(&7)), Ok(7.0));
+    assert_eq!(decode::<f32>(&bytes_of(&0.1_f64)), Ok(0.1));
+    assert!(decode::<f32>(&bytes_of(&0.123_456_789_012_f64)).is_err());
 }

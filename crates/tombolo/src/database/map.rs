@@ -1,66 +1,89 @@
-use super::error::DatabaseError;
-use super::place::Place;
-use std::collections::BTreeMap;
-use tombolo_data::{CollectionType::Hash, Edit};
+//! Maps.
 
-/// A map from names to values. Redis clients see it as a hash.
-///
-/// If a name is written concurrently, the later value wins. A name that is written again survives a
-/// concurrent removal. Increments of a value add up.
-#[derive(Clone, Debug)]
-pub struct Map {
-    pub(super) place: Place,
+use super::place::handle;
+use crate::codec::{EncodesAs, plain};
+use crate::model::error::{ReadError, WriteError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tombolo_data::CollectionType::Hash;
+use tombolo_data::{Edit, Member};
+
+handle! {
+    /// A map from names to values. Redis clients see it as a hash.
+    ///
+    /// If a name is written concurrently, the later value wins. A name that is written again
+    /// survives a concurrent removal. Increments of a value add up.
+    Map<K, V>
 }
 
-impl Map {
+impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
     /// Returns the value under `name`.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn get(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, DatabaseError> {
-        Ok(self.place.members(Hash)?.get(name.as_ref()).map(|field| field.value().to_vec()))
-    }
-
-    /// Returns all names with their values.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn entries(&self) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, DatabaseError> {
+    pub fn get<Q>(&self, name: &Q) -> Result<Option<V>, ReadError>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
         let fields = self.place.members(Hash)?;
-        Ok(fields.iter().map(|field| (field.name().to_vec(), field.value().to_vec())).collect())
+        let field = fields.get(&plain::encode::<K, _>(name)?);
+        Ok(field.map(|field| self.place.decode(field.value())).transpose()?)
     }
 
-    /// Writes a value.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn insert(
-        &self,
-        name: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
-    ) -> Result<(), DatabaseError> {
-        self.place.edit(Edit::PutField(name.as_ref().into(), value.as_ref().into())).await.map(drop)
+    /// Returns true if there is a value under `name`.
+    pub fn contains<Q>(&self, name: &Q) -> Result<bool, ReadError>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
+        Ok(self.place.members(Hash)?.get(&plain::encode::<K, _>(name)?).is_some())
     }
 
-    /// Adds to the integer under `name`, which is 0 if there is none. Returns the sum as this node
-    /// knows it.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn add(&self, name: impl AsRef<[u8]>, by: i64) -> Result<i64, DatabaseError> {
-        self.place.number(Edit::AddToField(name.as_ref().into(), by)).await
+    /// Returns the number of names, which is kept, not counted.
+    pub fn len(&self) -> Result<usize, ReadError> {
+        Ok(self.place.members(Hash)?.len())
+    }
+
+    /// Returns true if there are no names.
+    pub fn is_empty(&self) -> Result<bool, ReadError> {
+        Ok(self.len()? == 0)
+    }
+
+    /// Returns all names with their values. Up to 512 come in the order of their first writes.
+    pub fn to_vec(&self) -> Result<Vec<(K, V)>, ReadError> {
+        let place = &self.place;
+        let decode = |it: Member<'_>| Ok((place.decode(it.name())?, place.decode(it.value())?));
+        place.members(Hash)?.iter().map(decode).collect()
+    }
+
+    /// Writes a value. Returns true if the name is new.
+    pub async fn insert<Q, W>(&self, name: &Q, value: &W) -> Result<bool, WriteError>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+        V: EncodesAs<W>,
+        W: Serialize + ?Sized,
+    {
+        let put = Edit::PutField(plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?);
+        self.place.flag(put).await
     }
 
     /// Removes a name. Returns true if it was there.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn remove(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        self.place.flag(Edit::RemoveField(name.as_ref().into())).await
+    pub async fn remove<Q>(&self, name: &Q) -> Result<bool, WriteError>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
+        self.place.flag(Edit::RemoveField(plain::encode::<K, _>(name)?)).await
+    }
+}
+
+impl<K: DeserializeOwned> Map<K, i64> {
+    /// Adds to the number under `name`, which is 0 if there is none. Returns the sum, as
+    /// [`Counter::add`](crate::Counter::add) does.
+    pub async fn add<Q>(&self, name: &Q, by: i64) -> Result<i64, WriteError>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
+        self.place.edit(Edit::AddToField(plain::encode::<K, _>(name)?, by)).await
     }
 }

@@ -1,26 +1,34 @@
-//! Databases: tables that hold counters, maps, sets and sorted sets, each under a key of its own.
+//! Databases: tables that hold values, counters, collections and locks, each under a key of its
+//! own.
 
 mod counter;
-mod error;
+mod list;
+mod lock;
 mod map;
 mod place;
 mod set;
 mod sorted_set;
+mod transaction;
+mod value;
 
 pub use counter::Counter;
-pub use error::DatabaseError;
+pub use list::List;
+pub use lock::{Lock, LockGuard};
 pub use map::Map;
 pub use set::Set;
 pub use sorted_set::SortedSet;
+pub use transaction::{DatabaseTransaction, Within};
+pub use value::Value;
 
 use crate::model::debug_as;
+use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
 use place::Place;
 use std::time::Duration;
-use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Transaction};
 
-/// A replicated table of counters, maps, sets and sorted sets, each under a key of its own.
+/// A replicated table of values, counters, maps, sets, sorted sets, lists and locks, each under a
+/// key of its own. A handle names a key and its types, and costs no access to the table.
 ///
 /// In an `ordered` database the leader orders all writes; in an `eventual` one every node writes to
 /// its own copy at once. Both go on during a split. When the split heals, the
@@ -29,9 +37,13 @@ use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Transaction};
 /// ledger.
 ///
 /// Redis clients of the same cluster see the same data: the databases 0 and 7 are called `default`
-/// and `db7` here. Keys, names and values are bytes, so that every language can read them.
+/// and `db7` here. So that every language can read them, text and bytes are stored as they are, and
+/// all other types as JSON, in which a number is its digits.
 ///
-/// Reads take no lock. Writes wait until the nodes that [`Database::with_ack`] names have them.
+/// Reads take no lock, and fail with a [`ReadError`](crate::ReadError) if the key holds other
+/// types. Writes wait until the nodes that [`Database::with_ack`] names have them, and fail with a
+/// [`WriteError`].
+///
 /// Created by [`Node::database`](crate::Node::database). Cloning is cheap.
 ///
 /// ```
@@ -39,11 +51,13 @@ use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Transaction};
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = tombolo::Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
 /// let shop = node.database("shop").await?;
-/// shop.counter("visits").add(1).await?;
-/// let cart = shop.map("cart:ada");
-/// cart.insert("apples", "3").await?;
+/// let minute = std::time::Duration::from_secs(60);
+/// let is_allowed = shop.counter("requests:ada").with_ttl(minute).add(1).await? <= 10;
+/// # assert!(is_allowed);
+/// let cart = shop.map::<String, i64>("cart:ada");
+/// cart.insert("apples", &3).await?;
 /// cart.add("apples", 2).await?;
-/// assert_eq!(cart.get("apples")?.as_deref(), Some(&b"5"[..]));
+/// assert_eq!(cart.get("apples")?, Some(5));
 /// # Ok(())
 /// # }
 /// ```
@@ -73,72 +87,60 @@ impl Database {
         &self.raw
     }
 
+    /// Returns the value under `key`, which Redis clients see as a string.
+    pub fn value<T>(&self, key: impl Into<Vec<u8>>) -> Value<T> {
+        Value::new(self.place(key))
+    }
+
     /// Returns the counter under `key`. A new counter is 0.
     pub fn counter(&self, key: impl Into<Vec<u8>>) -> Counter {
-        Counter { place: self.place(key) }
+        Counter::new(self.place(key))
     }
 
     /// Returns the map under `key`, which Redis clients see as a hash. A new map is empty.
-    pub fn map(&self, key: impl Into<Vec<u8>>) -> Map {
-        Map { place: self.place(key) }
+    pub fn map<K, V>(&self, key: impl Into<Vec<u8>>) -> Map<K, V> {
+        Map::new(self.place(key))
     }
 
     /// Returns the set under `key`. A new set is empty.
-    pub fn set(&self, key: impl Into<Vec<u8>>) -> Set {
-        Set { place: self.place(key) }
+    pub fn set<T>(&self, key: impl Into<Vec<u8>>) -> Set<T> {
+        Set::new(self.place(key))
     }
 
     /// Returns the sorted set under `key`. A new sorted set is empty.
-    pub fn sorted_set(&self, key: impl Into<Vec<u8>>) -> SortedSet {
-        SortedSet { place: self.place(key) }
+    pub fn sorted_set<T>(&self, key: impl Into<Vec<u8>>) -> SortedSet<T> {
+        SortedSet::new(self.place(key))
     }
 
-    /// Deletes whatever `key` holds. Returns true if it held something. Concurrent additions by
+    /// Returns the list under `key`. A new list is empty.
+    pub fn list<T>(&self, key: impl Into<Vec<u8>>) -> List<T> {
+        List::new(self.place(key))
+    }
+
+    /// Returns the lock under `key`. A new lock is free.
+    pub fn lock(&self, key: impl Into<Vec<u8>>) -> Lock {
+        Lock { place: self.place(key) }
+    }
+
+    /// Returns true if `key` holds something.
+    pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
+        self.raw.look(|at| at.exists(key.as_ref()))
+    }
+
+    /// Removes whatever `key` holds. Returns true if it held something. Concurrent additions by
     /// other nodes survive.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        let op = AtomicOp { expect: Expect::Present, ..AtomicOp::new(key.as_ref(), Edit::Delete) };
-        let (_, results) = self.raw.write(&[op], self.ack, self.timeout).await?;
-        Ok(matches!(results[..], [AtomicResult::Done(_)]))
-    }
-
-    /// Reads and changes several keys in isolation from other writers. The leader of the island
-    /// makes all writes or none. `run` is called again if a key that it read has changed; see
-    /// [`RawTable::transaction`]. In a split each island has a leader of its own.
-    ///
-    /// # Errors
-    ///
-    /// The error of `run`, after which nothing is written, or [`DatabaseError::Leader`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
-    /// let shop = node.database("shop").await?;
-    /// let booked = shop.transaction(|t| {
-    ///     let is_free = !t.exists(b"seat:7");
-    ///     if is_free {
-    ///         t.put(b"seat:7", b"ada", None)?;
-    ///         t.put(b"ticket:ada", b"7", None)?;
-    ///     }
-    ///     Ok(is_free)
-    /// });
-    /// assert!(booked.await?);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn transaction<R>(
-        &self,
-        run: impl FnMut(&mut Transaction<'_>) -> Result<R, DatabaseError>,
-    ) -> Result<R, DatabaseError> {
-        let (_, result) = self.raw.transaction(b"", self.ack, self.timeout, run).await?;
-        Ok(result)
+    #[doc(alias = "delete")]
+    pub async fn remove(&self, key: impl Into<Vec<u8>>) -> Result<bool, WriteError> {
+        self.place(key).clear().await
     }
 
     fn place(&self, key: impl Into<Vec<u8>>) -> Place {
-        Place { raw: self.raw.clone(), key: key.into(), ack: self.ack, timeout: self.timeout }
+        Place {
+            raw: self.raw.clone(),
+            key: key.into(),
+            ack: self.ack,
+            timeout: self.timeout,
+            ttl: None,
+        }
     }
 }

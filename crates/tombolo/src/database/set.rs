@@ -1,59 +1,59 @@
-use super::error::DatabaseError;
-use super::place::Place;
+//! Sets.
+
+use super::place::handle;
+use crate::codec::{EncodesAs, plain};
+use crate::model::error::{ReadError, WriteError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tombolo_data::{CollectionType, Edit};
 
-/// A set of names. After a split, the members of both sides are kept. A member that was inserted
-/// again survives a concurrent removal.
-#[derive(Clone, Debug)]
-pub struct Set {
-    pub(super) place: Place,
+handle! {
+    /// A set. After a split, the members of both sides are kept. A member that was inserted again
+    /// survives a concurrent removal. Members are equal if their bytes are.
+    Set<T>
 }
 
-impl Set {
-    /// Returns true if `name` is a member.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn contains(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        Ok(self.place.members(CollectionType::Set)?.get(name.as_ref()).is_some())
+impl<T: DeserializeOwned> Set<T> {
+    /// Returns true if `member` is in the set.
+    pub fn contains<B>(&self, member: &B) -> Result<bool, ReadError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        Ok(self.place.members(CollectionType::Set)?.get(&plain::encode::<T, _>(member)?).is_some())
     }
 
-    /// Returns the number of members, without iterating over them.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn count(&self) -> Result<usize, DatabaseError> {
+    /// Returns the number of members, which is kept, not counted.
+    pub fn len(&self) -> Result<usize, ReadError> {
         Ok(self.place.members(CollectionType::Set)?.len())
     }
 
-    /// Returns all members, in no particular order.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn members(&self) -> Result<Vec<Vec<u8>>, DatabaseError> {
-        let members = self.place.members(CollectionType::Set)?;
-        Ok(members.iter().map(|member| member.name().to_vec()).collect())
+    /// Returns true if there are no members.
+    pub fn is_empty(&self) -> Result<bool, ReadError> {
+        Ok(self.len()? == 0)
     }
 
-    /// Adds a member. An existing member is written again, so that it survives a concurrent
-    /// removal.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn insert(&self, name: impl AsRef<[u8]>) -> Result<(), DatabaseError> {
-        self.place.edit(Edit::PutMember(name.as_ref().into())).await.map(drop)
+    /// Returns all members, in no particular order.
+    pub fn to_vec(&self) -> Result<Vec<T>, ReadError> {
+        let members = self.place.members(CollectionType::Set)?;
+        members.iter().map(|member| Ok(self.place.decode(member.name())?)).collect()
+    }
+
+    /// Adds a member. Returns true if it is new.
+    pub async fn insert<B>(&self, member: &B) -> Result<bool, WriteError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        self.place.flag(Edit::PutMember(plain::encode::<T, _>(member)?)).await
     }
 
     /// Removes a member. Returns true if it was there.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn remove(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        self.place.flag(Edit::RemoveMember(name.as_ref().into())).await
+    pub async fn remove<B>(&self, member: &B) -> Result<bool, WriteError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        self.place.flag(Edit::RemoveMember(plain::encode::<T, _>(member)?)).await
     }
 }

@@ -1,82 +1,131 @@
-use super::error::DatabaseError;
-use super::place::Place;
-use std::ops::Range;
-use tombolo_data::{CollectionType, Edit, Member};
+//! Sorted sets.
 
-/// A set of names in the order of their scores, such as a leaderboard.
-///
-/// If a member's score is set concurrently, the later score wins, and all increments are added to
-/// it.
-#[derive(Clone, Debug)]
-pub struct SortedSet {
-    pub(super) place: Place,
+use super::place::{handle, ranks};
+use crate::codec::{EncodesAs, plain};
+use crate::model::error::{ReadError, WriteError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::ops::{Bound, RangeBounds};
+use tombolo_data::CollectionType::SortedSet as Sorted;
+use tombolo_data::{Edit, Member};
+
+handle! {
+    /// Members in the order of their scores, such as a leaderboard. Members with equal scores are
+    /// in the order of their bytes. Finding a rank or a score takes logarithmic time.
+    ///
+    /// If a member's score is written concurrently, the later score wins, and all increments are
+    /// added to it.
+    SortedSet<T>
 }
 
-impl SortedSet {
+impl<T: DeserializeOwned> SortedSet<T> {
     /// Returns the score of a member.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn score(&self, name: impl AsRef<[u8]>) -> Result<Option<f64>, DatabaseError> {
-        Ok(self.place.members(CollectionType::SortedSet)?.get(name.as_ref()).map(Member::score))
+    #[doc(alias = "score")]
+    pub fn get<B>(&self, member: &B) -> Result<Option<f64>, ReadError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        Ok(self.place.members(Sorted)?.get(&plain::encode::<T, _>(member)?).map(Member::score))
+    }
+
+    /// Returns true if `member` has a score.
+    pub fn contains<B>(&self, member: &B) -> Result<bool, ReadError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        Ok(self.get(member)?.is_some())
     }
 
     /// Returns the rank of a member. The lowest score has the rank 0.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn rank(&self, name: impl AsRef<[u8]>) -> Result<Option<usize>, DatabaseError> {
-        Ok(self.place.members(CollectionType::SortedSet)?.rank(name.as_ref()))
+    pub fn rank<B>(&self, member: &B) -> Result<Option<usize>, ReadError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        Ok(self.place.members(Sorted)?.rank(&plain::encode::<T, _>(member)?))
     }
 
-    /// Returns the number of members, without iterating over them.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn count(&self) -> Result<usize, DatabaseError> {
-        Ok(self.place.members(CollectionType::SortedSet)?.len())
+    /// Returns the rank of a member from the other end. The highest score has the rank 0.
+    pub fn rev_rank<B>(&self, member: &B) -> Result<Option<usize>, ReadError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        let members = self.place.members(Sorted)?;
+        Ok(members.rank(&plain::encode::<T, _>(member)?).map(|rank| members.len() - 1 - rank))
+    }
+
+    /// Returns the number of members, which is kept, not counted.
+    pub fn len(&self) -> Result<usize, ReadError> {
+        Ok(self.place.members(Sorted)?.len())
+    }
+
+    /// Returns true if there are no members.
+    pub fn is_empty(&self) -> Result<bool, ReadError> {
+        Ok(self.len()? == 0)
     }
 
     /// Returns the members with these ranks and their scores, the lowest score first. Ranks beyond
     /// the end are left out.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError::OtherType`].
-    pub fn range(&self, ranks: Range<usize>) -> Result<Vec<(Vec<u8>, f64)>, DatabaseError> {
-        let members = self.place.members(CollectionType::SortedSet)?;
-        let end = ranks.end.min(members.len());
-        let found = members.range(ranks.start.min(end)..end);
-        Ok(found.map(|member| (member.name().to_vec(), member.score())).collect())
+    pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
+        let members = self.place.members(Sorted)?;
+        Ok(self.place.scored(members.range(ranks(bounds, members.len())))?)
     }
 
-    /// Adds a member, or sets its score.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn insert(&self, name: impl AsRef<[u8]>, score: f64) -> Result<(), DatabaseError> {
-        self.place.edit(Edit::PutScore(name.as_ref().into(), score)).await.map(drop)
+    /// Does the same as [`SortedSet::range`] from the other end: `..10` is the top ten.
+    pub fn rev_range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
+        let members = self.place.members(Sorted)?;
+        let len = members.len();
+        let ranks = ranks(bounds, len);
+        Ok(self.place.scored(members.range_back(len - ranks.end..len - ranks.start))?)
     }
 
-    /// Adds to the score of a member, which begins at 0. Returns the sum as this node knows it.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn add(&self, name: impl AsRef<[u8]>, by: f64) -> Result<f64, DatabaseError> {
-        self.place.number(Edit::AddToScore(name.as_ref().into(), by)).await
+    /// Returns the members whose scores lie in `scores`, the lowest first.
+    pub fn range_by_score(
+        &self,
+        scores: impl RangeBounds<f64>,
+    ) -> Result<Vec<(T, f64)>, ReadError> {
+        let members = self.place.members(Sorted)?;
+        let first = match scores.start_bound() {
+            Bound::Unbounded => 0,
+            Bound::Included(score) => members.count_before(*score, &[]),
+            Bound::Excluded(score) => members.count_before(score.next_up(), &[]),
+        };
+        Ok(self.place.scored(
+            members.range(first..members.len()).take_while(|it| scores.contains(&it.score())),
+        )?)
+    }
+
+    /// Adds a member, or writes its score. Returns true if the member is new.
+    pub async fn insert<B>(&self, member: &B, score: f64) -> Result<bool, WriteError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        self.place.flag(Edit::PutScore(plain::encode::<T, _>(member)?, score)).await
+    }
+
+    /// Adds to the score of a member, which begins at 0. Returns the sum, as
+    /// [`Counter::add`](crate::Counter::add) does.
+    pub async fn add<B>(&self, member: &B, by: f64) -> Result<f64, WriteError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        // As text, because JSON has no infinite numbers.
+        let digits: String =
+            self.place.edit(Edit::AddToScore(plain::encode::<T, _>(member)?, by)).await?;
+        digits.parse().or(Err(WriteError::Lost))
     }
 
     /// Removes a member. Returns true if it was there.
-    ///
-    /// # Errors
-    ///
-    /// [`DatabaseError`].
-    pub async fn remove(&self, name: impl AsRef<[u8]>) -> Result<bool, DatabaseError> {
-        self.place.flag(Edit::RemoveScore(name.as_ref().into())).await
+    pub async fn remove<B>(&self, member: &B) -> Result<bool, WriteError>
+    where
+        T: EncodesAs<B>,
+        B: Serialize + ?Sized,
+    {
+        self.place.flag(Edit::RemoveScore(plain::encode::<T, _>(member)?)).await
     }
 }

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::DropGuard;
 use tombolo_core::{Incarnation, Member};
 use tombolo_wire::hello::{Hello, Lane, Refusal};
 
@@ -29,13 +30,25 @@ const LAST_LANE: Duration = Duration::from_secs(5);
 /// Lanes that wait for the other lanes of their link, by peer and link number.
 type Parts = Mutex<BTreeMap<(Incarnation, u64), BTreeMap<Lane, (Connection, Peer)>>>;
 
+/// The port for other nodes. Fields are dropped in their order, so it is free when that is told.
+pub(crate) struct Port {
+    listener: TcpListener,
+    _freed: DropGuard,
+}
+
+impl Port {
+    pub(crate) fn new(engine: &Engine, listener: TcpListener) -> Port {
+        Port { listener, _freed: engine.port_freed.clone().drop_guard() }
+    }
+}
+
 /// Accepts links until the node ends.
-pub(crate) async fn run(engine: Arc<Engine>, listener: TcpListener) {
+pub(crate) async fn run(engine: Arc<Engine>, port: Port) {
     let silent = Strangers::new(SILENT.0, SILENT.1);
     let speaking = Arc::new(Strangers::new(HANDSHAKES.0, HANDSHAKES.1));
     let parts = Arc::new(Parts::default());
     loop {
-        let (stream, address) = match listener.accept().await {
+        let (stream, address) = match port.listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 let reason = format!(
@@ -72,13 +85,11 @@ pub(crate) async fn run(engine: Arc<Engine>, listener: TcpListener) {
 async fn handshake(engine: Arc<Engine>, parts: Arc<Parts>, stream: TcpStream, address: SocketAddr) {
     let Err(error) = lane(&engine, &parts, stream).await else { return };
     // These cases are normal and not worth a warning: a node dialled itself, a drill cut the link,
-    // a node came back too soon, two dialled each other at once, or a port check closed the
-    // connection.
+    // two dialled each other at once, or a port check closed the connection.
     let is_normal = match error.refusal() {
         None => !matches!(error, HandshakeError::Tls(_)),
         Some(refusal) => {
-            use Refusal::{AlreadyLinked, CleaningUp, Cut, OneSelf};
-            matches!(refusal, OneSelf | Cut | CleaningUp | AlreadyLinked)
+            matches!(refusal, Refusal::OneSelf | Refusal::Cut | Refusal::AlreadyLinked)
         }
     };
     if is_normal {
@@ -150,8 +161,6 @@ fn admit(engine: &Arc<Engine>, hello: &Hello) -> Result<Vec<Member>, Refusal> {
         return Err(taken(engine.me.started, &engine.local.address, 0));
     }
     engine.gate.admit(&id.name)?;
-    // Ask before locking the node, because `holds_back` takes that lock, too.
-    let held_back = engine.holds_back(id);
     let node = engine.node.lock();
     if let Some(newer) = node.members().successor(id) {
         return Err(Refusal::Superseded { name: id.name.clone(), by: newer.started });
@@ -166,9 +175,6 @@ fn admit(engine: &Arc<Engine>, hello: &Hello) -> Result<Vec<Member>, Refusal> {
         if known.member.id.supersedes(id) {
             return Err(Refusal::Superseded { name: id.name.clone(), by: known.member.id.started });
         }
-    }
-    if held_back {
-        return Err(Refusal::CleaningUp);
     }
     drop(node);
     Ok(engine.members_for(hello.lane))

@@ -2,7 +2,6 @@
 
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
-use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::shared::SharedTable;
 use crate::shared::oversight::overseen;
@@ -94,7 +93,7 @@ impl Engine {
         self: &Arc<Self>,
         table: &Arc<SharedTable>,
         encoded: Arc<[u8]>,
-    ) -> Result<Option<(Draft, Result<Vec<u8>, AtomicError>)>, WriteError> {
+    ) -> Result<Option<(Draft, Result<Vec<u8>, WriteError>)>, WriteError> {
         let engine = Arc::clone(self);
         let table = Arc::clone(table);
         let proposed = self.runtime.spawn_blocking(move || {

@@ -19,8 +19,7 @@ use tombolo_wire::hello::{Lane, Refusal};
 /// The time limit for the lookup of a name, and for a connection to each of its addresses.
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// Pause between two attempts while the other side refuses this node's name, or is still running
-/// hooks for it.
+/// Pause between two attempts while the other side refuses this node's name.
 const NAME_PAUSE: Duration = Duration::from_millis(250);
 
 /// Time after which a handshake no longer counts as under way: the peer may be frozen.
@@ -83,7 +82,7 @@ fn met(dialled: Dialled) -> Met {
 }
 
 /// Dials an address, and retries while the refusal is temporary. That is the case if the other side
-/// still counts an earlier process of this node as alive, or is cleaning up after it.
+/// still counts an earlier process of this node as alive.
 async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
     loop {
         let dialled = match dial(engine, address).await {
@@ -96,8 +95,7 @@ async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
         let HandshakeError::RefusedByPeer { refusal, proved: true, .. } = error else {
             return dialled;
         };
-        let (Refusal::NameTaken { .. } | Refusal::CleaningUp) = refusal else { return dialled };
-        // Both refusals are temporary: the earlier process ends, or the clean-up finishes.
+        let Refusal::NameTaken { .. } = refusal else { return dialled };
         tokio::time::sleep(NAME_PAUSE).await;
     }
 }
@@ -108,8 +106,7 @@ fn explain(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
         (_, HandshakeError::Tls(_) | HandshakeError::LargePackets) => {
             engine.refused(&address.to_string(), &error.to_string());
         }
-        (None | Some(Refusal::Cut), _)
-        | (Some(Refusal::CleaningUp), HandshakeError::Refused { .. }) => {
+        (None | Some(Refusal::Cut), _) => {
             tracing::debug!(%address, %error, "no link");
         }
         (Some(refusal), _) => {
@@ -198,11 +195,8 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: TcpStream) 
         // it, too.
         return Ok(peer.id);
     }
-    // These refusals depend on the peer's name, which is known only after the first handshake.
+    // This refusal depends on the peer's name, which is known only after the first handshake.
     engine.gate.admit(&peer.id.name)?;
-    if engine.holds_back(&peer.id) {
-        return Err(Refusal::CleaningUp.into());
-    }
     let Some(turn) = engine.gate.turn(peer.id.incarnation()) else {
         // Another task is making a link to the same process under another address.
         return Ok(peer.id);

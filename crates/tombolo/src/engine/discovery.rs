@@ -4,15 +4,15 @@ use crate::callback::tasks::Tasks;
 use crate::clock::steady_moment;
 use crate::engine::names::{self, Names};
 use crate::mesh::handshake::HandshakeError;
-use crate::model::discovery::{BackendStatus, DiscoveryPhase, Reach};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Event, NodeId};
 use tombolo_discovery::{Discovery, DiscoveryError, Found, Registration};
+use tombolo_status::{BackendStatus, DiscoveryPhase, Reach};
 use tombolo_wire::hello::Refusal;
 
 /// Time after which a back-end that has not answered is reported. The node keeps waiting for it.
@@ -27,7 +27,7 @@ const LONGEST: Duration = Duration::from_secs(32);
 
 /// Number of consecutive answers without another node that prove that there is none. A single
 /// answer is not enough: the list that the back-end reads may be incomplete, with only this node in
-/// it so far.
+/// it so far. A list that does not even have this node must also last for `begin_after`.
 pub(super) const EMPTY_ANSWERS: u32 = 3;
 
 /// Shortest pause before a back-end is queried again because a node came up or went down.
@@ -48,7 +48,10 @@ pub(crate) struct DiscoveryState {
     /// Number of times that a node came up or went down. Each change makes the back-ends be queried
     /// again early.
     recheck: watch::Sender<u64>,
-    reached: Mutex<BTreeMap<String, Reach>>,
+    /// For each address: the result of dialling it, and true for a refusal that will not pass.
+    reached: Mutex<BTreeMap<String, (Reach, bool)>>,
+    /// See [`NodeBuilder::begin_after`](crate::NodeBuilder::begin_after).
+    pub(crate) begin_after: Option<Duration>,
 }
 
 /// Everything that the tasks of the discovery know of their node.
@@ -82,10 +85,16 @@ struct State {
     /// row that there is none.
     answered: bool,
     empty_answers: u32,
+    /// The time since which the back-end has named no other node, and has had no problem.
+    empty_since: Instant,
     problems: Vec<String>,
 }
 
 impl DiscoveryState {
+    pub(crate) fn new(begin_after: Option<Duration>) -> DiscoveryState {
+        DiscoveryState { begin_after, ..DiscoveryState::default() }
+    }
+
     /// Queries the back-ends again soon, because a node came up or went down.
     pub(crate) fn recheck(&self) {
         self.recheck.send_modify(|count| *count += 1);
@@ -117,7 +126,12 @@ impl DiscoveryState {
 
     /// Returns the result of the last attempt to dial an address.
     pub(crate) fn reach(&self, address: &str) -> Reach {
-        self.reached.lock().get(address).cloned().unwrap_or(Reach::Unknown)
+        self.reached.lock().get(address).map_or(Reach::Unknown, |(reach, _)| reach.clone())
+    }
+
+    /// Returns true if the node at an address is refused until one of the two is set up otherwise.
+    pub(crate) fn is_refused_for_good(&self, address: &str) -> bool {
+        self.reached.lock().get(address).is_some_and(|(_, lasts)| *lasts)
     }
 
     /// Notes the result of an attempt to dial an address.
@@ -134,12 +148,17 @@ impl DiscoveryState {
                 (None, _) => Reach::NotTombolo(error.to_string()),
             },
         };
+        let lasts =
+            outcome.as_ref().err().and_then(HandshakeError::refusal).is_some_and(|refusal| {
+                use Refusal::{Certificate, Cluster, Protocol, Secret};
+                matches!(refusal, Secret | Certificate | Cluster { .. } | Protocol { .. })
+            });
         let mut reached = self.reached.lock();
         // Bound the map, which would grow for ever if each restart of a node brings a new address.
         if reached.len() >= KEPT && !reached.contains_key(address) {
             reached.clear();
         }
-        reached.insert(address.to_owned(), reach);
+        reached.insert(address.to_owned(), (reach, lasts));
     }
 
     fn change(&self, index: usize, change: impl FnOnce(&mut State)) {
@@ -163,7 +182,13 @@ pub(crate) fn spawn(search: &Arc<Search>, backends: Vec<Box<dyn Discovery>>) {
             name = format!("{called} ({number})");
         }
         let status = BackendStatus { name, ..BackendStatus::default() };
-        let state = State { status, answered: false, empty_answers: 0, problems: Vec::new() };
+        let state = State {
+            status,
+            answered: false,
+            empty_answers: 0,
+            empty_since: Instant::now(),
+            problems: Vec::new(),
+        };
         search.state.backends.lock().push(state);
     }
     // Report now: without back-ends, discovery is complete at once, and no answer would trigger a
@@ -246,7 +271,7 @@ async fn ask(
             // between the two messages while a slow back-end keeps failing.
             if state.status.error.is_none() {
                 let error = format!("{name} does not answer; it is waited for");
-                state.status.fail(error, steady_moment());
+                fail(&mut state.status, error);
             }
         });
         tell(search);
@@ -266,8 +291,14 @@ fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
             // must not begin a second cluster (rule 1).
             let empty = !others && found.problems.is_empty();
             state.empty_answers = if empty { state.empty_answers + 1 } else { 0 };
+            if state.empty_answers <= 1 {
+                state.empty_since = Instant::now();
+            }
+            let is_over = |after: Duration| state.empty_since.elapsed() >= after;
+            let waited =
+                !found.addresses.is_empty() || search.state.begin_after.is_some_and(is_over);
             // A back-end that fails after its first answer does not hold up the node any more.
-            state.answered |= others || state.empty_answers == EMPTY_ANSWERS;
+            state.answered |= others || state.empty_answers >= EMPTY_ANSWERS && waited;
         }
         let status = &mut state.status;
         let error = match answer {
@@ -285,8 +316,11 @@ fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
             }
         };
         match error {
-            Some(error) => status.fail(error, steady_moment()),
-            None => status.recover(),
+            Some(error) => fail(status, error),
+            None => {
+                status.error = None;
+                status.failing_since = None;
+            }
         }
         status.phase = match (&status.error, names_others(search, &status.addresses)) {
             (Some(_), _) => DiscoveryPhase::Retrying,
@@ -316,4 +350,10 @@ pub(crate) fn tell(search: &Arc<Search>) {
         told.addresses.clone_from(&addresses);
         (search.report)(Event::Discovered { addresses, complete });
     }
+}
+
+/// Records a failed request. `failing_since` keeps the time of the first failure in a series.
+fn fail(status: &mut BackendStatus, error: String) {
+    status.error = Some(error);
+    status.failing_since.get_or_insert_with(steady_moment);
 }

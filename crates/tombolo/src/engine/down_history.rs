@@ -1,11 +1,11 @@
 //! History of the nodes that went down, with the reasons.
 
 use crate::clock::steady_moment;
-use crate::model::node::{DownReason, NodeDown};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 use tombolo_core::DownCause;
+use tombolo_status::{DownReason, NodeDown};
 
 /// Number of entries that the history keeps.
 const KEPT: usize = 256;

@@ -2,12 +2,12 @@
 
 use super::Engine;
 use crate::clock::steady;
-use crate::model::freshness::{Freshness, MemberFreshness};
 use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tombolo_core::{Incarnation, MemberState};
+use tombolo_status::{Freshness, MemberFreshness};
 
 /// Milliseconds for which peers are pinged often after the program asked for the age of the data.
 const WATCHED: u64 = 10_000;

@@ -6,30 +6,10 @@ use crate::mesh::link::{Incoming, Link};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tombolo_core::{Event, Member, MemberState, NodeId};
+use tombolo_core::{Event, Member};
 use tombolo_wire::hello::Lane;
 
 impl Engine {
-    /// True if a process may not link yet, because the program still cleans up after it or after an
-    /// earlier process of its name.
-    pub(crate) fn holds_back(self: &Arc<Self>, id: &NodeId) -> bool {
-        if !self.cleaning.is_wanted() {
-            return false;
-        }
-        // A known process of this name without a link has ended, because its successor is here.
-        // Reporting it as down starts the clean-up that the successor must wait for.
-        let earlier = {
-            let node = self.node.lock();
-            let known = node.members().named(&id.name);
-            let known = known.filter(|known| known.state == MemberState::Up && !known.linked);
-            known.map(|known| known.member.clone()).filter(|member| id.supersedes(&member.id))
-        };
-        if let Some(Member { id, address, .. }) = earlier {
-            self.handle(Event::Heard { id, address, up: false });
-        }
-        self.cleaning.holds_back(&id.name)
-    }
-
     /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
     /// data lane carries the full list.
     pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {

@@ -3,12 +3,12 @@
 
 use crate::engine::{Engine, rounds};
 use crate::model::error::StopReason;
-use crate::model::memory::MemoryStatus;
-use crate::model::table::ProgressStatus;
+use crate::model::memory::{warning, warning_while_joining};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tombolo_core::JoinState;
+use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
 
 /// Interval at which memory usage is measured.
@@ -62,9 +62,9 @@ pub(crate) async fn run(engine: Arc<Engine>) {
             trimming = slack.is_due(elsewhere as u64, memory.used).then(trim);
         }
         let Some(percent) = memory.percent() else { continue };
-        if let Some(warning) = memory.warning().filter(|_| alarm.rings(percent)) {
+        if let Some(warning) = warning(&memory).filter(|_| alarm.rings(percent)) {
             // Say it early: the system may kill the process before it reaches `GIVES_UP_AT`.
-            let warning = if is_joining { memory.warning_while_joining() } else { warning };
+            let warning = if is_joining { warning_while_joining(&memory) } else { warning };
             tracing::warn!("{warning}");
         }
         // Eviction by writes is not keeping up, for example because the limit was lowered.

@@ -28,7 +28,6 @@ mod serving;
 mod strangers;
 mod trace;
 
-use crate::callback::cleaning::Cleaning;
 use crate::callback::events::Events;
 use crate::callback::tasks::Tasks;
 use crate::clock::{self, moment, now, steady};
@@ -45,8 +44,7 @@ use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
-use crate::model::latencies::Latencies;
-use crate::model::node::Refusal;
+use tombolo_status::{Latencies, Refusal};
 
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
@@ -101,8 +99,8 @@ pub(crate) struct Engine {
     pub(crate) discovery: Arc<DiscoveryState>,
     /// User callbacks that are running: hooks, resolvers, discovery back-ends.
     pub(crate) tasks: Arc<Tasks>,
-    /// Nodes that may not link again yet, because hooks of the program still clean up after them.
-    pub(crate) cleaning: Arc<Cleaning>,
+    /// Cancelled once the port for other nodes is free again.
+    pub(crate) port_freed: CancellationToken,
     /// Limit on the bandwidth of syncs, if there is one.
     pub(crate) throttle: Option<Throttle>,
     /// Intervals and timeouts of the failure detector.
@@ -136,7 +134,7 @@ pub(crate) struct Parts {
     pub(crate) node: Node<Host>,
     pub(crate) throttle: Option<Throttle>,
     pub(crate) detector: Detector,
-    pub(crate) cleaning: Arc<Cleaning>,
+    pub(crate) begin_after: Option<Duration>,
 }
 
 /// Work that an engine hands to its tasks.
@@ -170,8 +168,8 @@ impl Engine {
             applied: Latencies::default(),
             events: parts.common.functions.tasks.events.clone(),
             tasks: Arc::clone(&parts.common.functions.tasks),
-            cleaning: parts.cleaning,
-            discovery: Arc::default(),
+            port_freed: CancellationToken::new(),
+            discovery: Arc::new(DiscoveryState::new(parts.begin_after)),
             down_history: DownHistory::default(),
             refused_tables: Mutex::default(),
             throttle: parts.throttle,
@@ -305,7 +303,7 @@ impl Engine {
                 }
                 Effect::Serve { table, to, request } => self.serve(table, to, request),
                 Effect::Answered { id, reply, asked } => self.callers.answer(id, (reply, asked)),
-                Effect::Notice(notice) => self.notice(notice),
+                Effect::Notice(notice) => self.notice(node, notice),
             }
         }
         // Flush once at the end, so that all control messages to a peer share a packet.

@@ -1,20 +1,21 @@
 //! Notices of the node machine, as log lines and events for the program. Also the resolution of
 //! siblings (rule 8).
 
+use crate::callback::departure::Departure;
 use crate::callback::events::NodeEvent;
 use crate::callback::policy::{Verdict, common_expiry};
 use crate::clock::{now, steady_moment};
 use crate::engine::Engine;
+use crate::engine::registry::Host;
 use crate::model::error::StopReason;
-use crate::model::offset::ClockOffset;
-use crate::model::table::SyncStatus;
 use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::AcqRel;
 use tombolo_core::{
-    DeclarationMismatch, DownCause, EntryRef, Incarnation, NodeId, Notice, Resolvable, Resolved,
-    SyncReport, TableId,
+    DeclarationMismatch, DownCause, EntryRef, Incarnation, Node, NodeId, Notice, Resolvable,
+    Resolved, SyncReport, TableId,
 };
+use tombolo_status::{ClockOffset, SyncStatus};
 
 /// Largest number of keys whose siblings are resolved in one run.
 const RESOLVABLE: usize = 256;
@@ -33,7 +34,7 @@ fn warn_of_other_cluster(peer: &str) {
 }
 
 impl Engine {
-    pub(crate) fn notice(self: &Arc<Self>, notice: Notice) {
+    pub(crate) fn notice(self: &Arc<Self>, machine: &Node<Host>, notice: Notice) {
         match notice {
             Notice::Joined { begun: true } => {
                 tracing::info!("began a cluster: there is none at any address that is known");
@@ -72,7 +73,7 @@ impl Engine {
             Notice::Filled { table, peer, report } => self.remember(table, peer, report),
             Notice::Synced { table, peer, report } => self.synced(table, peer, report),
             Notice::Up { node } => self.node_up(node),
-            Notice::Down { node, cause } => self.node_down(node, cause),
+            Notice::Down { node, cause } => self.node_down(machine, node, cause),
             Notice::Forgotten { node } => self.forgotten(&node.name),
             Notice::Altered { table, declaration } => {
                 let table = self.table_name(table);
@@ -110,15 +111,25 @@ impl Engine {
         self.events.tell(NodeEvent::NodeUp { node: node.name });
     }
 
-    fn node_down(&self, node: NodeId, cause: DownCause) {
+    fn node_down(&self, machine: &Node<Host>, node: NodeId, cause: DownCause) {
         let reason = self.down_history.down(&node.name, cause);
         tracing::info!(node = node.name, %reason, "the node is down");
-        // Start the hold-back before sending the event. A hook that returned first would not be
-        // counted, and the node would be held back until the time limit.
-        self.cleaning.begin(&node.name);
+        self.events.tell_departure(|| self.departure(machine, &node));
         self.discovery.recheck();
         let left = cause == DownCause::Left;
         self.events.tell(NodeEvent::NodeDown { node: node.name, left });
+    }
+
+    fn departure(&self, machine: &Node<Host>, node: &NodeId) -> Departure {
+        let members = machine.members();
+        let ids = members.others().map(|known| &known.member.id).chain([&self.me]);
+        let tables = self.registry.all();
+        Departure {
+            node: node.clone(),
+            successor: members.successor(node).map(|id| id.incarnation()),
+            others: ids.filter(|id| id.name != node.name).map(NodeId::incarnation).collect(),
+            seen: tables.iter().map(|table| (table.id, table.peek(|it| it.seen()))).collect(),
+        }
     }
 
     fn lost(&self, table: TableId) {

@@ -1,8 +1,8 @@
 //! Links that were refused, for the status and the log.
 
-use crate::model::node::Refusal;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use tombolo_status::Refusal;
 
 /// Milliseconds after which a repeated refusal is logged again.
 const LOG_AGAIN: u64 = 30_000;

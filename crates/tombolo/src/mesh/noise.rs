@@ -184,6 +184,20 @@ mod tests {
         }
     }
 
+    /// With the feature `tls`, [`builder`] uses `ring`. A default build has only code in Rust.
+    #[test]
+    fn a_default_build_links_with_one_that_has_ring() {
+        let in_rust = Box::new(snow::resolvers::DefaultResolver);
+        let in_rust = Builder::with_resolver(PATTERN.parse().unwrap(), in_rust);
+        let mut state = in_rust.build_initiator().unwrap();
+        let mut key = DialerKey::default();
+        state.write_message(&[], &mut key).unwrap();
+        let (mut b, key) = answer(&key).unwrap();
+        let mut a = Exchange(state).end(&key).unwrap();
+        assert_eq!(b.opener.open_all(&sealed(&mut a, b"there")), Ok(b"there".to_vec()));
+        assert_eq!(a.opener.open_all(&sealed(&mut b, b"back")), Ok(b"back".to_vec()));
+    }
+
     #[test]
     fn half_a_record_waits_for_the_rest() {
         let (mut a, mut b) = pair();

@@ -10,10 +10,10 @@
 
 use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
 use super::noise::{self, Cipher, Forged};
-use crate::model::node::CertificateStatus;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tombolo_core::Member;
+use tombolo_status::CertificateStatus;
 use tombolo_wire::hello::{Hello, Lane, Refusal};
 
 /// First byte that a TLS client sends. A node without the feature `tls` checks for it too, to
@@ -125,7 +125,7 @@ pub(crate) async fn accept(
 #[cfg(feature = "tls")]
 pub(crate) fn certificates(local: &Local) -> Vec<CertificateStatus> {
     let ends = local.certificate.iter().flat_map(|it| it.ends());
-    CertificateStatus::list("nodes", ends.collect())
+    tombolo_tls::statuses("nodes", ends.collect())
 }
 
 #[cfg(not(feature = "tls"))]

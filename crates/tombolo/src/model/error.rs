@@ -1,12 +1,17 @@
 //! Errors that several layers return.
 
+use crate::model::coding::{DecodeError, EncodeError};
 use crate::model::memory::mebibytes;
+use crate::model::receipt::AckTimeout;
 use std::time::SystemTime;
-use tombolo_core::Kind;
+use tombolo_core::{Kind, Refused};
 use tombolo_data::{Refusal, TransactionError};
 
-/// Error of a write that was not made. Nothing was changed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+/// Error of a write, an atomic operation or a transaction.
+///
+/// Nothing was changed, except after [`Timeout`](Self::Timeout) and [`Lost`](Self::Lost), and
+/// perhaps after [`Uncertain`](Self::Uncertain). [`WriteError::is_undone`] tells these apart.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
     /// The node has not joined its cluster yet, or the table is being filled from the peers for the
@@ -35,6 +40,16 @@ pub enum WriteError {
          values are put into kind=set and kind=ordered_set"
     )]
     Kind(Kind),
+    /// The table holds Rust values, and a call of [`RawTable`](crate::raw::RawTable) wrote other
+    /// bytes, or could have. Use the methods of [`Table`](crate::Table).
+    #[error(
+        "the table is typed, and takes no other bytes: use the methods of its Table, such as \
+         Table::transaction, or give JSON to `tombolo set` or HTTP"
+    )]
+    Typed,
+    /// A text is not the JSON of a key or a value of a typed table.
+    #[error("{0}")]
+    Json(String),
     /// The table was dropped, or another node declared it differently before it was ever open here.
     /// Open the table again: a dropped table is then recreated empty.
     #[error("the table was dropped, or replaced by another node's; open it again")]
@@ -61,6 +76,71 @@ pub enum WriteError {
     /// The operation does not fit what the key holds, or the table.
     #[error(transparent)]
     Invalid(TransactionError),
+    /// A key or a value cannot be encoded.
+    #[error(transparent)]
+    Encode(#[from] EncodeError),
+    /// The write depends on a value that is of another type.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The leader has refused the write. Another leader would refuse it, too.
+    #[error("{0}")]
+    Refused(#[from] Refused),
+    /// The island had no leader in time, because members are coming or going, or because this node
+    /// cannot reach the leader that its peers follow. Try again.
+    #[error("no node led the table in time, so nothing was changed; try again")]
+    NoLeader,
+    /// The leader was asked and has not answered in time, or ended. The write may have been made,
+    /// once, or may yet be: read the key before trying again.
+    #[error(
+        "{asked} was asked and has not answered: it may have been carried out, or may yet be; \
+         read the key before trying again"
+    )]
+    Uncertain {
+        /// Name of the node that was asked last.
+        asked: String,
+    },
+    /// The write was made, but its result was too large to be remembered when the leader ended.
+    #[error("it was carried out, but its result was lost with the leader")]
+    Lost,
+    /// An element has left its list, and is not of the list's type. The error has its bytes.
+    #[error("the element was taken from its list: {0}")]
+    Popped(DecodeError),
+    /// The write was made and goes on replicating, but not all nodes acknowledged it in time. Do
+    /// not repeat it: [`Table::wait`](crate::Table::wait) waits longer for the receipt in this
+    /// error.
+    #[error(transparent)]
+    Timeout(#[from] AckTimeout),
+}
+
+impl WriteError {
+    /// Returns true if nothing was written, and nothing will be.
+    pub fn is_undone(&self) -> bool {
+        !matches!(
+            self,
+            WriteError::Uncertain { .. }
+                | WriteError::Lost
+                | WriteError::Popped(_)
+                | WriteError::Timeout(_)
+        )
+    }
+}
+
+/// Error of a read that can fail for more than the type of a record.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReadError {
+    /// The read needs an ordered table, and the table is of this kind.
+    #[error("the table is kind={0}, whose keys are in no order; declare it kind=ordered_set")]
+    NotOrdered(Kind),
+    /// The key of a database holds another type, such as a set instead of a map.
+    #[error("the key holds another type; use another key, or remove this one")]
+    OtherType,
+    /// The key, the bound or the member that was asked for cannot be encoded.
+    #[error(transparent)]
+    Encode(#[from] EncodeError),
+    /// The record that was found is of another type.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
 }
 
 impl From<TransactionError> for WriteError {

@@ -1,23 +1,10 @@
-//! Plain data that the library returns: status, receipts and errors.
-//!
-//! The status types also define the JSON of the HTTP interface, on which clients depend. So JSON
-//! fields are renamed or reshaped only by serde attributes. In JSON, a `SystemTime` is a number of
-//! milliseconds since the Unix epoch.
+//! Plain data that the library returns: records, receipts and errors.
 
-pub(crate) mod atomic;
-pub(crate) mod conflict;
-mod defaults;
-pub(crate) mod discovery;
+pub(crate) mod coding;
 pub(crate) mod error;
-pub(crate) mod freshness;
-mod json;
-pub(crate) mod latencies;
 pub(crate) mod memory;
-pub(crate) mod node;
-pub(crate) mod offset;
 pub(crate) mod receipt;
 pub(crate) mod record;
-pub(crate) mod table;
 
 /// Implements `Debug` for a handle type, showing only the fields that identify it.
 macro_rules! debug_as {
@@ -36,15 +23,3 @@ macro_rules! debug_as {
     };
 }
 pub(crate) use debug_as;
-
-/// Number of items that a list in a message names; the rest are only counted.
-const NAMED: usize = 5;
-
-/// Formats a list for a message: the first items, and the number of the others.
-pub(crate) fn some_of(items: &[String]) -> String {
-    let named = items[..items.len().min(NAMED)].join(", ");
-    match items.len().saturating_sub(NAMED) {
-        0 => named,
-        more => format!("{named}, and {more} more"),
-    }
-}

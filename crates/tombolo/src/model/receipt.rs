@@ -1,7 +1,7 @@
 //! Acknowledgement of writes: the nodes that are waited for, and receipts.
 
-use super::json;
-use serde::{Deserialize, Serialize};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
@@ -34,11 +34,20 @@ pub enum Ack {
 /// has the earlier one, too. Receipts of different processes or fragments do not compare.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Receipt {
-    #[serde(with = "json::IncarnationText")]
+    #[serde(serialize_with = "to_hex", deserialize_with = "from_hex")]
     pub(crate) origin: Incarnation,
     pub(crate) fragment: u16,
     #[serde(rename = "sequence")]
     pub(crate) seq: u64,
+}
+
+/// Writes 16 hexadecimal digits: many readers parse a JSON number as a double, which has 53 bits.
+fn to_hex<S: Serializer>(origin: &Incarnation, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(&format_args!("{:016x}", origin.0))
+}
+
+fn from_hex<'de, D: Deserializer<'de>>(from: D) -> Result<Incarnation, D::Error> {
+    u64::from_str_radix(&String::deserialize(from)?, 16).map(Incarnation).map_err(D::Error::custom)
 }
 
 impl PartialOrd for Receipt {

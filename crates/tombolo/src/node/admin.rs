@@ -1,9 +1,9 @@
 //! Administrative operations.
 
 use super::{Node, check_fields};
-use crate::model::latencies::Latencies;
 use std::convert::Infallible;
-use tombolo_core::{AlterError, Declaration, DropError, ForgetError, HoldError};
+use tombolo_core::{AdminError, Declaration, Encoding};
+use tombolo_status::Latencies;
 
 /// Administrative operations, from [`Node::admin`]. They alter and drop tables, decide how tables
 /// that were held apart merge, forget members, and simulate a network split.
@@ -12,34 +12,28 @@ pub struct Admin<'n> {
     pub(super) node: &'n Node,
 }
 
-/// Error of [`Admin::cut`]: no other member has this name. Nothing was changed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("no member is called {name:?}; there are {known:?}")]
-#[non_exhaustive]
-pub struct DrillError {
-    /// Name that was asked for.
-    pub name: String,
-    /// Names of the other members.
-    pub known: Vec<String>,
-}
-
 impl<'n> Admin<'n> {
-    /// Alters the declaration of a table while the cluster runs: everything except its kind and its
-    /// number of fragments.
+    /// Alters the declaration of a table while the cluster runs: everything except its kind, its
+    /// encoding and its number of fragments. A typed table stays typed.
     ///
     /// A write is merged under the declaration that its node knew when it made the write. This
     /// holds on every node, in whatever order the writes arrive.
     ///
     /// # Errors
     ///
-    /// [`AlterError`]. Nothing is changed then.
-    pub fn alter(self, name: &str, declaration: Declaration) -> Result<(), AlterError> {
-        check_fields(&declaration).map_err(AlterError::Field)?;
-        let typed = self.node.raw_table(name).filter(|table| table.takes_collections());
+    /// [`AdminError`]. Nothing is changed then.
+    pub fn alter(self, name: &str, mut declaration: Declaration) -> Result<(), AdminError> {
+        check_fields(&declaration).map_err(AdminError::Field)?;
+        let table = self.node.raw_table(name);
+        // A program declares its typed tables without naming their encoding.
+        if table.as_ref().is_some_and(|table| table.is_typed()) {
+            declaration.encoding = Encoding::Typed;
+        }
+        let database = table.filter(|table| table.takes_collections());
         let has_collections =
-            typed.is_some_and(|table| !table.shared.records.collections().is_empty());
+            database.is_some_and(|table| !table.shared.records.collections().is_empty());
         if has_collections && !declaration.takes_collections() {
-            return Err(AlterError::Collections(name.to_owned()));
+            return Err(AdminError::Collections(name.to_owned()));
         }
         self.node.engine().command(|node, _| node.alter(name, declaration))
     }
@@ -59,8 +53,8 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`DropError`]: there is no such table, or too many others were dropped.
-    pub fn drop_table(self, name: &str) -> Result<(), DropError> {
+    /// [`AdminError`]: there is no such table, or too many others were dropped.
+    pub fn drop_table(self, name: &str) -> Result<(), AdminError> {
         self.node.engine().command(|node, _| node.drop_table(name))
     }
 
@@ -69,8 +63,8 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`HoldError`]: there is no such table, or it is not held apart from any other node's.
-    pub fn approve(self, table: &str) -> Result<(), HoldError> {
+    /// [`AdminError`]: there is no such table, or it is not held apart from any other node's.
+    pub fn approve(self, table: &str) -> Result<(), AdminError> {
         self.node.engine().command(|node, now| node.approve(now, table))
     }
 
@@ -84,7 +78,7 @@ impl<'n> Admin<'n> {
     /// # Errors
     ///
     /// As [`Admin::approve`].
-    pub fn choose_side(self, table: &str) -> Result<(), HoldError> {
+    pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         self.node.engine().command(|node, now| node.choose(now, table))
     }
 
@@ -95,8 +89,8 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`ForgetError`]: there is no such member, it is this node, or it is up. Nothing is changed.
-    pub fn forget(self, name: &str) -> Result<(), ForgetError> {
+    /// [`AdminError`]: there is no such member, it is this node, or it is up. Nothing is changed.
+    pub fn forget(self, name: &str) -> Result<(), AdminError> {
         self.node.engine().command(|node, _| node.forget(name))
     }
 
@@ -113,11 +107,11 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`DrillError`] if there is no such member.
-    pub fn cut(self, peer: &str) -> Result<(), DrillError> {
+    /// [`AdminError`] if there is no such member.
+    pub fn cut(self, peer: &str) -> Result<(), AdminError> {
         let known = self.node.other_members(|_| true);
         if !known.iter().any(|name| name == peer) {
-            return Err(DrillError { name: peer.to_owned(), known });
+            return Err(AdminError::NoMember { name: peer.to_owned(), known });
         }
         self.node.engine().cut(peer);
         Ok(())
@@ -129,8 +123,11 @@ impl<'n> Admin<'n> {
         &self.node.engine().applied
     }
 
-    /// Allows links again with all members that [`Admin::cut`] has cut off.
+    /// Allows links again with all members that [`Admin::cut`] has cut off. Dials the lost
+    /// members, whatever [`reconnect`](crate::NodeBuilder::reconnect) says.
     pub fn heal(self) {
-        self.node.engine().gate.heal();
+        let engine = self.node.engine();
+        engine.gate.heal();
+        let Ok(()) = engine.command(|node, now| Ok::<_, Infallible>(node.reconnect(now)));
     }
 }

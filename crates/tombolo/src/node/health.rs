@@ -3,48 +3,32 @@
 use crate::clock::steady;
 use crate::engine::freshness;
 use crate::mesh::link::Link;
-use crate::model::freshness::Freshness;
-use crate::model::node::NodeDown;
 use crate::model::receipt::Ack;
 use crate::node::Node;
+use crate::report::readiness;
 use crate::shared::acknowledged::{self};
-use crate::status::readiness;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::MemberState;
+use tombolo_status::{Freshness, NodeDown};
 
 /// Interval at which the waiting methods test their condition.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// Error of [`Node::ping`]. Nothing was changed.
+/// Error of [`Node::ping`] and [`Node::ping_all`]: a node is not linked, did not answer or did not
+/// acknowledge in time, or this node stopped. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{missing:?} did not answer, or lack writes of this node; linked are {linked:?}")]
 #[non_exhaustive]
-pub enum PingError {
-    /// No node of that name is linked.
-    #[error("no node {node:?} is linked; there are {linked:?}")]
-    NotLinked {
-        /// Name that was asked for.
-        node: String,
-        /// Names of the linked nodes.
-        linked: Vec<String>,
-    },
-    /// The link went down before the answer came.
-    #[error("the link with {0:?} went down before the answer came")]
-    LinkLost(String),
-}
-
-/// Error of [`Node::ping_all`]: a linked node did not answer or acknowledge in time, or this node
-/// stopped. The writes stay applied here.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{missing:?} did not answer, or have not taken in all that this node wrote")]
-#[non_exhaustive]
-pub struct PingAllError {
-    /// Names of the nodes that did not answer, or that lack writes of this node. May be
-    /// empty if this node stopped.
+pub struct PingError {
+    /// Names of the nodes that did not answer, or that lack writes of this node. May be empty if
+    /// this node stopped.
     pub missing: Vec<String>,
+    /// Names of the nodes that are linked now.
+    pub linked: Vec<String>,
 }
 
 /// Error of the methods that wait: the condition did not hold in time, or the node stopped.
@@ -103,18 +87,15 @@ impl Node {
     ///
     /// [`PingError`]: `node` is not linked, or the link went down before the answer came.
     pub async fn ping(&self, node: &str) -> Result<Duration, PingError> {
-        let mesh = &self.engine().mesh;
-        let Some(link) = mesh.named(node) else {
-            let linked = mesh.links().iter().map(|link| link.peer.name.clone()).collect();
-            return Err(PingError::NotLinked { node: node.to_owned(), linked });
-        };
+        let failed = || self.ping_error(vec![node.to_owned()]);
+        let link = self.engine().mesh.named(node).ok_or_else(failed)?;
         let begun = Instant::now();
         let answer = link.ping_back();
         tokio::select! {
             // If the link is dropped, this pattern does not match and the second branch reports the
             // loss.
             Ok(()) = answer => Ok(begun.elapsed()),
-            () = link.closed.cancelled() => Err(PingError::LinkLost(node.to_owned())),
+            () = link.closed.cancelled() => Err(failed()),
         }
     }
 
@@ -125,9 +106,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`PingAllError`] names the nodes that are missing after `timeout`. The writes go on
+    /// [`PingError`] names the nodes that are missing after `timeout`. The writes go on
     /// replicating.
-    pub async fn ping_all(&self, timeout: Duration) -> Result<(), PingAllError> {
+    pub async fn ping_all(&self, timeout: Duration) -> Result<(), PingError> {
         let engine = self.engine();
         let called = Instant::now();
         // Pings carry timestamps of the monotonic clock.
@@ -161,7 +142,12 @@ impl Node {
         if missing.is_empty() && !engine.running.is_cancelled() {
             return Ok(());
         }
-        Err(PingAllError { missing: missing.into_iter().collect() })
+        Err(self.ping_error(missing.into_iter().collect()))
+    }
+
+    fn ping_error(&self, missing: Vec<String>) -> PingError {
+        let links = self.engine().mesh.links();
+        PingError { missing, linked: links.iter().map(|link| link.peer.name.clone()).collect() }
     }
 
     /// Waits until the node has joined a cluster or begun one, and serves every table: each is

@@ -15,11 +15,9 @@ use crate::engine::handle::Handle;
 use crate::memory::Account;
 use crate::model::debug_as;
 use crate::model::error::{StopReason, WriteError};
-use crate::model::memory::MemoryStatus;
-use crate::model::node::Status;
 use crate::model::receipt::Ack;
+use crate::report;
 use crate::snapshot::Keeper;
-use crate::status;
 use crate::table::RawTable;
 use crate::typed::{Bag, Record, Records, Table};
 use serde::Serialize;
@@ -27,9 +25,10 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Consistency, Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind,
+    Consistency, Declaration, DeclarationError, DeclarationMismatch, DeclareError, Encoding, Kind,
 };
 use tombolo_data::Transaction;
+use tombolo_status::{MemoryStatus, Status};
 
 /// Time that a leaving node spends at most on handing over writes that no other node has.
 const HAND_OVER: Duration = Duration::from_secs(15);
@@ -79,6 +78,12 @@ pub enum CreateError {
     /// The cluster has reached its limit on the number of tables. Nothing was changed.
     #[error("{0}")]
     TooMany(String),
+    /// The node can neither join a cluster nor begin one. It goes on trying, so a later call may
+    /// succeed. A wrong secret, cluster name or protocol version is told after 2 s. Other refusals,
+    /// and a discovery that fails, are told after
+    /// [`begin_after`](crate::NodeBuilder::begin_after).
+    #[error("the node cannot join its cluster: {0}")]
+    ShutOut(String),
     /// The node stopped before the table could be used.
     #[error("the node has stopped")]
     Stopped,
@@ -137,9 +142,9 @@ impl Node {
     ///     Ok(()) => b"swapped".to_vec(),
     ///     Err(error) => error.to_string().into_bytes(),
     /// });
-    /// let seats = node.create_table("seats", Declaration::default()).await?;
-    /// seats.put(b"a", b"ada", None)?;
-    /// seats.put(b"b", b"bob", None)?;
+    /// let seats = node.raw_table_with("seats", Declaration::default()).await?;
+    /// seats.insert(b"a", b"ada", None)?;
+    /// seats.insert(b"b", b"bob", None)?;
     /// let call = Call { procedure: "swap", ..Call::default() };
     /// let (_, answer) = seats.call(call, Ack::All, Duration::from_secs(5)).await?;
     /// assert_eq!(*answer, *b"swapped");
@@ -160,8 +165,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`CreateError`]: the cluster declares the table differently, `name` is not valid, or the
-    /// node stopped.
+    /// [`CreateError`]: the cluster declares the table differently, `name` is not valid, the
+    /// node is shut out of its cluster, or it stopped.
     pub async fn table<K, V>(&self, name: &str) -> Result<Table<K, V>, CreateError>
     where
         K: Serialize + DeserializeOwned,
@@ -207,7 +212,8 @@ impl Node {
         if declaration.kind == Kind::Bag {
             return Err(CreateError::Kind(name.to_owned(), declaration.kind));
         }
-        let raw = self.create_table(name, declaration).await?;
+        let typed = Declaration { encoding: Encoding::Typed, ..declaration };
+        let raw = self.raw_table_with(name, typed).await?;
         Ok(Table::new(raw, self.ack.0, self.ack.1))
     }
 
@@ -234,7 +240,7 @@ impl Node {
         Ok(Records::new(self.table_with(name, declaration).await?))
     }
 
-    /// Opens the database `name`, in which each key holds a counter, a map, a set or a sorted set.
+    /// Opens the database `name`, in which each key holds a value, a collection or a lock.
     /// If the cluster does not have it, creates it on every node, with [`Consistency::Ordered`]. An
     /// existing database keeps its declaration.
     ///
@@ -244,7 +250,7 @@ impl Node {
     pub async fn database(&self, name: &str) -> Result<Database, CreateError> {
         let mut declaration = Declaration::database(Consistency::Ordered);
         loop {
-            match self.create_table(name, declaration).await {
+            match self.raw_table_with(name, declaration).await {
                 Err(CreateError::Mismatch(found))
                     if found.table == name && found.theirs.takes_collections() =>
                 {
@@ -286,7 +292,8 @@ impl Node {
         if declaration.kind != Kind::Bag {
             return Err(CreateError::Kind(name.to_owned(), declaration.kind));
         }
-        let raw = self.create_table(name, declaration).await?;
+        let typed = Declaration { encoding: Encoding::Typed, ..declaration };
+        let raw = self.raw_table_with(name, typed).await?;
         Ok(Bag::new(raw, self.ack.0, self.ack.1))
     }
 
@@ -299,7 +306,7 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table`].
-    pub async fn create_table(
+    pub async fn raw_table_with(
         &self,
         name: &str,
         declaration: Declaration,
@@ -314,7 +321,14 @@ impl Node {
             if table.is_writable() {
                 return Ok(table);
             }
-            if table.writable().await == Err(WriteError::Stopped) {
+            let opened = tokio::select! {
+                biased;
+                opened = table.writable() => opened,
+                why = report::readiness::shut_out(self.engine()) => {
+                    return Err(CreateError::ShutOut(why));
+                }
+            };
+            if opened == Err(WriteError::Stopped) {
                 return Err(CreateError::Stopped);
             }
             // Loop to compare the declarations again: a peer's may have replaced this node's
@@ -352,7 +366,7 @@ impl Node {
 
     /// Returns the present status of this node, the cluster and the tables.
     pub fn status(&self) -> Status {
-        status::of(self.engine(), self.snapshots.as_deref())
+        report::of(self.engine(), self.snapshots.as_deref())
     }
 
     /// Sets this node's memory limit in bytes, as
@@ -374,8 +388,8 @@ impl Node {
 
     /// Leaves the cluster. Waits until the peers have this node's writes, and says goodbye, so that
     /// they do not count it as down. Answers the requests that are on their way to it. Then stops
-    /// the node, and writes a last snapshot of each table if snapshots are enabled. Another call
-    /// does nothing.
+    /// the node, frees its port, and writes a last snapshot of each table if snapshots are enabled.
+    /// Another call does nothing.
     ///
     /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
     /// That can happen right after a split.
@@ -392,6 +406,8 @@ impl Node {
         // A request that this node took along would be uncertain.
         self.flush_while(CATCH_UP, || !engine.node.lock().is_released()).await;
         engine.stop(StopReason::Left);
+        // The runtime that owns the port may be blocked.
+        let _ = tokio::time::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
         if let Some(snapshots) = &self.snapshots {
             snapshots.finish(engine).await;
         }

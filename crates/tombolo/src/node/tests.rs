@@ -17,7 +17,7 @@ async fn start() -> Node {
 #[tokio::test]
 async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     let node = start().await;
-    node.create_table("t", Declaration::default()).await.unwrap();
+    node.raw_table_with("t", Declaration::default()).await.unwrap();
     node.admin().drop_table("t").unwrap();
     let dir = tempfile::tempdir().unwrap();
     // The keeper did not run, as if it were busy with other tables.
@@ -30,12 +30,12 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
 async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     let node = start().await;
     let spread = Declaration { fragments: 4, ..Declaration::default() };
-    let table = node.create_table("t", spread).await.unwrap();
+    let table = node.raw_table_with("t", spread).await.unwrap();
     node.admin().drop_table("t").unwrap();
     let late = RawTable::new(Arc::clone(&table.shared), Arc::clone(&node.handle));
     for key in 0..20u8 {
         assert_eq!(late.get(&[key]), None);
-        assert_eq!(late.put(&[key], b"v", None), Err(WriteError::Withdrawn));
+        assert_eq!(late.insert(&[key], b"v", None), Err(WriteError::Withdrawn));
     }
 }
 
@@ -44,10 +44,10 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     let dir = tempfile::tempdir().unwrap();
     let named = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let source = named("a").start().await.unwrap();
-    source.create_table("t", Declaration::default()).await.unwrap();
+    source.raw_table_with("t", Declaration::default()).await.unwrap();
     let kept = named("b").snapshots(dir.path(), Duration::from_secs(100_000));
     let node = kept.join([source.status().address]).start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     // The source stays linked and never sends the first write, so the table cannot catch up.
     let dot = Dot { origin: source.engine().me.incarnation(), seq: 2 };
     let mark = Mark::default();
@@ -61,7 +61,7 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     assert_eq!(node.catching_up(), ["t"]);
     assert_eq!(node.backup(None).unwrap_err(), BackupError::CatchingUp { table: "t".into() });
 
-    table.put(b"mine", b"value", None).unwrap();
+    table.insert(b"mine", b"value", None).unwrap();
     let keeper = node.snapshots.as_ref().unwrap();
     keeper.save(node.engine()).await;
     assert!(!keeper.status().tables.contains_key("t"));

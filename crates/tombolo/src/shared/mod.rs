@@ -25,7 +25,6 @@ use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
-use crate::model::table::SyncStatus;
 use crate::patience::{Congestion, Holds};
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
@@ -49,6 +48,7 @@ use tombolo_core::{
     TableId, TooOld, full_name,
 };
 use tombolo_data::{Keyspace, Rules};
+use tombolo_status::SyncStatus;
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
 

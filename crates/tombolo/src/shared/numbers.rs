@@ -24,7 +24,7 @@ impl SharedTable {
         if !self.records.collections().has(key) {
             return self.records.get(key, now);
         }
-        let keep = |text: Option<Text<'_>>| Some(Kept::new(text?.into()));
+        let keep = |text: Option<Text<'_>>| Some(Kept::new(key, text?.into()));
         self.look(|transaction| transaction.string(key, keep)).ok().flatten()
     }
 

@@ -1,11 +1,11 @@
 //! Queue of the writers that wait for a paused table.
 
 use crate::clock::{moment, steady};
-use crate::model::table::PauseStatus;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use tokio::sync::{Notify, Semaphore};
 use tombolo_core::Millis;
+use tombolo_status::PauseStatus;
 
 /// The writers that wait for a paused table, in the order in which they came.
 pub(crate) struct Turnstile {

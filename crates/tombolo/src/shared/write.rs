@@ -4,8 +4,9 @@ use super::fragment::Fragments;
 use super::oversight::overseen;
 use super::queue::Job;
 use super::{Machine, SharedTable};
+use crate::callback::departure::Departure;
 use crate::callback::prepared::{self, Prepared};
-use crate::clock::now_and_nanos;
+use crate::clock::{now, now_and_nanos};
 use crate::mesh::link::Link;
 use crate::mesh::send_ops;
 use crate::model::error::WriteError;
@@ -139,6 +140,9 @@ impl SharedTable {
         strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
         expires: Option<Millis>,
     ) -> Result<Option<u64>, WriteError> {
+        if strings.clone().all(|(_, value)| value.is_none()) && Departure::current().is_some() {
+            return self.clean_up(strings.map(|(key, _)| key));
+        }
         self.write(|writer| {
             if writer.keyspace.rules().is_ordered {
                 return Err(WriteError::Ordered);
@@ -147,14 +151,44 @@ impl SharedTable {
         })
     }
 
+    /// Deletes keys as [`SharedTable::put`] does, but in a transaction, which can spare records.
+    #[cold]
+    fn clean_up<'c>(
+        &self,
+        keys: impl Iterator<Item = &'c [u8]> + Clone,
+    ) -> Result<Option<u64>, WriteError> {
+        if self.rules().is_ordered {
+            return Err(WriteError::Ordered);
+        }
+        let delete = |at: &mut Transaction<'_>| {
+            keys.clone().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
+        };
+        Ok(self.transact(Order::Table, delete)?.0)
+    }
+
+    /// Makes a transaction spare the new records of a member, if this thread cleans up after one.
+    #[inline]
+    fn spare(&self, transaction: &mut Transaction<'_>) {
+        let Some(departure) = Departure::current() else { return };
+        let records = self.records.clone();
+        let table = self.id;
+        transaction.spare(move |key| {
+            records.siblings(key, now()).iter().any(|kept| departure.spares(table, &kept.entry()))
+        });
+    }
+
     /// Runs a transaction on this node, and commits it unless it fails. Returns the sequence number
     /// of its last write, if there was any.
     #[inline]
     pub(crate) fn transact<R, E: From<WriteError>>(
         &self,
         order: Order,
-        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<u64>, R), E> {
+        let run = |transaction: &mut Transaction<'_>| {
+            self.spare(transaction);
+            run(transaction)
+        };
         // A request that waits behind a long call must not be overtaken.
         let is_leaders = order == Order::Leader || self.rules().is_ordered;
         let is_busy = || is_leaders && self.queue.is_busy();
@@ -226,6 +260,7 @@ impl SharedTable {
         let part = Fragments::one(&self.records, self.fragment, self.spread_over);
         let start = self.write(|writer| writer.start()).proposing();
         let mut transaction = Transaction::optimistic(part.records(), start);
+        self.spare(&mut transaction);
         // A run that failed keeps no writes, so the leader only validates its reads.
         let result = transaction.attempt(run);
         let draft = transaction.finish();

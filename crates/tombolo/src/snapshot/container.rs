@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 const MAGIC: &[u8; 8] = b"TOMBOLO\n";
 
 /// Version of the format. It is raised with every change to the container or to the bytes inside.
-const VERSION: u16 = 4;
+const VERSION: u16 = 5;
 
 const PRELUDE: usize = 16;
 const HEAD: usize = 16;

@@ -16,7 +16,6 @@ pub(crate) use load::Found;
 
 use crate::clock::{moment, now};
 use crate::engine::Engine;
-use crate::model::node::{SnapshotStatus, TableSnapshot};
 use crate::shared::SharedTable;
 use file::{Header, Unfinished, path_of};
 use parking_lot::Mutex;
@@ -28,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval_at};
 use tombolo_core::{Message, TableId, VersionVector};
+use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::Recording;
 
 /// Time limit for the previous process of the node to release the directory.

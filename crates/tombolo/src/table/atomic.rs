@@ -1,6 +1,5 @@
 //! Atomic operations (rule 12): the leader of the island executes them one after the other.
 
-use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::shared::SharedTable;
@@ -19,45 +18,57 @@ impl RawTable {
         call: Call<'_>,
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
+    ) -> Result<(Acked, Arc<[u8]>), WriteError> {
+        let (acked, answer) = self.ask(part, call, ack, timeout).await?;
+        Ok((acked?, answer))
+    }
+
+    /// Does the same as [`RawTable::ask_leader`], but has the answer also if acknowledgements lack.
+    pub(super) async fn ask(
+        &self,
+        part: &SharedTable,
+        call: Call<'_>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(Result<Acked, AckTimeout>, Arc<[u8]>), WriteError> {
         self.check(0)?;
         if call.argument.len() > part.memory.room() {
-            return Err(WriteError::MemoryFull.into());
+            return Err(WriteError::MemoryFull);
         }
         let call = Call { pressure: part.pressure(), ..call }.encode();
         let (reply, asked) = self.engine().request(part, call, ack, timeout).await;
         // A dropped table has no leader, and asking again would not help.
         if part.is_withdrawn() {
-            return Err(WriteError::Withdrawn.into());
+            return Err(WriteError::Withdrawn);
         }
         let Done { dot, told, lost, by, missing, .. } = match reply {
             Reply::Done(done) => done,
             Reply::Refused(refused) => return Err(refused.into()),
-            Reply::Again => return Err(AtomicError::NoLeader),
+            Reply::Again => return Err(WriteError::NoLeader),
             Reply::Uncertain => {
                 let asked = asked.unwrap_or_else(|| "a leader that is gone".to_owned());
-                return Err(AtomicError::Uncertain { asked });
+                return Err(WriteError::Uncertain { asked });
             }
         };
         if lost {
-            return Err(AtomicError::Lost);
+            return Err(WriteError::Lost);
         }
         let told = told.unwrap_or_default();
-        let Some(dot) = dot else { return Ok((Acked::default(), told)) };
+        let Some(dot) = dot else { return Ok((Ok(Acked::default()), told)) };
         let receipt = Receipt { origin: dot.origin, fragment: part.fragment, seq: dot.seq };
         if !missing.is_empty() {
             let by = by.to_vec();
             let receipt = Some(receipt);
-            return Err(AckTimeout { wanted: ack, by, missing, ended: false, receipt }.into());
+            return Ok((Err(AckTimeout { wanted: ack, by, missing, ended: false, receipt }), told));
         }
         let acked = match ack {
             // The leader has waited for all acknowledgements, but not for the write to be stable.
-            Ack::Stable => acknowledged(part, receipt, ack, timeout).await?,
+            Ack::Stable => acknowledged(part, receipt, ack, timeout).await,
             // The leader has waited in vain, for four fifths of the time: it has too few peers.
             Ack::Count(needed) if 1 + by.len() < needed => {
-                acknowledged(part, receipt, ack, timeout / 5).await?
+                acknowledged(part, receipt, ack, timeout / 5).await
             }
-            _ => Acked { by, receipt: Some(receipt) },
+            _ => Ok(Acked { by, receipt: Some(receipt) }),
         };
         Ok((acked, told))
     }

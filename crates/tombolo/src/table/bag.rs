@@ -25,13 +25,14 @@ impl RawTable {
     /// # Errors
     ///
     /// [`WriteError`]; nothing is changed then.
-    pub fn add(
+    pub fn insert_object(
         &self,
         key: &[u8],
         object: &[u8],
         expires: Option<SystemTime>,
     ) -> Result<Receipt, WriteError> {
         self.must_be_bag()?;
+        self.check_encoding(key, object)?;
         let (composite, value) = self.place(key, object);
         self.put_record(&composite, value, expires)
     }
@@ -54,12 +55,12 @@ impl RawTable {
     /// # Errors
     ///
     /// [`WriteError`]; nothing is changed then.
-    pub fn delete_object(&self, key: &[u8], object: &[u8]) -> Result<Option<Receipt>, WriteError> {
-        self.batch().delete_object(key, object).write()
+    pub fn remove_object(&self, key: &[u8], object: &[u8]) -> Result<Option<Receipt>, WriteError> {
+        self.batch().remove_object(key, object).write()
     }
 
     /// Deletes all objects of a key that this node holds. Returns the receipt of the last delete.
-    pub(crate) fn delete_objects(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
+    pub(crate) fn remove_objects(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
         let composites = self.composites(key);
         // All objects of a key lie in one fragment.
         let Some(part) = composites.first().map(|composite| self.part(composite)) else {

@@ -70,28 +70,33 @@ impl RawTable {
 }
 
 impl RawBatch {
-    /// Adds a put to the batch; see [`RawTable::put`].
-    pub fn put(mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> RawBatch {
+    /// Adds a put to the batch; see [`RawTable::insert`].
+    pub fn insert(mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> RawBatch {
         self.steps.push(Step::Put { key: key.to_vec(), value: value.to_vec(), expires });
         self
     }
 
-    /// Adds a delete to the batch; see [`RawTable::delete`]. In a bag it deletes all objects of the
+    /// Adds a delete to the batch; see [`RawTable::remove`]. In a bag it deletes all objects of the
     /// key.
-    pub fn delete(mut self, key: &[u8]) -> RawBatch {
+    pub fn remove(mut self, key: &[u8]) -> RawBatch {
         self.steps.push(Step::Delete { key: key.to_vec() });
         self
     }
 
-    /// Adds an insert of a bag object to the batch; see [`RawTable::add`].
-    pub fn add(mut self, key: &[u8], object: &[u8], expires: Option<SystemTime>) -> RawBatch {
+    /// Adds an insert of a bag object to the batch; see [`RawTable::insert_object`].
+    pub fn insert_object(
+        mut self,
+        key: &[u8],
+        object: &[u8],
+        expires: Option<SystemTime>,
+    ) -> RawBatch {
         self.steps.push(Step::Add { key: key.to_vec(), object: object.to_vec(), expires });
         self
     }
 
-    /// Adds a delete of a bag object to the batch; see [`RawTable::delete_object`]. The object is
+    /// Adds a delete of a bag object to the batch; see [`RawTable::remove_object`]. The object is
     /// looked up when the batch is written.
-    pub fn delete_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
+    pub fn remove_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
         self.steps.push(Step::DeleteObject { key: key.to_vec(), object: object.to_vec() });
         self
     }
@@ -105,6 +110,11 @@ impl RawBatch {
     /// [`WriteError`]; no part of the batch is written then. An `ordered` table takes
     /// [`RawTable::write`] instead.
     pub fn write(self) -> Result<Option<Receipt>, WriteError> {
+        for step in &self.steps {
+            if let Step::Put { key, value, .. } | Step::Add { key, object: value, .. } = step {
+                self.table.check_encoding(key, value)?;
+            }
+        }
         self.make()
     }
 

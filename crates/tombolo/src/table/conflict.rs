@@ -1,11 +1,8 @@
 //! The conflict ledger, and the operations that resolve a conflict or undo a merge.
 
 use crate::clock::{moment, now};
-use crate::model::atomic::AtomicError;
-use crate::model::conflict::{Conflict, KeyEvent, Undecided};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
-use crate::model::table::LedgerStatus;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
 use std::collections::BTreeMap;
@@ -13,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome};
 use tombolo_data::{Aspect, Subject, Transaction, stored};
+use tombolo_status::{Conflict, KeyEvent, LedgerStatus, Undecided};
 
 /// Decision about a key in conflict, for [`RawTable::resolve`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,8 +23,8 @@ pub enum Choice<'a> {
     Delete,
 }
 
-/// Error of [`RawTable::resolve`] and [`RawTable::undo`]. Nothing was changed, unless it is
-/// [`Unconfirmed`](Self::Unconfirmed).
+/// Error of [`RawTable::resolve`] and [`RawTable::undo`]. Nothing was changed, unless it is a
+/// [`WriteError`] that is not [undone](WriteError::is_undone).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
@@ -58,9 +56,6 @@ pub enum ResolveError {
     /// The write cannot be made.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The leader or the peers have not confirmed the write. The error says whether it was made.
-    #[error(transparent)]
-    Unconfirmed(#[from] AtomicError),
 }
 
 fn writes(known: &[String]) -> String {
@@ -82,16 +77,25 @@ fn has_lost(conflict: &CoreConflict) -> bool {
 }
 
 /// Names of all members, by incarnation.
-struct Writers(BTreeMap<Incarnation, String>);
+struct Writers<'t> {
+    names: BTreeMap<Incarnation, String>,
+    table: &'t RawTable,
+}
 
-impl Writers {
-    fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
+impl Writers<'_> {
+    fn dot(&self, entry: &Entry) -> String {
         let origin = entry.dot.origin;
-        let node = self.0.get(&origin).cloned().unwrap_or_else(|| format!("{:016x}", origin.0));
+        let node = self.names.get(&origin).cloned();
+        format!("{}:{}", node.unwrap_or_else(|| format!("{:016x}", origin.0)), entry.dot.seq)
+    }
+
+    fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
+        let value = entry.value.as_deref().map(|value| Subject::of(record).value(value));
         KeyEvent {
-            dot: format!("{node}:{}", entry.dot.seq),
+            dot: self.dot(entry),
             written: moment(entry.as_ref().original().stamp.millis()),
-            value: entry.value.as_deref().map(|value| Subject::of(record).value(value).to_vec()),
+            value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
+            value: value.map(<[u8]>::to_vec),
             expires: entry.expires.map(moment),
             outcome: entry.mark.outcome,
         }
@@ -187,16 +191,17 @@ impl RawTable {
                 // In a bag the key of a record identifies its object, so another value would not
                 // match it.
                 self.must_not_be_bag()?;
+                self.check_encoding(key, value)?;
                 (Some(value), None)
             }
-            Choice::Delete if siblings.is_empty() => return Err(ResolveError::Nothing(text(key))),
+            Choice::Delete if siblings.is_empty() => {
+                return Err(ResolveError::Nothing(self.key_text(key)));
+            }
             Choice::Delete => (None, None),
             Choice::Take(dot) => {
                 let writers = self.writers();
-                let Some(entry) = siblings.iter().find(|it| writers.event(key, it).dot == dot)
-                else {
-                    let known =
-                        siblings.iter().map(|entry| writers.event(key, entry).dot).collect();
+                let Some(entry) = siblings.iter().find(|it| writers.dot(it) == dot) else {
+                    let known = siblings.iter().map(|entry| writers.dot(entry)).collect();
                     return Err(ResolveError::NoSibling { wanted: dot.to_owned(), known });
                 };
                 (entry.value.as_deref(), Some(entry))
@@ -244,7 +249,7 @@ impl RawTable {
         let found = self.parts().iter().find_map(|part| Some((part, find(part)?)));
         let (part, conflict) = found.ok_or_else(missing)?;
         if conflict.outcome == Outcome::Undecided {
-            return Err(ResolveError::NothingDecided(text(&conflict.key)));
+            return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
         }
         let key = &conflict.key;
         // Only the values that the merge itself left may be replaced.
@@ -252,22 +257,27 @@ impl RawTable {
             let held = part.records.siblings(key, now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
             let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
-            if is_same { Ok(()) } else { Err(ResolveError::Changed(text(key))) }
+            if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
         };
         let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().rank());
         let value = newest.and_then(|entry| entry.value.as_deref());
         self.rewrite(key, value, newest, is_unchanged, ack, timeout).await
     }
 
-    fn writers(&self) -> Writers {
+    fn writers(&self) -> Writers<'_> {
         let node = self.engine().node.lock();
         let members = node.members();
         let all = std::iter::once(members.me()).chain(members.others());
         let named = all.map(|known| (known.member.id.incarnation(), known.member.id.name.clone()));
-        Writers(named.collect())
+        Writers { names: named.collect(), table: self }
     }
 
-    fn shown(&self, conflict: &CoreConflict, part: &SharedTable, writers: &Writers) -> Conflict {
+    fn shown(
+        &self,
+        conflict: &CoreConflict,
+        part: &SharedTable,
+        writers: &Writers<'_>,
+    ) -> Conflict {
         Conflict {
             // Ids derive from dots, and every fragment counts its dots from 1. The fragment's id
             // makes them unique within the table.
@@ -296,8 +306,10 @@ impl RawTable {
             }
         }
         match crate::codec::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
-            Some((key, identity)) => format!("{} {}", text(&key), text(identity)),
-            None => text(key),
+            Some((key, identity)) => {
+                format!("{} {}", self.show_key(&key), self.show_value(identity, usize::MAX))
+            }
+            None => self.show_key(key),
         }
     }
 }

@@ -1,15 +1,12 @@
 //! Comparison of a table between nodes: convergence, and the keys that differ.
 
 use crate::clock::millis_at;
-use crate::model::table::{Convergence, Standing};
 use crate::table::RawTable;
 use crate::table::fragments::weighted;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use tombolo_core::{Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
-
-/// Number of parts in a digest.
-pub const DIGEST_PARTS: u32 = 256;
+use tombolo_status::{Convergence, Standing};
 
 /// State of a table at one moment, for comparison with other nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,6 +22,11 @@ pub struct Digest {
     /// True if nothing was written while `parts` was computed. Otherwise `parts` may mix several
     /// states of the table.
     pub at_rest: bool,
+}
+
+impl Digest {
+    /// Number of parts in a digest.
+    pub const PARTS: u32 = 256;
 }
 
 impl RawTable {
@@ -58,9 +60,9 @@ impl RawTable {
     /// nothing out.
     pub fn digest(&self, lasting: SystemTime) -> Digest {
         let before = self.state();
-        let mut parts = vec![0u64; DIGEST_PARTS as usize];
+        let mut parts = vec![0u64; Digest::PARTS as usize];
         self.walk(lasting, |key, print| {
-            let part = &mut parts[part_of(key, DIGEST_PARTS) as usize];
+            let part = &mut parts[part_of(key, Digest::PARTS) as usize];
             *part = part.wrapping_add(print);
         });
         let after = self.state();
@@ -75,7 +77,7 @@ impl RawTable {
     pub fn digest_part(&self, part: u32, lasting: SystemTime) -> Vec<(Vec<u8>, u64)> {
         let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         self.walk(lasting, |key, print| {
-            if part_of(key, DIGEST_PARTS) == part {
+            if part_of(key, Digest::PARTS) == part {
                 let sum = keys.entry(key.to_vec()).or_default();
                 *sum = sum.wrapping_add(print);
             }

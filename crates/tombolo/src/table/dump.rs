@@ -74,8 +74,8 @@ impl RawTable {
     /// let any = "127.0.0.1:0".parse()?;
     /// let a = Node::builder().name("a").listen(any).start().await?;
     /// let b = Node::builder().name("b").listen(any).join([a.status().address]).start().await?;
-    /// let pages = b.create_table("pages", Declaration::default()).await?;
-    /// let receipt = pages.put(b"/", b"<h1>", None)?;
+    /// let pages = b.raw_table_with("pages", Declaration::default()).await?;
+    /// let receipt = pages.insert(b"/", b"<h1>", None)?;
     /// pages.acknowledged(receipt, Ack::All, Duration::from_secs(5)).await?;
     /// let of_a = pages.remote_dump("a", Duration::from_secs(5)).await?;
     /// assert_eq!((&of_a[0].0[..], &*of_a[0].1), (&b"/"[..], &b"<h1>"[..]));

@@ -17,11 +17,12 @@ impl RawTable {
     /// handle has only the first one, which shows nothing and takes no writes.
     pub(crate) fn new(shared: Arc<SharedTable>, handle: Arc<Handle>) -> RawTable {
         let count = shared.declaration().fragments;
+        let encoding = shared.declaration().encoding;
         let id = |fragment| TableId::of_fragment(&shared.name, shared.generation, fragment);
         let ids = (0..count).map(id);
         let all = || ids.map(|id| handle.engine.table(id)).collect::<Option<Arc<[_]>>>();
         let fragments = if count > 1 { all() } else { None };
-        RawTable { shared, fragments, handle }
+        RawTable { shared, fragments, encoding, handle }
     }
 
     /// Returns the fragment of a record, by the key that it has in the store. In a bag that is a

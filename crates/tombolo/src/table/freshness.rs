@@ -2,8 +2,20 @@
 
 use super::RawTable;
 use crate::engine::freshness;
-use crate::model::freshness::{Freshness, Stale};
 use std::time::Duration;
+use tombolo_status::Freshness;
+
+/// Error for a local copy that may be older than was asked for. Nothing was read. Read anyway if
+/// stale data is acceptable, or try again.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("not known to be newer than {} ms: {freshness}", .bound.as_millis())]
+#[non_exhaustive]
+pub struct Stale {
+    /// Maximum age that the caller allowed.
+    pub bound: Duration,
+    /// Upper bounds on the actual age of the copy.
+    pub freshness: Freshness,
+}
 
 impl RawTable {
     /// Returns upper bounds on the age of this node's copy of the table. It briefly locks the node
@@ -25,6 +37,8 @@ impl RawTable {
     ///
     /// [`Stale`], with the upper bound on the age of the copy.
     pub fn fresh_within(&self, bound: Duration) -> Result<(), Stale> {
-        self.freshness().within(bound)
+        let freshness = self.freshness();
+        let is_fresh = freshness.age().is_some_and(|age| age <= bound);
+        if is_fresh { Ok(()) } else { Err(Stale { bound, freshness }) }
     }
 }

@@ -1,8 +1,8 @@
 //! Facts about a table: declaration, size, and the nodes that have it.
 
 use super::RawTable;
-use crate::model::table::PauseStatus;
 use tombolo_core::{Declaration, Incarnation, Kind, Policy};
+use tombolo_status::PauseStatus;
 
 /// Declaration and size of a table, and the nodes that have it.
 #[derive(Clone, PartialEq, Eq, Debug)]

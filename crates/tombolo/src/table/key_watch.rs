@@ -5,8 +5,12 @@ use crate::model::debug_as;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_data::{Reads, Watched};
+
+/// Time that an element which this node has gets to reach the leader.
+const AHEAD: Duration = Duration::from_millis(5);
 
 /// Some keys of a table, watched for changes as with WATCH in Redis; from [`RawTable::watch_keys`].
 ///
@@ -74,7 +78,16 @@ impl KeyWatch {
             place
         });
         let Some((part, _)) = parts.first() else { return std::future::pending().await };
-        part.running.run_until_cancelled(place.notified()).await;
+        let arrival = part.running.run_until_cancelled(place.notified());
+        // In an eventual table an element can be here before the leader has it.
+        let may_be_ahead = parts.iter().any(|(part, watched)| {
+            !part.rules().is_ordered && watched.keys().any(|key| part.look(|at| at.exists(key)))
+        });
+        if may_be_ahead {
+            let _ = tokio::time::timeout(AHEAD, arrival).await;
+        } else {
+            arrival.await;
+        }
     }
 }
 

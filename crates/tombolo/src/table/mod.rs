@@ -13,6 +13,7 @@ pub(crate) mod key_watch;
 mod merged;
 pub(crate) mod ordered;
 pub(crate) mod pause;
+mod text;
 pub(crate) mod transact;
 
 use crate::clock::{millis_at, moment, now};
@@ -34,7 +35,7 @@ use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Declaration, Dot, EntryRef, Kind};
+use tombolo_core::{Declaration, Dot, Encoding, EntryRef, Kind};
 use tombolo_data::{Aspect, Subject};
 use tombolo_store::Kept;
 use tombolo_wire::MAX_RECORD;
@@ -106,6 +107,10 @@ impl Deref for Value {
 ///
 /// Reads are local and take no lock. A write is applied here at once and sent to every linked node.
 /// [`RawTable::acknowledged`] waits until other nodes have it.
+///
+/// A [typed](RawTable::is_typed) table takes only the bytes of keys and values, as
+/// [`RawTable::parse_key`] and [`RawTable::parse_value`] return them. It refuses the transactions
+/// and calls of this type: use [`Table::transaction`](crate::Table::transaction).
 #[derive(Clone)]
 pub struct RawTable {
     /// First fragment, in most tables the only one. It has the name and the declaration, and is
@@ -113,7 +118,8 @@ pub struct RawTable {
     pub(crate) shared: Arc<SharedTable>,
     /// All fragments, if there are several.
     pub(crate) fragments: Option<Arc<[Arc<SharedTable>]>>,
-    handle: Arc<Handle>,
+    encoding: Encoding,
+    pub(crate) handle: Arc<Handle>,
 }
 
 debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.len());
@@ -234,10 +240,10 @@ impl RawTable {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::{Declaration, Node};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let pages = node.create_table("pages", Declaration::default()).await?;
-    /// pages.put(b"/", b"<h1>", None)?;
+    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
+    /// pages.insert(b"/", b"<h1>", None)?;
     /// let page = pages.get(b"/").ok_or("it was put above")?;
-    /// pages.delete(b"/")?;
+    /// pages.remove(b"/")?;
     /// assert_eq!(*page, *b"<h1>");
     /// # Ok(())
     /// # }
@@ -259,7 +265,7 @@ impl RawTable {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::{Declaration, Node};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let pages = node.create_table("pages", Declaration::default()).await?;
+    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
     /// let keys: [&[u8]; 3] = [b"/", b"/a", b"/b"];
     /// pages.prefetch(keys);
     /// keys.iter().for_each(|key| pages.read(key, |found| assert!(found.is_none())));
@@ -281,19 +287,20 @@ impl RawTable {
     ///
     /// [`WriteError`]; nothing is changed then. An `ordered` table takes [`RawTable::write`]
     /// instead.
-    pub fn put(
+    pub fn insert(
         &self,
         key: &[u8],
         value: &[u8],
         expires: Option<SystemTime>,
     ) -> Result<Receipt, WriteError> {
         self.must_not_be_bag()?;
+        self.check_encoding(key, value)?;
         self.put_record(key, value, expires)
     }
 
     /// Writes a record by the key that it has in the store.
     #[inline]
-    fn put_record(
+    pub(crate) fn put_record(
         &self,
         key: &[u8],
         value: &[u8],
@@ -351,10 +358,10 @@ impl RawTable {
 
     /// Deletes a key, in a bag all its objects. Returns `None`, and sends nothing, if the key held
     /// nothing.
-    pub fn delete(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
+    pub fn remove(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
         self.check(key.len())?;
         if self.kind() == Kind::Bag {
-            return self.delete_objects(key);
+            return self.remove_objects(key);
         }
         let part = self.part(key);
         Ok(part.put(once((key, None)), None)?.map(|seq| part.receipt(seq)))

@@ -1,15 +1,11 @@
 //! Reading tables in the order of their keys.
 
+use crate::model::error::ReadError;
 use crate::model::record::RawRecord;
 use crate::table::RawTable;
 use crate::table::merged::{Range, in_order};
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::Kind;
-
-/// The table is not ordered. Declare it `kind=ordered_set`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the table is kind={0}, whose keys are in no order; declare it kind=ordered_set")]
-pub struct NotOrdered(pub Kind);
 
 impl RawTable {
     /// Calls `see` with the records from `from` to `to`, in the order of their keys' bytes, until
@@ -19,13 +15,13 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`NotOrdered`] if the table is not ordered.
+    /// [`ReadError`] if the table is not ordered.
     pub fn range(
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
-    ) -> Result<(), NotOrdered> {
+    ) -> Result<(), ReadError> {
         self.check_ordered()?;
         self.in_order(from, to, false, see);
         Ok(())
@@ -35,13 +31,13 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`NotOrdered`] if the table is not ordered.
+    /// [`ReadError`] if the table is not ordered.
     pub fn range_back(
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
-    ) -> Result<(), NotOrdered> {
+    ) -> Result<(), ReadError> {
         self.check_ordered()?;
         self.in_order(from, to, true, see);
         Ok(())
@@ -51,11 +47,11 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`NotOrdered`] if the table is not ordered.
+    /// [`ReadError`] if the table is not ordered.
     pub fn first<R>(
         &self,
         look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
-    ) -> Result<Option<R>, NotOrdered> {
+    ) -> Result<Option<R>, ReadError> {
         self.one(Bound::Unbounded, Bound::Unbounded, false, look)
     }
 
@@ -63,11 +59,11 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`NotOrdered`] if the table is not ordered.
+    /// [`ReadError`] if the table is not ordered.
     pub fn last<R>(
         &self,
         look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
-    ) -> Result<Option<R>, NotOrdered> {
+    ) -> Result<Option<R>, ReadError> {
         self.one(Bound::Unbounded, Bound::Unbounded, true, look)
     }
 
@@ -76,12 +72,12 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`NotOrdered`] if the table is not ordered.
+    /// [`ReadError`] if the table is not ordered.
     pub fn next<R>(
         &self,
         key: &[u8],
         look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
-    ) -> Result<Option<R>, NotOrdered> {
+    ) -> Result<Option<R>, ReadError> {
         self.one(Bound::Excluded(key), Bound::Unbounded, false, look)
     }
 
@@ -90,12 +86,12 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`NotOrdered`] if the table is not ordered.
+    /// [`ReadError`] if the table is not ordered.
     pub fn previous<R>(
         &self,
         key: &[u8],
         look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
-    ) -> Result<Option<R>, NotOrdered> {
+    ) -> Result<Option<R>, ReadError> {
         self.one(Bound::Unbounded, Bound::Excluded(key), true, look)
     }
 
@@ -105,7 +101,7 @@ impl RawTable {
         to: Bound<&[u8]>,
         back: bool,
         look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
-    ) -> Result<Option<R>, NotOrdered> {
+    ) -> Result<Option<R>, ReadError> {
         // The walk needs an `FnMut`, but `look` can be called only once.
         let mut look = Some(look);
         let mut found = None;
@@ -121,9 +117,9 @@ impl RawTable {
         Ok(found)
     }
 
-    fn check_ordered(&self) -> Result<(), NotOrdered> {
+    fn check_ordered(&self) -> Result<(), ReadError> {
         let kind = self.kind();
-        if kind == Kind::OrderedSet { Ok(()) } else { Err(NotOrdered(kind)) }
+        if kind == Kind::OrderedSet { Ok(()) } else { Err(ReadError::NotOrdered(kind)) }
     }
 
     /// Calls `see` with the records from `from` to `to` in the order of their keys, or in reverse

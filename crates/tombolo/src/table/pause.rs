@@ -70,12 +70,12 @@ impl RawTable {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::{Declaration, Node, WriteError};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let table = node.create_table("stock", Declaration::default()).await?;
+    /// let table = node.raw_table_with("stock", Declaration::default()).await?;
     /// let guard = table.pause();
-    /// assert_eq!(table.put(b"nails", b"7", None), Err(WriteError::Paused));
+    /// assert_eq!(table.insert(b"nails", b"7", None), Err(WriteError::Paused));
     /// drop(guard);
     /// let turn = table.unpaused().await?;
-    /// table.put(b"nails", b"7", None)?;
+    /// table.insert(b"nails", b"7", None)?;
     /// # drop(turn);
     /// # Ok(())
     /// # }

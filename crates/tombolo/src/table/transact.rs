@@ -1,7 +1,7 @@
 //! Transactions on a table: those that read, those that write here, and those that the leader
 //! orders (rule 12).
 
-use crate::model::atomic::AtomicError;
+use crate::callback::departure::Departure;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked, Receipt};
 use crate::shared::SharedTable;
@@ -77,9 +77,9 @@ impl RawTable {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::{Declaration, Node, WriteError, raw::Order};
     /// # let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let seats = node.create_table("seats", Declaration::default()).await?;
-    /// seats.put(b"a", b"ada", None)?;
-    /// let moved = seats.transact(b"a", Order::Table, |seats| {
+    /// let seats = node.raw_table_with("seats", Declaration::default()).await?;
+    /// seats.insert(b"a", b"ada", None)?;
+    /// let moved = seats.try_transaction(b"a", Order::Table, |seats| {
     ///     Ok::<_, WriteError>(!seats.exists(b"b") && seats.rename(b"a", b"b")?)
     /// });
     /// assert!(moved?.1);
@@ -87,17 +87,18 @@ impl RawTable {
     /// # }
     /// ```
     #[inline]
-    pub fn transact<R, E: From<WriteError>>(
+    pub fn try_transaction<R, E: From<WriteError>>(
         &self,
         key: &[u8],
         order: Order,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
         self.must_not_be_bag()?;
+        self.must_not_be_typed()?;
         self.transact_in(self.part(key), order, run)
     }
 
-    /// Does the same as [`RawTable::transact`], in any kind of table.
+    /// Does the same as [`RawTable::try_transaction`], in any kind of table.
     #[inline]
     pub(crate) fn transact_in<R, E: From<WriteError>>(
         &self,
@@ -115,19 +116,19 @@ impl RawTable {
     /// acknowledgements.
     ///
     /// The requests of a table are executed one after the other, each as a transaction. Within one
-    /// island a call is executed at most once, as [`RawTable::execute`] explains. If the leader
-    /// lacks the procedure and this node has it, it runs on a thread of this node, under the rules
-    /// of [`RawTable::transaction`].
+    /// island a call is executed at most once, as [`RawTable::write_atomic`] explains. If the
+    /// leader lacks the procedure and this node has it, it runs on a thread of this node, under the
+    /// rules of [`RawTable::transaction`].
     ///
     /// # Errors
     ///
-    /// [`AtomicError`]; each variant says whether the call was executed.
+    /// [`WriteError`]; each variant says whether the call was executed.
     pub async fn call(
         &self,
         call: Call<'_>,
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(Acked, Arc<[u8]>), AtomicError> {
+    ) -> Result<(Acked, Arc<[u8]>), WriteError> {
         let Call { key, procedure, argument, long, unless_changed } = call;
         let condition = || {
             let mut watches = unless_changed.iter();
@@ -135,12 +136,13 @@ impl RawTable {
             watches.try_fold(Reads::default(), both).ok_or(Refused::Changed)
         };
         self.must_not_be_bag()?;
+        self.must_not_be_typed()?;
         let part = self.part(key);
         let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };
         let is_known = self.engine().procedures.find(procedure).is_some();
         if is_known && !long && unless_changed.is_empty() && !part.asks_the_program() {
             let run = |at: &mut Transaction<'_>| {
-                Ok::<_, AtomicError>(self.engine().run_procedure(part, &plain, None, at)?)
+                Ok::<_, WriteError>(self.engine().run_procedure(part, &plain, None, at)?)
             };
             if let Some((acked, answer)) =
                 self.try_here(part, Order::Leader, ack, timeout, run).await?
@@ -150,7 +152,7 @@ impl RawTable {
         }
         let call = data::Call { condition: condition()?, ..plain.clone() };
         match self.ask_leader(part, call, ack, timeout).await {
-            Err(AtomicError::Refused(Refused::NoProcedure)) if is_known => {}
+            Err(WriteError::Refused(Refused::NoProcedure)) if is_known => {}
             answered => return answered,
         }
 
@@ -179,20 +181,21 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// The error of `run`, after which nothing is written. Or [`AtomicError`]; each variant says
+    /// The error of `run`, after which nothing is written. Or [`WriteError`]; each variant says
     /// whether the writes were made. [`Refused::Contended`] if the keys changed at every run.
-    pub async fn transaction<R, E: From<AtomicError>>(
+    pub async fn transaction<R, E: From<WriteError>>(
         &self,
         key: &[u8],
         ack: Ack,
         timeout: Duration,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Acked, R), E> {
-        self.must_not_be_bag().map_err(AtomicError::from)?;
+        self.must_not_be_bag()?;
+        self.must_not_be_typed()?;
         self.propose(self.part(key), ack, timeout, run).await
     }
 
-    async fn propose<R, E: From<AtomicError>>(
+    pub(crate) async fn propose<R, E: From<WriteError>>(
         &self,
         part: &SharedTable,
         ack: Ack,
@@ -211,7 +214,7 @@ impl RawTable {
 
     /// Asks the leader to commit a run of a transaction, whose first run has `begun` earlier.
     /// `None` if another run is needed.
-    async fn submit<R, E: From<AtomicError>>(
+    async fn submit<R, E: From<WriteError>>(
         &self,
         part: &SharedTable,
         proposed: Option<(Draft, Result<R, E>)>,
@@ -219,24 +222,24 @@ impl RawTable {
         timeout: Duration,
         begun: Instant,
     ) -> Result<Option<(Acked, R)>, E> {
-        let (draft, result) = proposed.ok_or(AtomicError::from(WriteError::Fragments))?;
+        let (draft, result) = proposed.ok_or(WriteError::Fragments)?;
         let mut argument = Vec::new();
         let call = data::Call::of_proposal(draft, &mut argument);
         match self.ask_leader(part, call, ack, timeout).await {
-            Err(AtomicError::Refused(Refused::Changed)) => {}
+            Err(WriteError::Refused(Refused::Changed)) => {}
             answered => return Ok(Some((answered?.0, result?))),
         }
         // Give the conflicting write time to reach this node.
         tokio::time::sleep(Duration::from_millis(1)).await;
         if begun.elapsed() >= timeout.min(LONGEST) {
-            return Err(AtomicError::from(Refused::Contended).into());
+            return Err(WriteError::from(Refused::Contended).into());
         }
         Ok(None)
     }
 
     /// Runs a transaction where the table's consistency says: here, or as [`RawTable::transaction`]
     /// does. Waits for its acknowledgements.
-    pub(crate) async fn write_with<R, E: From<AtomicError> + From<WriteError>>(
+    pub(crate) async fn write_with<R, E: From<WriteError>>(
         &self,
         part: &SharedTable,
         ack: Ack,
@@ -250,7 +253,7 @@ impl RawTable {
     }
 
     /// Runs a transaction here, and waits for its acknowledgements. `None` if it needs the leader.
-    async fn try_here<R, E: From<AtomicError> + From<WriteError>>(
+    async fn try_here<R, E: From<WriteError>>(
         &self,
         part: &SharedTable,
         order: Order,
@@ -273,24 +276,25 @@ impl RawTable {
             Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
         };
         let Some(receipt) = receipt else { return Ok(Some((Acked::default(), result))) };
-        let acked = self.acknowledged(receipt, ack, timeout).await.map_err(AtomicError::from)?;
+        let acked = self.acknowledged(receipt, ack, timeout).await.map_err(WriteError::from)?;
         Ok(Some((acked, result)))
     }
 
     /// Executes operations as one transaction, where the table's consistency says: on this node, or
-    /// on the leader as [`RawTable::execute`] does. Returns their results once this node and those
-    /// that `ack` asks for have the writes.
+    /// on the leader as [`RawTable::write_atomic`] does. Returns their results once this node and
+    /// those that `ack` asks for have the writes.
     ///
     /// # Errors
     ///
-    /// [`AtomicError`]; each variant says whether the operations were executed. If one of them
+    /// [`WriteError`]; each variant says whether the operations were executed. If one of them
     /// fails, none is.
     pub async fn write(
         &self,
         ops: &[AtomicOp],
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(Acked, Vec<AtomicResult>), AtomicError> {
+    ) -> Result<(Acked, Vec<AtomicResult>), WriteError> {
+        ops.iter().try_for_each(|op| self.check_operation(op))?;
         self.operate(ops, Order::Table, ack, timeout).await
     }
 
@@ -309,15 +313,16 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`AtomicError`]; each variant says whether the operation was executed.
-    pub async fn execute(
+    /// [`WriteError`]; each variant says whether the operation was executed.
+    pub async fn write_atomic(
         &self,
         op: AtomicOp,
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(Acked, AtomicResult), AtomicError> {
+    ) -> Result<(Acked, AtomicResult), WriteError> {
+        self.check_operation(&op)?;
         let (acked, mut results) = self.operate(&[op], Order::Leader, ack, timeout).await?;
-        Ok((acked, results.pop().ok_or(AtomicError::Lost)?))
+        Ok((acked, results.pop().ok_or(WriteError::Lost)?))
     }
 
     /// Writes saved pieces of keys to a fragment, as one transaction where the table's consistency
@@ -328,35 +333,54 @@ impl RawTable {
         pieces: &[u8],
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(), AtomicError> {
-        let run =
-            |at: &mut Transaction<'_>| Ok::<_, AtomicError>(data::saved::restore(at, pieces)?);
+    ) -> Result<(), WriteError> {
+        let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(data::saved::restore(at, pieces)?);
         if self.try_here(part, Order::Table, ack, timeout, run).await?.is_none() {
             let (_, answer) =
                 self.ask_leader(part, data::Call::of_restore(pieces), ack, timeout).await?;
-            data::Call::results(&answer).ok_or(AtomicError::Lost)??;
+            data::Call::results(&answer).ok_or(WriteError::Lost)??;
         }
         Ok(())
     }
 
-    async fn operate(
+    pub(crate) async fn operate(
         &self,
         ops: &[AtomicOp],
         order: Order,
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(Acked, Vec<AtomicResult>), AtomicError> {
+    ) -> Result<(Acked, Vec<AtomicResult>), WriteError> {
+        let mut results = Vec::new();
+        let acked = self.operate_into(&mut results, ops, order, ack, timeout).await?;
+        Ok((acked, results))
+    }
+
+    /// Executes operations. `results` has theirs also after a [`WriteError::Timeout`].
+    pub(crate) async fn operate_into(
+        &self,
+        results: &mut Vec<AtomicResult>,
+        ops: &[AtomicOp],
+        order: Order,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, WriteError> {
         self.must_not_be_bag()?;
         let part = self.part(ops.first().map_or(&[], |op| &op.key));
-        let run = |at: &mut Transaction<'_>| {
-            ops.iter().map(|op| Ok(at.execute(op)?)).collect::<Result<_, AtomicError>>()
+        let mut run = |at: &mut Transaction<'_>| {
+            *results = ops.iter().map(|op| at.apply(op)).collect::<Result<_, _>>()?;
+            Ok::<_, WriteError>(())
         };
-        if let Some(done) = self.try_here(part, order, ack, timeout, run).await? {
-            return Ok(done);
+        if let Some((acked, ())) = self.try_here(part, order, ack, timeout, &mut run).await? {
+            return Ok(acked);
+        }
+        // Only this node knows which records its clean-up must spare.
+        if Departure::current().is_some() {
+            return Ok(Box::pin(self.propose(part, ack, timeout, run)).await?.0);
         }
         let mut argument = Vec::new();
         let call = data::Call::of_operations(ops, &mut argument);
-        let (acked, answer) = self.ask_leader(part, call, ack, timeout).await?;
-        Ok((acked, data::Call::results(&answer).ok_or(AtomicError::Lost)??))
+        let (acked, answer) = self.ask(part, call, ack, timeout).await?;
+        *results = data::Call::results(&answer).ok_or(WriteError::Lost)??;
+        Ok(acked?)
     }
 }

@@ -1,32 +1,16 @@
 //! Atomic operations on typed tables (rule 12).
 
 use super::Table;
-use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
-use crate::model::atomic::AtomicError;
+use super::{Insert, Write};
+use crate::codec::{DecodeError, EncodesAs, is_value};
+use crate::model::error::WriteError;
 use crate::model::receipt::Acked;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
-
-/// Error of an atomic operation on a typed table.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum UpdateError {
-    /// The underlying atomic operation failed. The inner error says whether it was executed.
-    #[error(transparent)]
-    Atomic(#[from] AtomicError),
-    /// Other writers changed the key before each attempt. Nothing was changed: try again.
-    #[error("the key was changed by others again and again; nothing was changed, try again")]
-    Contended,
-    /// The key or a value cannot be encoded; nothing was changed.
-    #[error(transparent)]
-    Encode(#[from] EncodeError),
-    /// The value of the key is of another type. [`Table::take`] has deleted it all the same; other
-    /// operations have not changed the key.
-    #[error(transparent)]
-    Decode(#[from] DecodeError),
-}
+use tombolo_core::Refused;
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
 
 /// Result of [`Table::compare_and_set`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -54,11 +38,11 @@ where
     V: Serialize + DeserializeOwned,
 {
     /// Writes a record if its key holds nothing. Returns false, and changes nothing, if the key
-    /// holds a value.
+    /// holds a value. [`Insert::ttl`] gives the record an expiry in the same step.
     ///
     /// # Errors
     ///
-    /// [`UpdateError`]; each variant says whether the operation was executed.
+    /// [`WriteError`]; each variant says whether the operation was executed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -66,7 +50,7 @@ where
     /// # use tombolo::Node;
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// let names = node.table::<String, u32>("names").await?;
-    /// assert!(names.insert_new("ada", &1).await?);
+    /// assert!(names.insert_new("ada", &1).ttl(std::time::Duration::from_secs(60)).await?);
     /// assert!(!names.insert_new("ada", &2).await?);
     /// assert_eq!(names.insert_new_or_lookup("ada", &3).await?, Some(1));
     /// # Ok(())
@@ -74,16 +58,16 @@ where
     /// ```
     #[doc(alias = "put_if_absent")]
     #[doc(alias = "setnx")]
-    pub async fn insert_new<Q, W>(&self, key: &Q, value: &W) -> Result<bool, UpdateError>
+    pub fn insert_new<Q, W>(&self, key: &Q, value: &W) -> Insert<bool>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        let op = self.put_op(key, value, Expect::Absent)?;
-        let (_, outcome) = self.execute(op).await?;
-        Ok(matches!(outcome, AtomicResult::Done(_)))
+        self.insert_if(key, value, Expect::Absent, |_, _, result| {
+            Ok(matches!(result, AtomicResult::Done(_)))
+        })
     }
 
     /// Writes a record if its key holds nothing, and returns `None`. Otherwise changes nothing, and
@@ -94,22 +78,18 @@ where
     /// As [`Table::insert_new`].
     #[doc(alias = "entry")]
     #[doc(alias = "get_or_insert")]
-    pub async fn insert_new_or_lookup<Q, W>(
-        &self,
-        key: &Q,
-        value: &W,
-    ) -> Result<Option<V>, UpdateError>
+    pub fn insert_new_or_lookup<Q, W>(&self, key: &Q, value: &W) -> Insert<Option<V>>
     where
         K: EncodesAs<Q>,
-        V: EncodesAs<W>,
+        V: EncodesAs<W> + 'static,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        let op = self.put_op(key, value, Expect::Absent)?;
-        match self.execute(op).await?.1 {
-            AtomicResult::Done(_) => Ok(None),
-            AtomicResult::Unmet(holds) => self.decoded(holds),
-        }
+        let codec = self.codec.clone();
+        self.insert_if(key, value, Expect::Absent, move |key, _, result| match result {
+            AtomicResult::Unmet(Some(held)) => Ok(Some(codec.decode_value(key, &held)?)),
+            _ => Ok(None),
+        })
     }
 
     /// Writes a record unconditionally, serialized with all other atomic operations.
@@ -117,15 +97,14 @@ where
     /// # Errors
     ///
     /// As [`Table::insert_new`].
-    pub async fn insert_atomic<Q, W>(&self, key: &Q, value: &W) -> Result<Acked, UpdateError>
+    pub fn insert_atomic<Q, W>(&self, key: &Q, value: &W) -> Insert
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        let op = self.put_op(key, value, Expect::Anything)?;
-        Ok(self.execute(op).await?.0)
+        self.insert_if(key, value, Expect::Anything, |_, acked, _| Ok(acked))
     }
 
     /// Writes `new` if the key holds exactly `expected`. `None` stands for a key without a value,
@@ -156,7 +135,7 @@ where
         key: &Q,
         expected: Option<&V>,
         new: Option<&V>,
-    ) -> Result<Compared<V>, UpdateError>
+    ) -> Result<Compared<V>, WriteError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -170,12 +149,10 @@ where
             Some(value) => Expect::Value(value[..].into()),
         };
         loop {
-            let key = key.clone();
-            let edit = edit.clone();
-            let op = AtomicOp { key, expect, edit, tell_previous: false };
+            let op = AtomicOp { expect, ..AtomicOp::new(&key[..], edit.clone()) };
             // One timeout limits all attempts together.
             let left = self.timeout.saturating_sub(begun.elapsed());
-            let holds = match self.raw.execute(op, self.ack, left).await? {
+            let holds = match self.execute(op, left).await? {
                 (acked, AtomicResult::Done(_)) => return Ok(Compared::Set(acked)),
                 (_, AtomicResult::Unmet(holds)) => holds,
             };
@@ -185,10 +162,10 @@ where
                 Some(held) if wanted.as_ref().is_some_and(|value| is_value::<V>(&held, value)) => {
                     expect = Expect::Value(held[..].into());
                 }
-                holds => return Ok(Compared::Differs(self.decoded(holds)?)),
+                holds => return Ok(Compared::Differs(self.decoded(&key, holds.as_deref())?)),
             }
             if begun.elapsed() >= self.timeout {
-                return Err(UpdateError::Contended);
+                return Err(Refused::Contended.into());
             }
         }
     }
@@ -220,7 +197,7 @@ where
         &self,
         key: &Q,
         change: impl FnMut(Option<V>) -> Option<V>,
-    ) -> Result<Option<V>, UpdateError>
+    ) -> Result<Option<V>, WriteError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -230,27 +207,27 @@ where
     }
 
     /// Deletes a key and returns its value. If several callers in an island take a key
-    /// concurrently, one of them gets the value.
+    /// concurrently, one of them gets the value. A value that is not a `V` stays.
     ///
     /// # Errors
     ///
-    /// As [`Table::insert_new`].
-    #[doc(alias = "remove")]
+    /// As [`Table::insert_new`], but never [`WriteError::Timeout`]: the value is returned even if a
+    /// slow node still has it, because it would be lost otherwise.
     #[doc(alias = "pop")]
-    pub async fn take<Q>(&self, key: &Q) -> Result<Option<V>, UpdateError>
+    pub async fn take<Q>(&self, key: &Q) -> Result<Option<V>, WriteError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let op = AtomicOp {
-            key: self.codec.key::<K, _>(key)?,
-            expect: Expect::Anything,
-            edit: Edit::Delete,
-            tell_previous: true,
+        let mut taken = None;
+        let take = |held| {
+            taken = held;
+            None
         };
-        match self.execute(op).await?.1 {
-            // Any value meets `Expect::Anything`, so `Unmet` does not occur.
-            AtomicResult::Done(held) | AtomicResult::Unmet(held) => self.decoded(held),
+        match self.change(self.codec.key::<K, _>(key)?, take, false).await {
+            Ok((_, is_removed)) => Ok(taken.filter(|_| is_removed)),
+            Err(WriteError::Timeout(_)) => Ok(taken),
+            Err(error) => Err(error),
         }
     }
 
@@ -266,7 +243,7 @@ where
     pub async fn update_all(
         &self,
         mut change: impl FnMut(&K, V) -> Option<V>,
-    ) -> Result<usize, UpdateError> {
+    ) -> Result<usize, WriteError> {
         let mut changed = 0;
         for key in self.keys() {
             let key = key?;
@@ -285,13 +262,13 @@ where
         key: Vec<u8>,
         mut change: impl FnMut(Option<V>) -> Option<V>,
         lazy: bool,
-    ) -> Result<(Option<V>, bool), UpdateError> {
+    ) -> Result<(Option<V>, bool), WriteError> {
         let begun = Instant::now();
         // Start from the local value. If that is outdated, the leader returns the current value.
         let mut holds: Option<Box<[u8]>> =
             self.raw.read(&key, |record| record.map(|record| record.value.into()));
         loop {
-            let new = change(self.decoded(holds.clone())?);
+            let new = change(self.decoded(&key, holds.as_deref())?);
             let edit = self.edit(new.as_ref(), Expiry::Keep)?;
             let same = match (&edit, &holds) {
                 (Edit::Put { value, .. }, Some(held)) => value[..] == held[..],
@@ -308,40 +285,64 @@ where
                 None => Expect::Absent,
                 Some(held) => Expect::Value(held[..].into()),
             };
-            let op = AtomicOp { key: key.clone(), expect, edit, tell_previous: false };
+            // Writing the same value would make this node the owner of the record.
+            let edit = if same { Edit::Expire(Expiry::Keep) } else { edit };
+            let op = AtomicOp { expect, ..AtomicOp::new(&key[..], edit) };
             let left = self.timeout.saturating_sub(begun.elapsed());
-            match self.raw.execute(op, self.ack, left).await?.1 {
-                AtomicResult::Done(_) => return Ok((new, !same)),
-                AtomicResult::Unmet(now) => holds = now,
+            match self.execute(op, left).await? {
+                (acked, AtomicResult::Done(_)) => {
+                    return Ok((new, !same && acked.receipt.is_some()));
+                }
+                (_, AtomicResult::Unmet(now)) => holds = now,
             }
             if begun.elapsed() >= self.timeout {
-                return Err(UpdateError::Contended);
+                return Err(Refused::Contended.into());
             }
         }
     }
 
-    async fn execute(&self, op: AtomicOp) -> Result<(Acked, AtomicResult), UpdateError> {
-        Ok(self.raw.execute(op, self.ack, self.timeout).await?)
-    }
-
-    fn put_op<Q, W>(&self, key: &Q, value: &W, expect: Expect) -> Result<AtomicOp, UpdateError>
+    /// Returns a write that the leader makes if the key is as expected. `done` gets the key.
+    fn insert_if<Q, W, T>(
+        &self,
+        key: &Q,
+        value: &W,
+        expect: Expect,
+        done: impl FnOnce(&[u8], Acked, AtomicResult) -> Result<T, WriteError> + Send + 'static,
+    ) -> Insert<T>
     where
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        let (key, value) = self.codec.record::<K, V, _, _>(key, value)?;
-        let edit = Edit::Put { value: value.into(), expiry: Expiry::Default };
-        Ok(AtomicOp { key, expect, edit, tell_previous: false })
+        let record = self.codec.record::<K, V, _, _>(key, value);
+        let raw = self.raw.clone();
+        Insert::new(Write::new(self.options(), move |options| async move {
+            let (key, value) = record?;
+            let put = Edit::Put { value: value.into(), expiry: options.expires().into() };
+            let ops = [AtomicOp { expect, ..AtomicOp::new(key, put) }];
+            let (acked, mut results) =
+                raw.operate(&ops, Order::Leader, options.ack, options.timeout).await?;
+            done(&ops[0].key, acked, results.pop().ok_or(WriteError::Lost)?)
+        }))
     }
 
-    fn edit(&self, new: Option<&V>, expiry: Expiry) -> Result<Edit, UpdateError> {
+    async fn execute(
+        &self,
+        op: AtomicOp,
+        timeout: Duration,
+    ) -> Result<(Acked, AtomicResult), WriteError> {
+        let (acked, mut results) =
+            self.raw.operate(&[op], Order::Leader, self.ack, timeout).await?;
+        Ok((acked, results.pop().ok_or(WriteError::Lost)?))
+    }
+
+    fn edit(&self, new: Option<&V>, expiry: Expiry) -> Result<Edit, WriteError> {
         Ok(match new {
             None => Edit::Delete,
             Some(value) => Edit::Put { value: self.codec.value::<V, _>(value)?.into(), expiry },
         })
     }
 
-    fn decoded(&self, value: Option<Box<[u8]>>) -> Result<Option<V>, UpdateError> {
-        Ok(value.map(|value| self.codec.decode_value(&value)).transpose()?)
+    fn decoded(&self, key: &[u8], value: Option<&[u8]>) -> Result<Option<V>, DecodeError> {
+        value.map(|value| self.codec.decode_value(key, value)).transpose()
     }
 }

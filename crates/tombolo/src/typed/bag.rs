@@ -7,7 +7,7 @@ use crate::clock::cluster_time;
 use crate::codec::Codec;
 use crate::codec::composite;
 use crate::codec::packed::Packed;
-use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
+use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value, readable};
 use crate::model::debug_as;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::model::record::RawRecord;
@@ -41,9 +41,9 @@ use std::time::Duration;
 /// assert_eq!(hall, ["ada", "grace"]);
 /// assert!(rooms.contains_object("tower", "ada"));
 ///
-/// rooms.delete_object("hall", "grace").await?;
-/// rooms.delete("tower").await?;
-/// assert_eq!(rooms.dump()?, [("hall".to_owned(), "ada".to_owned())]);
+/// rooms.remove_object("hall", "grace").await?;
+/// rooms.remove("tower").await?;
+/// assert_eq!(rooms.dump(), [("hall".to_owned(), "ada".to_owned())]);
 /// # Ok(())
 /// # }
 /// ```
@@ -77,7 +77,7 @@ impl<K, V> Bag<K, V> {
     }
 }
 
-/// Writes. Their error is [`InsertError`](crate::InsertError), whose variants say whether the write
+/// Writes. Their error is [`WriteError`](crate::WriteError), whose variants say whether the write
 /// was made.
 impl<K, V> Bag<K, V>
 where
@@ -118,8 +118,8 @@ where
     /// Deletes all objects of a key that this node holds. An object that another node adds
     /// concurrently stays. If the key has no objects, nothing is sent, and [`Acked::receipt`] is
     /// `None`.
-    #[doc(alias = "remove")]
-    pub fn delete<Q>(&self, key: &Q) -> Write
+    #[doc(alias = "delete")]
+    pub fn remove<Q>(&self, key: &Q) -> Write
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -135,26 +135,26 @@ where
 
     /// Deletes one object. If it is not there, nothing is sent, and [`Acked::receipt`] is `None`.
     /// That case reads all objects of the key, to find one that an older type wrote.
-    pub fn delete_object<Q, W>(&self, key: &Q, object: &W) -> Write
+    pub fn remove_object<Q, W>(&self, key: &Q, object: &W) -> Write
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        self.remove(self.table.codec.packed::<K, V, _, _>(key, object))
+        self.remove_encoded(self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
     /// Deletes many objects and waits once for all of them. If one cannot be deleted, none is.
-    pub fn delete_objects<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write
+    pub fn remove_objects<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write
     where
         Q: Borrow<K>,
         W: Borrow<V>,
     {
-        self.remove(self.table.codec.records::<K, V>(objects))
+        self.remove_encoded(self.table.codec.records::<K, V>(objects))
     }
 
-    fn remove(&self, encoded: Result<Packed, EncodeError>) -> Write {
+    fn remove_encoded(&self, encoded: Result<Packed, EncodeError>) -> Write {
         write_all(
             &self.table.raw,
             self.table.options(),
@@ -162,10 +162,10 @@ where
             RawTable::object_size,
             |target, key, object, _| {
                 target.bag(|raw| {
-                    let mut last = raw.delete_object(key, object)?;
+                    let mut last = raw.remove_object(key, object)?;
                     if last.is_none() {
                         for stored in Self::in_other_forms(raw, key, object) {
-                            last = raw.delete_object(key, &stored)?.or(last);
+                            last = raw.remove_object(key, &stored)?.or(last);
                         }
                     }
                     Ok(last.into())
@@ -218,9 +218,9 @@ where
         let mut objects = Vec::new();
         // A key that cannot be encoded has no objects.
         if let Ok(key) = self.table.codec.key::<K, _>(key) {
-            self.table
-                .raw
-                .for_objects(&key, |object| objects.push(self.table.codec.decode_value(object)));
+            self.table.raw.for_objects(&key, |object| {
+                objects.push(self.table.codec.decode_value(&key, object))
+            });
         }
         objects.into_iter().collect()
     }
@@ -261,8 +261,8 @@ where
     }
 
     /// Iterates over all objects with their keys; the objects of a key follow each other. See
-    /// [`Iter`] for the guarantees while others write.
-    pub fn iter(&self) -> Iter<(K, V)> {
+    /// [`Table::iter`] for the guarantees while others write.
+    pub fn iter(&self) -> impl Iterator<Item = Result<(K, V), DecodeError>> + use<K, V> {
         Iter::new(self.table.source(if self.table.raw.has_second_key() {
             |codec, composite, object| codec.pair(&split(codec, composite)?.0, object)
         } else {
@@ -273,8 +273,8 @@ where
         }))
     }
 
-    /// Iterates over the keys that have an object, each once.
-    pub fn keys(&self) -> BagKeys<K> {
+    /// Iterates over the keys that have an object, each once. Each key costs one lookup.
+    pub fn keys(&self) -> impl Iterator<Item = Result<K, DecodeError>> + use<K, V> {
         let source = self.table.source(|codec, key, _| codec.decode_key(key));
         BagKeys { source, from: Bound::Unbounded }
     }
@@ -289,13 +289,9 @@ where
             .filter(move |item| item.as_ref().map_or(true, |(key, object)| wanted(key, object)))
     }
 
-    /// Returns all objects of this node, with their keys.
-    ///
-    /// # Errors
-    ///
-    /// [`DecodeError`] if an object is not a `(K, V)`.
-    pub fn dump(&self) -> Result<Vec<(K, V)>, DecodeError> {
-        self.iter().collect()
+    /// Returns all objects of this node, with their keys, as [`Table::dump`] does.
+    pub fn dump(&self) -> Vec<(K, V)> {
+        readable(self.iter()).collect()
     }
 
     /// Returns all objects of the linked node `node`, with their keys; see
@@ -329,18 +325,15 @@ where
 type Parts<'c> = (std::borrow::Cow<'c, [u8]>, &'c [u8]);
 
 fn split<'c>(codec: &Codec, composite: &'c [u8]) -> Result<Parts<'c>, DecodeError> {
-    composite::decode(composite).ok_or_else(|| codec.error("it is no object of a bag"))
+    composite::decode(composite)
+        .ok_or_else(|| codec.error(composite, &[], "it is no object of a bag"))
 }
 
-/// Iterates over the keys of a bag, each once. Each key costs one lookup. See [`Iter`] for the
-/// guarantees while others write.
-#[must_use = "an iterator does nothing unless it is asked"]
-pub struct BagKeys<K> {
+/// Iterates over the keys of a bag, each once.
+struct BagKeys<K> {
     source: Source<K>,
     from: Bound<Vec<u8>>,
 }
-
-debug_as!(BagKeys<K>, keys, bag: keys.source.raw.name());
 
 impl<K> Iterator for BagKeys<K> {
     type Item = Result<K, DecodeError>;

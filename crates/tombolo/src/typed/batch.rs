@@ -1,15 +1,16 @@
 //! Batches of typed tables: several writes that readers see together or not at all.
 
 use super::Table;
-use super::error::InsertError;
 use crate::codec::{Codec, EncodesAs};
 use crate::model::debug_as;
+use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::batch::RawBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
+use tombolo_data::Order;
 
 /// Writes of one [`Table`] that are made together, in their order; from [`Table::batch`]. Nothing
 /// is written before [`Batch::write`]. [`RawBatch`] describes what readers see, and the limits and
@@ -41,7 +42,7 @@ where
     /// let (old, new) = ("12a", "14c");
     /// seats.insert(old, "ada").await?;
     /// // A reader that finds her in the new seat no longer finds her in the old one.
-    /// seats.batch().delete(old)?.insert(new, "ada")?.write().await?;
+    /// seats.batch().remove(old)?.insert(new, "ada")?.write().await?;
     /// assert_eq!(seats.get(new)?.as_deref(), Some("ada"));
     /// assert_eq!(seats.get(old)?, None);
     /// # Ok(())
@@ -67,8 +68,8 @@ where
     ///
     /// # Errors
     ///
-    /// [`InsertError::Encode`] if the key or the value cannot be encoded. The batch is dropped.
-    pub fn insert<Q, W>(self, key: &Q, value: &W) -> Result<Batch<K, V>, InsertError>
+    /// [`WriteError::Encode`] if the key or the value cannot be encoded. The batch is dropped.
+    pub fn insert<Q, W>(self, key: &Q, value: &W) -> Result<Batch<K, V>, WriteError>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
@@ -88,7 +89,7 @@ where
         key: &Q,
         value: &W,
         expires: SystemTime,
-    ) -> Result<Batch<K, V>, InsertError>
+    ) -> Result<Batch<K, V>, WriteError>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
@@ -104,13 +105,13 @@ where
     /// # Errors
     ///
     /// As [`Batch::insert`].
-    pub fn delete<Q>(mut self, key: &Q) -> Result<Batch<K, V>, InsertError>
+    pub fn remove<Q>(mut self, key: &Q) -> Result<Batch<K, V>, WriteError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
         let key = self.codec.key::<K, _>(key)?;
-        self.raw = self.raw.delete(&key);
+        self.raw = self.raw.remove(&key);
         Ok(self)
     }
 
@@ -122,12 +123,12 @@ where
     ///
     /// # Errors
     ///
-    /// [`InsertError`]; each variant says whether the batch was written.
-    pub async fn write(self) -> Result<Acked, InsertError> {
+    /// [`WriteError`]; each variant says whether the batch was written.
+    pub async fn write(self) -> Result<Acked, WriteError> {
         let table = self.raw.table();
         if table.is_ordered() {
             let ops = table.in_turn(|| self.raw.operations()).await?;
-            return Ok(table.write(&ops, self.ack, self.timeout).await?.0);
+            return Ok(table.operate(&ops, Order::Table, self.ack, self.timeout).await?.0);
         }
         let receipt = table.in_turn(|| self.raw.make()).await?;
         Ok(table.all_acknowledged(&receipt.into(), self.ack, self.timeout).await?)
@@ -138,14 +139,14 @@ where
         key: &Q,
         value: &W,
         expires: Option<SystemTime>,
-    ) -> Result<Batch<K, V>, InsertError>
+    ) -> Result<Batch<K, V>, WriteError>
     where
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
         let key = self.codec.key::<K, _>(key)?;
         let value = self.codec.value::<V, _>(value)?;
-        self.raw = self.raw.put(&key, &value, expires);
+        self.raw = self.raw.insert(&key, &value, expires);
         Ok(self)
     }
 }

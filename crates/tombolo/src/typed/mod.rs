@@ -3,35 +3,37 @@
 mod atomic;
 mod bag;
 mod batch;
-mod error;
+mod cleaning;
 mod ordered;
 mod pending;
 mod prefix;
 mod read;
 mod record;
 mod target;
+mod transaction;
 mod walk;
 mod write;
 
-pub use atomic::{Compared, UpdateError};
-pub use bag::{Bag, BagKeys};
+pub use atomic::Compared;
+pub use bag::Bag;
 pub use batch::Batch;
-pub use error::{InsertError, RangeError};
 pub use pending::{Insert, Write};
 pub use prefix::BeginsWith;
+pub use read::Ref;
 pub use record::{Record, Records};
-pub use walk::{Iter, Range};
+pub use transaction::Transaction;
 pub use write::Replaced;
 
 use crate::codec::Codec;
 use crate::model::debug_as;
-use crate::model::freshness::{Freshness, Stale};
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
+use crate::table::freshness::Stale;
 use crate::table::pause::PauseGuard;
 use pending::Options;
 use std::marker::PhantomData;
 use std::time::Duration;
+use tombolo_status::Freshness;
 
 /// A replicated table from `K` to `V`: `kind=set`, or `kind=ordered_set` for ranges.
 /// Cloning a table is cheap, and all clones are the same table.
@@ -46,26 +48,40 @@ use std::time::Duration;
 /// A full round trip is checked for the first record after the table was opened, and for every
 /// record in debug builds.
 ///
-/// Programs of different versions can share a table. An added field needs `Option` or
-/// `#[serde(default)]`, and a removed or moved field needs nothing. Numbers may become wider.
-/// Renaming needs `#[serde(alias = "…")]`. A program that rewrites a value drops the fields that it
-/// does not know. A value that does not fit the type is a [`DecodeError`](crate::DecodeError),
-/// never another value.
-///
 /// Each record contains the names of its fields. [`Compact`](crate::Compact) leaves them out, but
-/// then the fields cannot change in these ways.
+/// then the fields cannot change.
 ///
 /// Keys are encoded like values, except in ordered tables, where their bytes must sort like the
 /// keys. Ordered keys have no field names: all fields are always present, in a fixed order, and
 /// neither flattened nor tagged, and they contain no hash sets or hash maps.
 ///
 /// **The type of the keys must not change.** Lookups would miss the old keys. In an ordered table,
-/// a walk reports them as errors: each key ends with a hash of its number types and of the names of
+/// a walk reports them as errors: each key ends with the types of its numbers and the names of
 /// its fields and variants. New variants at the end of an enum are fine. For any other change, copy
 /// the records to a new table.
 ///
 /// Serde itself cannot tell the variants of an untagged enum apart if they look alike, such as a
 /// `u128` beside a `String`. `serde_json::value::RawValue` cannot be stored.
+///
+/// # Versions of a program
+///
+/// Old and new versions can share a table during a rolling upgrade, if each can read what the other
+/// writes. Finish each step on all nodes before the next begins.
+///
+/// | change | steps |
+/// |---|---|
+/// | add a field | give it `#[serde(default)]`, or make it an `Option` |
+/// | move a field | none |
+/// | remove a field | 1. give it `#[serde(default)]`; 2. remove it |
+/// | rename `a` to `b` | 1. give it `#[serde(alias = "b")]`; 2. rename it, with the alias `a` |
+/// | add a variant, or widen a number | 1. change the type; 2. begin to write the new values |
+///
+/// Keep an alias while records with the old name are left.
+///
+/// A program that rewrites a value drops the fields that it does not know. A value that does not
+/// fit the type is a [`DecodeError`](crate::DecodeError) with its key, never another value. It
+/// stays in the table: [`Table::take`], [`Table::update`] and transactions that read it fail, and
+/// [`Table::dump`] leaves it out.
 pub struct Table<K, V> {
     raw: RawTable,
     codec: Codec,

@@ -1,11 +1,10 @@
 //! Typed tables in the order of their keys.
 
 use super::Table;
-use super::error::RangeError;
 use super::walk::Range;
-use crate::codec::{Codec, EncodesAs};
+use crate::codec::{Codec, DecodeError, EncodesAs};
+use crate::model::error::ReadError;
 use crate::model::record::RawRecord;
-use crate::table::ordered::NotOrdered;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, RangeBounds};
@@ -24,7 +23,7 @@ where
     ///
     /// # Errors
     ///
-    /// [`RangeError`] if the table is not ordered, or a bound cannot be encoded.
+    /// [`ReadError`] if the table is not ordered, or a bound cannot be encoded.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -49,9 +48,15 @@ where
     /// # Ok(())
     /// # }
     /// ```
-    pub fn range(&self, bounds: impl RangeBounds<K>) -> Result<Range<(K, V)>, RangeError> {
+    pub fn range<B: RangeBounds<K>>(
+        &self,
+        bounds: B,
+    ) -> Result<
+        impl DoubleEndedIterator<Item = Result<(K, V), DecodeError>> + use<K, V, B>,
+        ReadError,
+    > {
         if !self.codec.is_ordered() {
-            return Err(NotOrdered(self.raw.kind()).into());
+            return Err(ReadError::NotOrdered(self.raw.kind()));
         }
         let encode = |bound: Bound<&K>| match bound {
             Bound::Unbounded => Ok(Bound::Unbounded),
@@ -67,8 +72,8 @@ where
     ///
     /// # Errors
     ///
-    /// [`RangeError`] if the table is not ordered, or the record is not a `(K, V)`.
-    pub fn first(&self) -> Result<Option<(K, V)>, RangeError> {
+    /// [`ReadError`] if the table is not ordered, or the record is not a `(K, V)`.
+    pub fn first(&self) -> Result<Option<(K, V)>, ReadError> {
         let found = self.raw.first(|key, record| self.pair(key, record))?;
         found.transpose()
     }
@@ -78,7 +83,7 @@ where
     /// # Errors
     ///
     /// As [`Table::first`].
-    pub fn last(&self) -> Result<Option<(K, V)>, RangeError> {
+    pub fn last(&self) -> Result<Option<(K, V)>, ReadError> {
         let found = self.raw.last(|key, record| self.pair(key, record))?;
         found.transpose()
     }
@@ -88,7 +93,7 @@ where
     /// # Errors
     ///
     /// As [`Table::first`]; also if the key cannot be encoded.
-    pub fn next<Q>(&self, key: &Q) -> Result<Option<(K, V)>, RangeError>
+    pub fn next<Q>(&self, key: &Q) -> Result<Option<(K, V)>, ReadError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -103,7 +108,7 @@ where
     /// # Errors
     ///
     /// As [`Table::next`].
-    pub fn previous<Q>(&self, key: &Q) -> Result<Option<(K, V)>, RangeError>
+    pub fn previous<Q>(&self, key: &Q) -> Result<Option<(K, V)>, ReadError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -113,7 +118,7 @@ where
         found.transpose()
     }
 
-    fn pair(&self, key: &[u8], record: RawRecord<'_>) -> Result<(K, V), RangeError> {
+    fn pair(&self, key: &[u8], record: RawRecord<'_>) -> Result<(K, V), ReadError> {
         Ok(self.codec.pair(key, record.value)?)
     }
 }

@@ -1,6 +1,5 @@
 //! Writes as futures.
 
-use super::error::InsertError;
 use super::target::{Previous, Target};
 use crate::clock::{millis, moment, now};
 use crate::codec::EncodeError;
@@ -41,7 +40,7 @@ impl Options {
     }
 
     /// Returns the expiry of a value that is written now. With `None` the table's TTL applies.
-    fn expires(&self) -> Option<SystemTime> {
+    pub(super) fn expires(&self) -> Option<SystemTime> {
         match self.expiry {
             Expiry::Default => None,
             Expiry::In(ttl) => Some(moment(now().plus(millis(ttl)))),
@@ -66,19 +65,19 @@ trait Make<T>: Send {
         self: Pin<&mut Self>,
         options: Options,
         context: &mut Context<'_>,
-    ) -> Poll<Result<T, InsertError>>;
+    ) -> Poll<Result<T, WriteError>>;
 }
 
 impl<T, P, F> Make<T> for Making<P, F>
 where
     P: FnOnce(Options) -> F + Send,
-    F: Future<Output = Result<T, InsertError>> + Send,
+    F: Future<Output = Result<T, WriteError>> + Send,
 {
     fn make(
         mut self: Pin<&mut Self>,
         options: Options,
         context: &mut Context<'_>,
-    ) -> Poll<Result<T, InsertError>> {
+    ) -> Poll<Result<T, WriteError>> {
         if let Stage::Planned { plan } = self.as_mut().project()
             && let Some(plan) = plan.take()
         {
@@ -146,7 +145,7 @@ impl<T> Write<T> {
         plan: impl FnOnce(Options) -> F + Send + 'static,
     ) -> Write<T>
     where
-        F: Future<Output = Result<T, InsertError>> + Send + 'static,
+        F: Future<Output = Result<T, WriteError>> + Send + 'static,
     {
         Write { options, making: Box::pin(Making::Planned { plan: Some(plan) }) }
     }
@@ -174,7 +173,7 @@ impl<T> Write<T> {
 }
 
 impl<T> Future for Write<T> {
-    type Output = Result<T, InsertError>;
+    type Output = Result<T, WriteError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let options = self.options;
@@ -238,7 +237,7 @@ impl<T> Insert<T> {
 }
 
 impl<T> Future for Insert<T> {
-    type Output = Result<T, InsertError>;
+    type Output = Result<T, WriteError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0).poll(context)

@@ -1,9 +1,9 @@
 //! Prefixes of keys in ordered tables.
 
+use super::Table;
 use super::walk::Range;
-use super::{RangeError, Table};
-use crate::codec::{Codec, EncodesAs, composite};
-use crate::table::ordered::NotOrdered;
+use crate::codec::{Codec, DecodeError, EncodesAs, composite};
+use crate::model::error::ReadError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
@@ -15,7 +15,6 @@ use std::ops::Bound;
 pub trait BeginsWith<P: ?Sized> {
     /// Length of the terminator of an encoded prefix, in bytes. Longer keys lack it at that
     /// position.
-    #[doc(hidden)]
     const END: usize = 0;
 }
 
@@ -52,7 +51,7 @@ where
     ///
     /// # Errors
     ///
-    /// [`RangeError`] if the table is not ordered, or the prefix cannot be encoded.
+    /// [`ReadError`] if the table is not ordered, or the prefix cannot be encoded.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -73,7 +72,13 @@ where
     /// # }
     /// ```
     #[doc(alias = "scan_prefix")]
-    pub fn prefix<P>(&self, prefix: &P) -> Result<Range<(K, V)>, RangeError>
+    pub fn prefix<P>(
+        &self,
+        prefix: &P,
+    ) -> Result<
+        impl DoubleEndedIterator<Item = Result<(K, V), DecodeError>> + use<K, V, P>,
+        ReadError,
+    >
     where
         K: BeginsWith<P>,
         P: Serialize + ?Sized,
@@ -84,13 +89,13 @@ where
     }
 
     /// Returns the byte prefix shared by exactly those encoded keys that begin with `prefix`.
-    pub(crate) fn encode_prefix<P>(&self, prefix: &P) -> Result<Vec<u8>, RangeError>
+    pub(crate) fn encode_prefix<P>(&self, prefix: &P) -> Result<Vec<u8>, ReadError>
     where
         K: BeginsWith<P>,
         P: Serialize + ?Sized,
     {
         if !self.codec.is_ordered() {
-            return Err(NotOrdered(self.raw.kind()).into());
+            return Err(ReadError::NotOrdered(self.raw.kind()));
         }
         let mut bytes = self.codec.part_of_key(prefix)?;
         // Strip the terminator of an encoded string, so that the prefix also matches longer

@@ -4,11 +4,12 @@ use super::Table;
 use super::walk::{Decode, Iter, Source};
 use crate::clock::cluster_time;
 use crate::codec::Codec;
-use crate::codec::{DecodeError, EncodesAs};
+use crate::codec::{DecodeError, EncodesAs, readable};
 use crate::table::dump::DumpError;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tombolo_store::Kept;
 
 /// Reads are local: no lock, no network, no await.
 impl<K, V> Table<K, V>
@@ -41,11 +42,39 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        // A key that cannot be encoded cannot be in the table.
-        let Ok(key) = self.codec.key::<K, _>(key) else { return Ok(None) };
-        self.raw.read(&key, |record| {
-            record.map(|record| self.codec.decode_value(record.value)).transpose()
-        })
+        let read = |key: &[u8]| {
+            self.raw.read(key, |record| record.map(|it| self.codec.decode_value(key, it.value)))
+        };
+        self.codec.with_key::<K, _, _>(key, read).flatten().transpose()
+    }
+
+    /// Returns the value of `key` as it is stored, without a copy. [`Ref::decode`] reads it as a
+    /// type that borrows from it, and that may leave out fields.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Page { title: String, body: String }
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Title<'a> { title: &'a str }
+    ///
+    /// let pages = node.table::<String, Page>("pages").await?;
+    /// pages.insert("/", &Page { title: "Home".into(), body: "…".into() }).await?;
+    /// let page = pages.get_ref("/").ok_or("it was inserted above")?;
+    /// assert_eq!(page.decode::<Title>()?.title, "Home");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn get_ref<Q>(&self, key: &Q) -> Option<Ref<'_>>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
+        let record = self.codec.with_key::<K, _, _>(key, |key| self.raw.part(key).get(key))??;
+        Some(Ref { record, codec: &self.codec })
     }
 
     /// True if `key` holds a value. The value is not decoded.
@@ -55,7 +84,8 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.codec.key::<K, _>(key).is_ok_and(|key| self.raw.read(&key, |record| record.is_some()))
+        self.codec.with_key::<K, _, _>(key, |key| self.raw.read(key, |it| it.is_some()))
+            == Some(true)
     }
 
     /// Returns the time until the value of `key` expires. `None` if the key holds nothing, or if
@@ -87,7 +117,15 @@ where
         Some(expires.duration_since(cluster_time()).unwrap_or_default())
     }
 
-    /// Iterates over all records. See [`Iter`] for the guarantees while others write. Each record
+    /// Iterates over all records.
+    ///
+    /// The iterator takes no lock. It reads and decodes one page of records at a time, so it delays
+    /// no writer and does not copy a large table as a whole. A record that exists during the whole
+    /// iteration comes exactly once, as it is when its page is read. A record that is added or
+    /// deleted meanwhile may come or not. An ordered table comes in the order of its keys, others
+    /// in no order.
+    ///
+    /// An item is an error if its record is of another type. The iteration goes on. Each record
     /// costs a decode.
     ///
     /// ```
@@ -108,18 +146,18 @@ where
     /// # Ok(())
     /// # }
     /// ```
-    pub fn iter(&self) -> Iter<(K, V)> {
+    pub fn iter(&self) -> impl Iterator<Item = Result<(K, V), DecodeError>> + use<K, V> {
         self.walk(Codec::pair)
     }
 
     /// Iterates over all keys. Values are not decoded.
-    pub fn keys(&self) -> Iter<K> {
+    pub fn keys(&self) -> impl Iterator<Item = Result<K, DecodeError>> + use<K, V> {
         self.walk(|codec, key, _| codec.decode_key(key))
     }
 
     /// Iterates over all values. Keys are not decoded.
-    pub fn values(&self) -> Iter<V> {
-        self.walk(|codec, _, value| codec.decode_value(value))
+    pub fn values(&self) -> impl Iterator<Item = Result<V, DecodeError>> + use<K, V> {
+        self.walk(|codec, key, value| codec.decode_value(key, value))
     }
 
     /// Iterates over the records for which `wanted` returns true; other systems call this `match`.
@@ -136,7 +174,7 @@ where
     /// places.insert(&("tower".to_owned(), 1), "ada").await?;
     ///
     /// assert_eq!(places.filter(|(room, _), who| room == "hall" && who == "ada").count(), 1);
-    /// assert!(places.find(|_, who| who == "edsger")?.is_none());
+    /// assert!(places.find(|_, who| who == "edsger").is_none());
     /// # Ok(())
     /// # }
     /// ```
@@ -151,21 +189,16 @@ where
     }
 
     /// Returns a record for which `wanted` returns true: the first one in an ordered table, any one
-    /// in others.
-    ///
-    /// # Errors
-    ///
-    /// [`DecodeError`] if a record that is read before the match is not a `(K, V)`.
-    pub fn find(&self, wanted: impl FnMut(&K, &V) -> bool) -> Result<Option<(K, V)>, DecodeError> {
-        self.filter(wanted).next().transpose()
+    /// in others. Records of another type are left out, as by [`Table::dump`].
+    pub fn find(&self, wanted: impl FnMut(&K, &V) -> bool) -> Option<(K, V)> {
+        readable(self.filter(wanted)).next()
     }
 
     /// Returns all records of this node. [`Table::iter`] does not hold them all in memory at once;
     /// [`Table::remote_dump`] reads another node.
     ///
-    /// # Errors
-    ///
-    /// [`DecodeError`] if a record is not a `(K, V)`.
+    /// A record that is not a `(K, V)` is left out, with a warning in the log. [`Table::iter`] has
+    /// an error with the key for each of them.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -174,12 +207,12 @@ where
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// let ages = node.table::<String, u32>("ages").await?;
     /// ages.insert("ada", &36).await?;
-    /// assert_eq!(ages.dump()?, [("ada".to_owned(), 36)]);
+    /// assert_eq!(ages.dump(), [("ada".to_owned(), 36)]);
     /// # Ok(())
     /// # }
     /// ```
-    pub fn dump(&self) -> Result<Vec<(K, V)>, DecodeError> {
-        self.iter().collect()
+    pub fn dump(&self) -> Vec<(K, V)> {
+        readable(self.iter()).collect()
     }
 
     /// Returns all records of the linked node `node`, read over the link; see
@@ -199,13 +232,13 @@ where
     /// # let b = Node::builder().name("b").listen(any).join([a.status().address]).start().await?;
     /// let ages = b.table::<String, u32>("ages").await?;
     /// ages.insert("ada", &36).await?;
-    /// assert_eq!(ages.remote_dump("a").await?, ages.dump()?);
+    /// assert_eq!(ages.remote_dump("a").await?, ages.dump());
     /// # Ok(())
     /// # }
     /// ```
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<(K, V)>, DumpError> {
         let records = self.raw.remote_dump(node, self.timeout).await?;
-        Ok(self.codec.pairs(&records)?)
+        Ok(self.codec.pairs(&records))
     }
 
     /// Returns the number of records. An expired record counts until it is swept, some seconds
@@ -231,5 +264,30 @@ where
 
     pub(super) fn source<T>(&self, decode: Decode<T>) -> Source<T> {
         Source { raw: self.raw.clone(), codec: self.codec.clone(), decode }
+    }
+}
+
+/// A value as a table stores it; from [`Table::get_ref`]. It stays as it is when its key changes.
+#[derive(Clone)]
+pub struct Ref<'t> {
+    record: Kept,
+    codec: &'t Codec,
+}
+
+impl std::fmt::Debug for Ref<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Ref").finish_non_exhaustive()
+    }
+}
+
+impl Ref<'_> {
+    /// Reads the value as a `T`, whose `&str` and `&[u8]` point into the table's memory.
+    ///
+    /// # Errors
+    ///
+    /// [`DecodeError`] if the value is not a `T`.
+    #[inline]
+    pub fn decode<'v, T: Deserialize<'v>>(&'v self) -> Result<T, DecodeError> {
+        self.codec.decode_value(self.record.key(), self.record.entry().value.unwrap_or_default())
     }
 }

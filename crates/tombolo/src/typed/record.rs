@@ -1,9 +1,8 @@
 //! Values that carry their own key.
 
 use super::pending::{Insert, Write};
-use super::walk::Iter;
 use super::{Replaced, Table};
-use crate::codec::{DecodeError, EncodesAs};
+use crate::codec::{DecodeError, EncodesAs, readable};
 use crate::model::debug_as;
 use crate::model::receipt::Ack;
 use crate::table::dump::DumpError;
@@ -55,7 +54,7 @@ pub trait Record: Serialize + DeserializeOwned {
 ///
 /// // A record that has another value by now is not deleted.
 /// let stale = Session { token: 7, user: "grace".to_owned() };
-/// sessions.delete_record(&stale).await?;
+/// sessions.remove_record(&stale).await?;
 /// assert!(sessions.contains(&7));
 /// # Ok(())
 /// # }
@@ -102,12 +101,12 @@ impl<R: Record> Records<R> {
         self.table.insert_many(records.into_iter().map(|record| (record.key(), record)))
     }
 
-    /// As [`Table::put`], under the record's own key.
-    pub fn put(&self, record: &R) -> Insert<Replaced<R>>
+    /// As [`Table::replace`], under the record's own key.
+    pub fn replace(&self, record: &R) -> Insert<Replaced<R>>
     where
         R: Send + 'static,
     {
-        self.table.put(&record.key(), record)
+        self.table.replace(&record.key(), record)
     }
 
     /// As [`Table::get`].
@@ -141,24 +140,24 @@ impl<R: Record> Records<R> {
         self.table.remaining(key)
     }
 
-    /// As [`Table::delete`].
-    pub fn delete<Q>(&self, key: &Q) -> Write
+    /// As [`Table::remove`].
+    pub fn remove<Q>(&self, key: &Q) -> Write
     where
         R::Key: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.table.delete(key)
+        self.table.remove(key)
     }
 
-    /// As [`Table::delete_many`].
-    pub fn delete_many<Q: Borrow<R::Key>>(&self, keys: impl IntoIterator<Item = Q>) -> Write {
-        self.table.delete_many(keys)
+    /// As [`Table::remove_many`].
+    pub fn remove_many<Q: Borrow<R::Key>>(&self, keys: impl IntoIterator<Item = Q>) -> Write {
+        self.table.remove_many(keys)
     }
 
     /// Deletes the record if this node holds exactly this value. Another record with the same key
     /// stays.
-    pub fn delete_record(&self, record: &R) -> Write {
-        self.table.delete_object(&record.key(), record)
+    pub fn remove_record(&self, record: &R) -> Write {
+        self.table.remove_object(&record.key(), record)
     }
 
     /// As [`Table::touch`].
@@ -170,9 +169,9 @@ impl<R: Record> Records<R> {
         self.table.touch(key, ttl)
     }
 
-    /// Iterates over all records; keys are not decoded. See [`Iter`] for the guarantees while
-    /// others write.
-    pub fn iter(&self) -> Iter<R> {
+    /// Iterates over all records; keys are not decoded. See [`Table::iter`] for the guarantees
+    /// while others write.
+    pub fn iter(&self) -> impl Iterator<Item = Result<R, DecodeError>> + use<R> {
         self.table.values()
     }
 
@@ -185,22 +184,14 @@ impl<R: Record> Records<R> {
         self.iter().filter(move |item| item.as_ref().map_or(true, &mut wanted))
     }
 
-    /// Returns a record for which `wanted` returns true.
-    ///
-    /// # Errors
-    ///
-    /// [`DecodeError`] if a record that is read before the match is not an `R`.
-    pub fn find(&self, wanted: impl FnMut(&R) -> bool) -> Result<Option<R>, DecodeError> {
-        self.filter(wanted).next().transpose()
+    /// Returns a record for which `wanted` returns true, as [`Table::find`] does.
+    pub fn find(&self, wanted: impl FnMut(&R) -> bool) -> Option<R> {
+        readable(self.filter(wanted)).next()
     }
 
-    /// Returns all records of this node.
-    ///
-    /// # Errors
-    ///
-    /// [`DecodeError`] if a record is not an `R`.
-    pub fn dump(&self) -> Result<Vec<R>, DecodeError> {
-        self.iter().collect()
+    /// As [`Table::dump`], without the keys.
+    pub fn dump(&self) -> Vec<R> {
+        readable(self.iter()).collect()
     }
 
     /// As [`Table::remote_dump`], without the keys.

@@ -1,6 +1,5 @@
 //! The place at which the writes of a typed table are made.
 
-use crate::model::atomic::AtomicError;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
@@ -36,7 +35,7 @@ impl Target<'_> {
             let put = Edit::Put { value: value.into(), expiry: expires.into() };
             return self.execute(AtomicOp::new(key, put));
         }
-        self.raw.put(key, value, expires).map(|receipt| self.last.note(receipt))
+        self.raw.put_record(key, value, expires).map(|receipt| self.last.note(receipt))
     }
 
     pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])], expires: Option<SystemTime>) -> Done {
@@ -50,7 +49,7 @@ impl Target<'_> {
         if self.ordered.is_some() {
             return self.execute(AtomicOp::new(key, Edit::Delete));
         }
-        self.raw.delete(key).map(|receipt| self.last.extend(receipt))
+        self.raw.remove(key).map(|receipt| self.last.extend(receipt))
     }
 
     /// Reads and changes a key in one step.
@@ -59,8 +58,8 @@ impl Target<'_> {
             ops.push(op);
             return Ok(());
         }
-        let run = |transaction: &mut Transaction<'_>| Done::Ok(transaction.execute(&op)?);
-        let (receipt, result) = self.raw.transact(&op.key, Order::Table, run)?;
+        let run = |transaction: &mut Transaction<'_>| Done::Ok(transaction.apply(&op)?);
+        let (receipt, result) = self.raw.transact_in(self.raw.part(&op.key), Order::Table, run)?;
         self.last.extend(receipt);
         self.result = Some(result);
         Ok(())
@@ -76,12 +75,13 @@ impl Target<'_> {
         self,
         ack: Ack,
         timeout: Duration,
-    ) -> Result<(Acked, Previous), AtomicError> {
+    ) -> Result<(Acked, Previous), WriteError> {
         let (acked, result) = match self.ordered {
             None => (self.raw.all_acknowledged(&self.last, ack, timeout).await?, self.result),
             Some(ops) => {
                 // Boxed, because this future is large and most tables never need it.
-                let (acked, mut results) = Box::pin(self.raw.write(&ops, ack, timeout)).await?;
+                let operate = self.raw.operate(&ops, Order::Table, ack, timeout);
+                let (acked, mut results) = Box::pin(operate).await?;
                 (acked, results.pop())
             }
         };

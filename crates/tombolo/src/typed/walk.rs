@@ -2,10 +2,8 @@
 
 use crate::codec::Codec;
 use crate::codec::DecodeError;
-use crate::model::debug_as;
 use crate::table::RawTable;
 use std::collections::VecDeque;
-use std::iter::FusedIterator;
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::Kind;
 
@@ -25,31 +23,12 @@ pub(super) struct Source<T> {
     pub(super) decode: Decode<T>,
 }
 
-/// Iterates over a table.
-///
-/// The iterator takes no lock. It reads and decodes one page of records at a time, so it delays no
-/// writer and does not copy a large table as a whole. A record that exists during the whole
-/// iteration comes exactly once, as it is when its page is read. A record that is added or deleted
-/// meanwhile may come or not. An ordered table comes in the order of its keys, others in no order.
-///
-/// An item is an error if its record is of another type. The iteration goes on after it.
-#[must_use = "an iterator does nothing unless it is asked"]
-pub struct Iter<T>(Walk<T>);
-
-debug_as!(Iter<T>, iter, table: iter.0.source().raw.name());
+/// Iterates over a table, with the guarantees of [`Table::iter`](super::Table::iter).
+pub(super) struct Iter<T>(Walk<T>);
 
 enum Walk<T> {
     Scan(Scan<T>),
     Range(Range<T>),
-}
-
-impl<T> Walk<T> {
-    fn source(&self) -> &Source<T> {
-        match self {
-            Walk::Scan(scan) => &scan.source,
-            Walk::Range(range) => &range.source,
-        }
-    }
 }
 
 struct Scan<T> {
@@ -85,8 +64,6 @@ impl<T> Iterator for Iter<T> {
     }
 }
 
-impl<T> FusedIterator for Iter<T> {}
-
 impl<T> Scan<T> {
     fn next(&mut self) -> Option<Result<T, DecodeError>> {
         loop {
@@ -107,9 +84,8 @@ impl<T> Scan<T> {
 /// Iterates over an ordered table in the order of the keys, from either end
 /// ([`rev`](Iterator::rev) goes from the greatest key to the lowest).
 ///
-/// While others write, it gives the same guarantees as [`Iter`].
-#[must_use = "an iterator does nothing unless it is asked"]
-pub struct Range<T> {
+/// While others write, it gives the same guarantees as `Iter`.
+pub(super) struct Range<T> {
     source: Source<T>,
     /// Bounds of the keys that were not read yet: `from` and `to`.
     from: Bound<Vec<u8>>,
@@ -122,8 +98,6 @@ pub struct Range<T> {
     /// True once the whole range has been read from the table.
     done: bool,
 }
-
-debug_as!(Range<T>, range, table: range.source.raw.name());
 
 impl<T> Range<T> {
     pub(super) fn new(source: Source<T>, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Range<T> {
@@ -186,5 +160,3 @@ impl<T> DoubleEndedIterator for Range<T> {
         self.back.pop_front().or_else(|| self.front.pop_back())
     }
 }
-
-impl<T> FusedIterator for Range<T> {}

@@ -21,7 +21,7 @@ where
     ///
     /// # Errors
     ///
-    /// [`InsertError`](crate::InsertError); each variant says whether the write was made.
+    /// [`WriteError`](crate::WriteError); each variant says whether the write was made.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -64,8 +64,8 @@ where
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// let ages = node.table::<String, u32>("ages").await?;
     /// ages.insert_many([("ada".to_owned(), 36), ("grace".to_owned(), 85)]).await?;
-    /// ages.delete_many(["ada".to_owned(), "edsger".to_owned()]).await?;
-    /// assert_eq!(ages.dump()?, [("grace".to_owned(), 85)]);
+    /// ages.remove_many(["ada".to_owned(), "edsger".to_owned()]).await?;
+    /// assert_eq!(ages.dump(), [("grace".to_owned(), 85)]);
     /// # Ok(())
     /// # }
     /// ```
@@ -100,14 +100,14 @@ where
     /// # use tombolo::Node;
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// let ages = node.table::<String, u32>("ages").await?;
-    /// assert_eq!(ages.put("ada", &36).await?.previous?, None);
-    /// assert_eq!(ages.put("ada", &37).await?.previous?, Some(36));
+    /// assert_eq!(ages.replace("ada", &36).await?.previous?, None);
+    /// assert_eq!(ages.replace("ada", &37).await?.previous?, Some(36));
     /// # Ok(())
     /// # }
     /// ```
-    #[doc(alias = "replace")]
+    #[doc(alias = "put")]
     #[doc(alias = "swap")]
-    pub fn put<Q, W>(&self, key: &Q, value: &W) -> Insert<Replaced<V>>
+    pub fn replace<Q, W>(&self, key: &Q, value: &W) -> Insert<Replaced<V>>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W> + Send + 'static,
@@ -115,16 +115,18 @@ where
         W: Serialize + ?Sized,
     {
         let codec = self.codec.clone();
+        let one = self.one(key, value);
+        let key = one.as_ref().map(|one| one.key.clone()).unwrap_or_default();
         Insert::new(write(
             &self.raw,
             self.options(),
-            self.one(key, value),
+            one,
             |target, One { key, rest: value, .. }, expires| {
                 let put = Edit::Put { value: value[..].into(), expiry: expires.into() };
                 target.execute(AtomicOp { tell_previous: true, ..AtomicOp::new(&key[..], put) })
             },
             move |acked, held| {
-                let previous = held.map(|held| codec.decode_value(&held)).transpose();
+                let previous = held.map(|held| codec.decode_value(&key, &held)).transpose();
                 Replaced { previous, acked }
             },
         ))
@@ -143,13 +145,13 @@ where
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// let ages = node.table::<String, u32>("ages").await?;
     /// ages.insert("ada", &36).await?;
-    /// assert!(ages.delete("ada").await?.receipt.is_some());
-    /// assert!(ages.delete("ada").await?.receipt.is_none(), "it was gone");
+    /// assert!(ages.remove("ada").await?.receipt.is_some());
+    /// assert!(ages.remove("ada").await?.receipt.is_none(), "it was gone");
     /// # Ok(())
     /// # }
     /// ```
-    #[doc(alias = "remove")]
-    pub fn delete<Q>(&self, key: &Q) -> Write
+    #[doc(alias = "delete")]
+    pub fn remove<Q>(&self, key: &Q) -> Write
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -168,7 +170,7 @@ where
     /// # Errors
     ///
     /// As [`Table::insert`]; if one of the keys cannot be deleted, none is.
-    pub fn delete_many<Q: Borrow<K>>(&self, keys: impl IntoIterator<Item = Q>) -> Write {
+    pub fn remove_many<Q: Borrow<K>>(&self, keys: impl IntoIterator<Item = Q>) -> Write {
         write_all(
             &self.raw,
             self.options(),
@@ -192,12 +194,12 @@ where
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// let ages = node.table::<String, u32>("ages").await?;
     /// ages.insert("ada", &37).await?;
-    /// ages.delete_object("ada", &36).await?;
+    /// ages.remove_object("ada", &36).await?;
     /// assert!(ages.contains("ada"));
     /// # Ok(())
     /// # }
     /// ```
-    pub fn delete_object<Q, W>(&self, key: &Q, value: &W) -> Write
+    pub fn remove_object<Q, W>(&self, key: &Q, value: &W) -> Write
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
@@ -213,7 +215,7 @@ where
     /// # Errors
     ///
     /// As [`Table::insert`]; if one of the records cannot be deleted, none is.
-    pub fn delete_objects<Q, W>(&self, records: impl IntoIterator<Item = (Q, W)>) -> Write
+    pub fn remove_objects<Q, W>(&self, records: impl IntoIterator<Item = (Q, W)>) -> Write
     where
         Q: Borrow<K>,
         W: Borrow<V>,
@@ -301,7 +303,7 @@ where
     }
 }
 
-/// Result of [`Table::put`].
+/// Result of [`Table::replace`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Replaced<V> {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
-use tombolo_core::{Incarnation, TableId};
+use tombolo_core::{Incarnation, TableId, UnknownWord};
 
 /// Position in the changes of a table on one node. It is valid for as long as the node's process
 /// runs.
@@ -18,11 +18,6 @@ pub struct Cursor {
     pub(super) numbers: Vec<u64>,
 }
 
-/// Error of parsing a [`Cursor`]: the text is not a valid cursor.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0:?} is no cursor of a watch")]
-pub struct CursorError(String);
-
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{:016x}", self.process.0, self.table.0)?;
@@ -31,9 +26,9 @@ impl fmt::Display for Cursor {
 }
 
 impl FromStr for Cursor {
-    type Err = CursorError;
+    type Err = UnknownWord;
 
-    fn from_str(text: &str) -> Result<Cursor, CursorError> {
+    fn from_str(text: &str) -> Result<Cursor, UnknownWord> {
         let parse = || {
             let mut parts = text.split('-');
             let process = Incarnation(u64::from_str_radix(parts.next()?, 16).ok()?);
@@ -41,7 +36,10 @@ impl FromStr for Cursor {
             let numbers = parts.map(|part| part.parse().ok()).collect::<Option<Vec<u64>>>()?;
             Some(Cursor { process, table, numbers })
         };
-        parse().ok_or_else(|| CursorError(text.to_owned()))
+        parse().ok_or_else(|| {
+            let known = "take the text of a cursor that a watch has given".to_owned();
+            UnknownWord { word: text.to_owned(), what: "cursor of a watch", known }
+        })
     }
 }
 
@@ -56,7 +54,7 @@ mod tests {
             assert_eq!(cursor.to_string().parse(), Ok(cursor));
         }
         for wrong in ["", "1", "x-1", "1-x", "1-1-", "1-1--1", "1-1-x"] {
-            assert_eq!(wrong.parse::<Cursor>(), Err(CursorError(wrong.to_owned())));
+            assert_eq!(wrong.parse::<Cursor>().unwrap_err().word, wrong);
         }
     }
 }

@@ -7,7 +7,7 @@ mod stream;
 mod typed;
 
 pub use crate::shared::span::Filter;
-pub use cursor::{Cursor, CursorError};
+pub use cursor::Cursor;
 pub use stream::Watch;
 pub use typed::TableWatch;
 
@@ -112,14 +112,14 @@ impl RawTable {
     /// use tombolo::raw::Filter;
     ///
     /// let node = Node::builder().name("n1").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let rooms = node.create_table("rooms", Declaration::default()).await?;
-    /// rooms.put(b"chess/ada", b"online", None)?;
+    /// let rooms = node.raw_table_with("rooms", Declaration::default()).await?;
+    /// rooms.insert(b"chess/ada", b"online", None)?;
     ///
     /// let mut watch = rooms.watch(Filter::Prefix(b"chess/".to_vec()));
     /// let first = watch.next().await;
     /// assert!(matches!(first, Some(WatchEvent::Insert { key, .. }) if *key == *b"chess/ada"));
     /// assert_eq!(watch.next().await, Some(WatchEvent::Current));
-    /// rooms.delete(b"chess/ada")?;
+    /// rooms.remove(b"chess/ada")?;
     /// assert!(matches!(watch.next().await, Some(WatchEvent::Delete { .. })));
     /// # Ok(())
     /// # }

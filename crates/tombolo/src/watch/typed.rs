@@ -3,8 +3,9 @@
 use super::{Cursor, Filter, Watch, WatchEvent};
 use crate::codec::{Codec, DecodeError, EncodeError};
 use crate::model::debug_as;
+use crate::model::error::ReadError;
 use crate::table::RawTable;
-use crate::typed::{BeginsWith, RangeError, Table};
+use crate::typed::{BeginsWith, Table};
 use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -42,7 +43,8 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] if a record is not a `(K, V)`. The watch continues after the error.
+    /// [`DecodeError`] if a record is not a `(K, V)`. The error has the key, and the watch
+    /// continues after it.
     pub async fn next(&mut self) -> Option<Result<WatchEvent<K, V>, DecodeError>> {
         let event = self.watch.next().await?;
         Some(self.decode(event))
@@ -54,7 +56,10 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     }
 
     fn decode(&self, event: WatchEvent) -> Result<WatchEvent<K, V>, DecodeError> {
-        event.decoded(|key| self.codec.decode_key(key), |value| self.codec.decode_value(value))
+        event.decoded(
+            |key| self.codec.decode_key(key),
+            |key, value| self.codec.decode_value(key, value),
+        )
     }
 }
 
@@ -110,8 +115,8 @@ where
     ///
     /// # Errors
     ///
-    /// [`RangeError`] if the table is not ordered, or the prefix cannot be encoded.
-    pub fn watch_prefix<P>(&self, prefix: &P) -> Result<TableWatch<K, V>, RangeError>
+    /// [`ReadError`] if the table is not ordered, or the prefix cannot be encoded.
+    pub fn watch_prefix<P>(&self, prefix: &P) -> Result<TableWatch<K, V>, ReadError>
     where
         K: BeginsWith<P>,
         P: Serialize + ?Sized,
@@ -131,26 +136,26 @@ impl WatchEvent {
     fn decoded<K, V, E>(
         self,
         of_key: impl Fn(&[u8]) -> Result<K, E>,
-        of_value: impl Fn(&[u8]) -> Result<V, E>,
+        of_value: impl Fn(&[u8], &[u8]) -> Result<V, E>,
     ) -> Result<WatchEvent<K, V>, E> {
         Ok(match self {
             WatchEvent::Insert { key, value, expires } => {
-                WatchEvent::Insert { key: of_key(&key)?, value: of_value(&value)?, expires }
+                WatchEvent::Insert { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
             }
             WatchEvent::Update { key, value, expires } => {
-                WatchEvent::Update { key: of_key(&key)?, value: of_value(&value)?, expires }
+                WatchEvent::Update { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
             }
             WatchEvent::Shown { key, value, expires } => {
-                WatchEvent::Shown { key: of_key(&key)?, value: of_value(&value)?, expires }
+                WatchEvent::Shown { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
             }
             WatchEvent::Conflict { key, value, expires } => {
-                WatchEvent::Conflict { key: of_key(&key)?, value: of_value(&value)?, expires }
+                WatchEvent::Conflict { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
             }
             WatchEvent::Delete { key, value, expires } => {
-                WatchEvent::Delete { key: of_key(&key)?, value: of_value(&value)?, expires }
+                WatchEvent::Delete { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
             }
             WatchEvent::Hidden { key, value } => {
-                WatchEvent::Hidden { key: of_key(&key)?, value: of_value(&value)? }
+                WatchEvent::Hidden { key: of_key(&key)?, value: of_value(&key, &value)? }
             }
             WatchEvent::Reset => WatchEvent::Reset,
             WatchEvent::Current => WatchEvent::Current,

@@ -8,12 +8,12 @@ use tombolo::{Ack, Declaration, Kind, Node, NodeEvent};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receipt_is_waited_for_until_every_member_has_the_write() {
     let (nodes, tables) = cluster(3).await;
-    let receipt = tables[0].put(b"k", b"v", None).unwrap();
+    let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     assert_eq!(receipt.sequence(), 1);
     tables[0].acknowledged(receipt, Ack::Stable, PATIENCE).await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
-    let alone = tables[0].put(b"k", b"w", None).unwrap();
+    let alone = tables[0].insert(b"k", b"w", None).unwrap();
     tables[0].acknowledged(alone, Ack::All, PATIENCE).await.unwrap();
     let short = Duration::from_millis(300);
     tables[0].acknowledged(alone, Ack::Stable, short).await.unwrap_err();
@@ -25,13 +25,13 @@ async fn a_receipt_is_waited_for_until_every_member_has_the_write() {
 async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     let (nodes, tables) = cluster(3).await;
     for number in 0..50u32 {
-        tables[0].put(&number.to_be_bytes(), b"v", None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
     }
     until("all have it", || tables.iter().all(|table| table.converged().converged)).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     for number in 0..7u32 {
-        tables[0].put(&number.to_be_bytes(), b"w", None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), b"w", None).unwrap();
     }
     let apart = tables[0].converged();
     assert!(!apart.converged);
@@ -56,10 +56,10 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     let slow = |name: &'static str| builder(name).sync_rate(500_000);
     let first = slow("n1").start().await.unwrap();
     let second = slow("n2").join([first.status().address]).start().await.unwrap();
-    let table = first.create_table("t", Declaration::default()).await.unwrap();
-    let other = second.create_table("t", Declaration::default()).await.unwrap();
+    let table = first.raw_table_with("t", Declaration::default()).await.unwrap();
+    let other = second.raw_table_with("t", Declaration::default()).await.unwrap();
     for number in 0..20_000u32 {
-        table.put(&number.to_be_bytes(), &[7; 100], None).unwrap();
+        table.insert(&number.to_be_bytes(), &[7; 100], None).unwrap();
     }
     equal(&[table.clone(), other.clone()]).await;
     let sent = |node: &Node| {
@@ -75,7 +75,7 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
         })
     })
     .await;
-    let filled = third.create_table("t", Declaration::default()).await.unwrap();
+    let filled = third.raw_table_with("t", Declaration::default()).await.unwrap();
     whole(&[first.clone(), second.clone(), third.clone()]).await;
     equal(&[table, other, filled]).await;
     let bytes: [u64; 2] = [sent(&first), sent(&second)];
@@ -97,14 +97,14 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
 async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
     let (nodes, tables) = cluster(2).await;
     for key in [b"a", b"b", b"c"] {
-        tables[0].put(key, b"v", None).unwrap();
+        tables[0].insert(key, b"v", None).unwrap();
     }
     equal(&tables).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
-    tables[0].put(b"brought", b"v", None).unwrap();
-    tables[1].delete(b"a").unwrap();
-    tables[1].delete(b"b").unwrap();
+    tables[0].insert(b"brought", b"v", None).unwrap();
+    tables[1].remove(b"a").unwrap();
+    tables[1].remove(b"b").unwrap();
     heal_all(&nodes);
     whole(&nodes).await;
     equal(&tables).await;
@@ -123,13 +123,13 @@ async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
 async fn ordered_tables_are_read_in_order_on_every_node() {
     let (nodes, sets) = cluster(2).await;
     let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
-    let one = nodes[0].create_table("o", ordered.clone()).await.unwrap();
-    let two = nodes[1].create_table("o", ordered).await.unwrap();
+    let one = nodes[0].raw_table_with("o", ordered.clone()).await.unwrap();
+    let two = nodes[1].raw_table_with("o", ordered).await.unwrap();
     assert!(sets[0].first(|_, _| ()).unwrap_err().to_string().contains("ordered_set"));
     for number in (0..100u8).rev() {
-        one.put(&[number], &[number], None).unwrap();
+        one.insert(&[number], &[number], None).unwrap();
     }
-    one.delete(&[50]).unwrap();
+    one.remove(&[50]).unwrap();
     equal(&[one.clone(), two.clone()]).await;
     for table in [&one, &two] {
         let key = |key: &[u8], _: tombolo::raw::RawRecord<'_>| key[0];

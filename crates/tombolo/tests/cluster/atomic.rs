@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tombolo::raw::{
     AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, TransactionError, cluster_time,
 };
-use tombolo::{Ack, AtomicError, Declaration, OwnerDown, Policy};
+use tombolo::{Ack, Declaration, OwnerDown, Policy, WriteError};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
     let edit = Edit::Put { value: value.as_bytes().into(), expiry: Expiry::Default };
@@ -21,8 +21,8 @@ fn add(key: &str, by: i64) -> AtomicOp {
     AtomicOp { key: key.as_bytes().to_vec(), expect, edit, tell_previous: false }
 }
 
-async fn run(table: &RawTable, op: AtomicOp) -> Result<AtomicResult, AtomicError> {
-    table.execute(op, Ack::All, PATIENCE).await.map(|(_, outcome)| outcome)
+async fn run(table: &RawTable, op: AtomicOp) -> Result<AtomicResult, WriteError> {
+    table.write_atomic(op, Ack::All, PATIENCE).await.map(|(_, outcome)| outcome)
 }
 
 fn told(outcome: AtomicResult) -> Option<String> {
@@ -87,7 +87,7 @@ async fn a_request_sees_what_its_asker_wrote_before() {
     let (_nodes, tables) = cluster(2).await;
     for round in 0..200 {
         let key = format!("k{round}");
-        tables[1].put(key.as_bytes(), b"5", None).unwrap();
+        tables[1].insert(key.as_bytes(), b"5", None).unwrap();
         assert_eq!(told(run(&tables[1], add(&key, 1)).await.unwrap()).as_deref(), Some("6"));
     }
 }
@@ -109,8 +109,8 @@ fn count_while(asking: &Arc<AtomicBool>, table: &RawTable) -> JoinHandle<Counted
         while asking.load(Ordering::Relaxed) {
             match run(&table, add("n", 1)).await {
                 Ok(_) => counted.sure += 1,
-                Err(AtomicError::Uncertain { .. } | AtomicError::Timeout(_)) => counted.unsure += 1,
-                Err(AtomicError::NoLeader) => {}
+                Err(WriteError::Uncertain { .. } | WriteError::Timeout(_)) => counted.unsure += 1,
+                Err(WriteError::NoLeader) => {}
                 Err(error) => panic!("{error}"),
             }
         }
@@ -206,7 +206,7 @@ async fn conditions_and_numbers_are_checked_for_requests_from_any_node() {
         let expected = Expect::Value(b"a".as_slice().into());
         assert_eq!(told(run(table, put(&key, "c", expected)).await.unwrap()).as_deref(), Some("a"));
         let refused = run(table, add(&key, 1)).await.unwrap_err();
-        assert_eq!(refused, AtomicError::from(TransactionError::NotAnInteger));
+        assert_eq!(refused, WriteError::from(TransactionError::NotAnInteger));
         assert_eq!(value(table, key.as_bytes()), Some(b"c".to_vec()));
     }
 }
@@ -222,7 +222,7 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
     };
     let mut tables = Vec::new();
     for node in &nodes {
-        tables.push(node.create_table("sessions", hide.clone()).await.unwrap());
+        tables.push(node.raw_table_with("sessions", hide.clone()).await.unwrap());
     }
     run(&tables[2], put("ada", "of n3", Expect::Absent)).await.unwrap();
     run(&tables[2], add("count", 3)).await.unwrap();
@@ -252,8 +252,8 @@ async fn a_write_that_too_few_nodes_have_is_a_timeout_on_every_node() {
     for (at, table) in tables.iter().enumerate() {
         let key = at.to_string();
         let op = put(&key, "1", Expect::Anything);
-        let done = table.execute(op, Ack::Count(3), Duration::from_millis(300)).await;
-        assert!(matches!(done, Err(AtomicError::Timeout(_))), "node {at}: {done:?}");
+        let done = table.write_atomic(op, Ack::Count(3), Duration::from_millis(300)).await;
+        assert!(matches!(done, Err(WriteError::Timeout(_))), "node {at}: {done:?}");
         assert_eq!(value(table, key.as_bytes()), Some(b"1".to_vec()), "the write stays");
     }
 }

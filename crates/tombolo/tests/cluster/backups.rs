@@ -42,17 +42,17 @@ fn bag(policy: Policy) -> Declaration {
 #[tokio::test]
 async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     let node = start("n1", &[]).await;
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
-    table.put(b"kept", b"1", None).unwrap();
-    table.put(b"changed", b"1", Some(far)).unwrap();
-    table.put(b"deleted", b"1", None).unwrap();
+    table.insert(b"kept", b"1", None).unwrap();
+    table.insert(b"changed", b"1", Some(far)).unwrap();
+    table.insert(b"deleted", b"1", None).unwrap();
     let soon = cluster_time() + Duration::from_millis(50);
-    table.put(b"expires", b"1", Some(soon)).unwrap();
+    table.insert(b"expires", b"1", Some(soon)).unwrap();
     let file = file(&node, None);
-    table.put(b"changed", b"1", None).unwrap();
-    table.delete(b"deleted").unwrap();
-    table.put(b"new", b"1", None).unwrap();
+    table.insert(b"changed", b"1", None).unwrap();
+    table.remove(b"deleted").unwrap();
+    table.insert(b"new", b"1", None).unwrap();
     until("the record has expired", || cluster_time() >= soon).await;
 
     let before = (content(&table), table.fingerprint());
@@ -74,24 +74,24 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
     let linked = start("n3", &[&one]).await;
     whole(&[one.clone(), linked.clone()]).await;
     let per = Versioned { field: "/v".to_owned(), per: Some("/id".to_owned()) };
-    let plain = one.create_table("bag", bag(Policy::Newest)).await.unwrap();
-    plain.add(b"k\0", b"x", None).unwrap();
-    plain.add(b"k\0", b"y\0", None).unwrap();
-    let versions = one.create_table("versions", bag(Policy::LastVersion(per))).await.unwrap();
-    versions.add(b"k", br#"{"id":1,"v":2}"#, None).unwrap();
+    let plain = one.raw_table_with("bag", bag(Policy::Newest)).await.unwrap();
+    plain.insert_object(b"k\0", b"x", None).unwrap();
+    plain.insert_object(b"k\0", b"y\0", None).unwrap();
+    let versions = one.raw_table_with("versions", bag(Policy::LastVersion(per))).await.unwrap();
+    versions.insert_object(b"k", br#"{"id":1,"v":2}"#, None).unwrap();
     let merge = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
-    let here = one.create_table("siblings", merge.clone()).await.unwrap();
-    let there = linked.create_table("siblings", merge).await.unwrap();
+    let here = one.raw_table_with("siblings", merge.clone()).await.unwrap();
+    let there = linked.raw_table_with("siblings", merge).await.unwrap();
     cut_apart(std::slice::from_ref(&one), std::slice::from_ref(&linked));
-    here.put(b"s", b"older", None).unwrap();
-    there.put(b"s", b"newer", None).unwrap();
+    here.insert(b"s", b"older", None).unwrap();
+    there.insert(b"s", b"newer", None).unwrap();
     one.admin().heal();
     linked.admin().heal();
     equal(&[here.clone(), there.clone()]).await;
     assert_eq!(here.siblings(b"s").len(), 2);
-    let large = one.create_table("large", Declaration::default()).await.unwrap();
+    let large = one.raw_table_with("large", Declaration::default()).await.unwrap();
     for number in 0..3_000u32 {
-        large.put(&number.to_be_bytes(), &[number as u8; 300], None).unwrap();
+        large.insert(&number.to_be_bytes(), &[number as u8; 300], None).unwrap();
     }
 
     let file = file(&one, None);
@@ -114,13 +114,13 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     for name in ["a", "b", "c"] {
-        let table = one.create_table(name, Declaration::default()).await.unwrap();
-        table.put(b"k", name.as_bytes(), None).unwrap();
+        let table = one.raw_table_with(name, Declaration::default()).await.unwrap();
+        table.insert(b"k", name.as_bytes(), None).unwrap();
     }
     let all = file(&one, None);
     let linked = start("n3", &[&two]).await;
     whole(&[two.clone(), linked.clone()]).await;
-    two.create_table("b", bag(Policy::Newest)).await.unwrap();
+    two.raw_table_with("b", bag(Policy::Newest)).await.unwrap();
     let tables = restored(&two, &all, false).await;
     let refused = tables[1].refused.as_deref().unwrap();
     assert!(refused.contains("kind=bag") && refused.contains("kind=set"), "{refused}");
@@ -138,8 +138,8 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
 #[tokio::test]
 async fn a_truncated_or_corrupt_backup_is_reported() {
     let node = start("n1", &[]).await;
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
-    table.put(b"k", &[1; 500], None).unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    table.insert(b"k", &[1; 500], None).unwrap();
     let mut bytes = file(&node, None);
     let mut restore = node.restore(options(true, false));
     restore.feed(&bytes[..bytes.len() - 1]).await.unwrap();
@@ -155,15 +155,15 @@ async fn a_number_comes_back_with_its_increments() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    let table = one.create_table("t", newest).await.unwrap();
+    let table = one.raw_table_with("t", newest).await.unwrap();
     // The order of the keys in the store decides which record is restored first.
     for at in 0..50u8 {
         if at % 2 == 0 {
-            table.put(&[at], b"5", None).unwrap();
+            table.insert(&[at], b"5", None).unwrap();
         }
         let expect = Expect::Anything;
         let op = AtomicOp { key: vec![at], expect, edit: Edit::Add(1), tell_previous: false };
-        table.execute(op, Ack::Local, PATIENCE).await.unwrap();
+        table.write_atomic(op, Ack::Local, PATIENCE).await.unwrap();
     }
     let before = content(&table);
     assert_eq!(before[..2], [(vec![0], b"6".to_vec()), (vec![1], b"1".to_vec())]);
@@ -178,28 +178,29 @@ async fn a_number_comes_back_with_its_increments() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_revives_no_expired_collection() {
     let node = start("n1", &[]).await;
-    node.create_table("shop", Declaration::database(Consistency::Eventual)).await.unwrap();
+    node.raw_table_with("shop", Declaration::database(Consistency::Eventual)).await.unwrap();
     let shop = node.database("shop").await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     let expire = |key: &'static str, at| {
         transact(shop.raw(), |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
     };
     for key in ["before", "again", "after", "later", "never"] {
-        shop.set(key).insert("old").await.unwrap();
+        shop.set::<String>(key).insert("old").await.unwrap();
     }
     expire("before", cluster_time() + Duration::from_millis(5));
     expire("again", cluster_time() + Duration::from_millis(5));
-    until("two have expired", || shop.set("again").count() == Ok(0)).await;
-    shop.set("again").insert("new").await.unwrap();
+    until("two have expired", || shop.set::<String>("again").len() == Ok(0)).await;
+    shop.set::<String>("again").insert("new").await.unwrap();
     expire("later", far);
     expire("after", cluster_time() + Duration::from_millis(500));
     let file = file(&node, None);
-    until("the third has expired", || shop.set("after").count() == Ok(0)).await;
+    until("the third has expired", || shop.set::<String>("after").len() == Ok(0)).await;
 
     let other = start("n2", &[]).await;
     restored(&other, &file, false).await;
     let shop = other.database("shop").await.unwrap();
-    let counts = ["before", "again", "after", "later", "never"].map(|key| shop.set(key).count());
+    let counts =
+        ["before", "again", "after", "later", "never"].map(|key| shop.set::<String>(key).len());
     assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));
     let expires = |key: &[u8]| shop.raw().look(|at| at.value(key, |value| value.expires()));
     assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
@@ -209,9 +210,9 @@ async fn a_restore_revives_no_expired_collection() {
 async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
     let node = start("n1", &[]).await;
     let bag = Declaration { kind: Kind::Bag, fragments: 4, ..Declaration::default() };
-    let bag = node.create_table("bag", bag).await.unwrap();
+    let bag = node.raw_table_with("bag", bag).await.unwrap();
     for key in 0..50 {
-        bag.add(&[key], b"object", None).unwrap();
+        bag.insert_object(&[key], b"object", None).unwrap();
     }
     assert_eq!(counts(&restored(&node, &file(&node, None), true).await[0]), [0, 0, 50, 0]);
 }
@@ -220,13 +221,13 @@ async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
 async fn a_backup_is_one_moment_of_all_tables_and_fragments() {
     let node = start("n1", &[]).await;
     let split = Declaration { fragments: 4, ..Declaration::default() };
-    let split = node.create_table("split", split).await.unwrap();
-    let plain = node.create_table("plain", Declaration::database(Consistency::Eventual)).await;
+    let split = node.raw_table_with("split", split).await.unwrap();
+    let plain = node.raw_table_with("plain", Declaration::database(Consistency::Eventual)).await;
     let tables = [split, plain.unwrap()];
     // Writes one key after the other, so that every state is a prefix of the writes.
     let write = |number: u32| {
         let table = &tables[number as usize % 2];
-        table.put(&(number % 4_000).to_be_bytes(), &number.to_be_bytes(), None).unwrap();
+        table.insert(&(number % 4_000).to_be_bytes(), &number.to_be_bytes(), None).unwrap();
     };
     (0..4_000).for_each(write);
     let is_over = AtomicBool::new(false);
@@ -248,14 +249,14 @@ async fn a_backup_is_one_moment_of_all_tables_and_fragments() {
 #[tokio::test]
 async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
     let node = start("n1", &[]).await;
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let large = vec![1; 1 << 20];
-    (0..80).for_each(|key| _ = table.put(&[key], &large, None).unwrap());
+    (0..80).for_each(|key| _ = table.insert(&[key], &large, None).unwrap());
     let mut stalled = node.backup(None).unwrap();
     let mut quick = node.backup(None).unwrap();
     let mut file = Vec::new();
     for key in 0..80 {
-        table.put(&[key], b"new", None).unwrap();
+        table.insert(&[key], b"new", None).unwrap();
         file.extend(quick.next().unwrap().unwrap());
     }
     file.extend(quick.flat_map(Result::unwrap));

@@ -19,7 +19,7 @@ fn number(table: &RawTable, key: &[u8]) -> u64 {
 
 fn write(table: &RawTable, number: u64, padding: usize) -> tombolo::Receipt {
     let value = [&number.to_be_bytes()[..], &vec![0; padding]].concat();
-    let batch = KEYS.iter().fold(table.batch(), |batch, key| batch.put(key, &value, None));
+    let batch = KEYS.iter().fold(table.batch(), |batch, key| batch.insert(key, &value, None));
     batch.write().unwrap().unwrap()
 }
 
@@ -133,9 +133,9 @@ async fn a_batch_of_any_size_is_seen_whole_and_the_writes_behind_it_need_no_sync
         let value = [&1u64.to_be_bytes()[..], &vec![0; 24 << 20]].concat();
         let mut batch = tables[0].batch();
         for key in KEYS {
-            batch = batch.put(key, &value, None);
+            batch = batch.insert(key, &value, None);
             for number in 0..6_000u32 {
-                batch = batch.put(&[key, &number.to_be_bytes()].concat(), b"", None);
+                batch = batch.insert(&[key, &number.to_be_bytes()].concat(), b"", None);
             }
         }
         // The peer takes in nothing, so all of this waits in the queue together.
@@ -168,11 +168,11 @@ async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_record_by_record() 
 async fn a_batch_that_is_refused_changes_nothing() {
     let (_nodes, tables) = cluster(1).await;
     let table = &tables[0];
-    let wrong = table.batch().put(b"a", b"", None).add(b"b", b"object", None);
+    let wrong = table.batch().insert(b"a", b"", None).insert_object(b"b", b"object", None);
     assert_eq!(wrong.write(), Err(WriteError::Kind(Kind::Set)));
     assert!(table.is_empty());
     assert_eq!(table.batch().write(), Ok(None));
-    assert_eq!(table.batch().delete(b"a").delete(b"b").write(), Ok(None));
+    assert_eq!(table.batch().remove(b"a").remove(b"b").write(), Ok(None));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,11 +180,18 @@ async fn objects_of_a_bag_come_and_go_together() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).start().await.unwrap();
     let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
-    let here = a.create_table("bag", bag.clone()).await.unwrap();
-    let there = b.create_table("bag", bag).await.unwrap();
-    here.add(b"k", b"old", None).unwrap();
-    let batch = here.batch().add(b"k", b"also old", None).delete(b"k").add(b"k", b"new", None);
-    let batch = batch.add(b"l", b"one", None).delete_object(b"l", b"one").add(b"l", b"two", None);
+    let here = a.raw_table_with("bag", bag.clone()).await.unwrap();
+    let there = b.raw_table_with("bag", bag).await.unwrap();
+    here.insert_object(b"k", b"old", None).unwrap();
+    let batch = here
+        .batch()
+        .insert_object(b"k", b"also old", None)
+        .remove(b"k")
+        .insert_object(b"k", b"new", None);
+    let batch = batch
+        .insert_object(b"l", b"one", None)
+        .remove_object(b"l", b"one")
+        .insert_object(b"l", b"two", None);
     let receipt = batch.write().unwrap().unwrap();
     here.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     for table in [&here, &there] {
@@ -201,11 +208,11 @@ async fn a_typed_batch_is_written_and_acknowledged_as_one() {
     let there = b.table::<String, u32>("typed").await.unwrap();
     let [one, two] = ["one", "two"].map(str::to_owned);
     here.insert(&one, &1).await.unwrap();
-    let batch = here.batch().delete(&one).unwrap().insert(&two, &2).unwrap();
+    let batch = here.batch().remove(&one).unwrap().insert(&two, &2).unwrap();
     let acked = batch.write().await.unwrap();
     assert_eq!(*acked.by, ["b"]);
     assert_eq!((there.get(&one).unwrap(), there.get(&two).unwrap()), (None, Some(2)));
-    let nothing = here.batch().delete(&one).unwrap().write().await.unwrap();
+    let nothing = here.batch().remove(&one).unwrap().write().await.unwrap();
     assert_eq!(nothing.receipt, None);
 }
 

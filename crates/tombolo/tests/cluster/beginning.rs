@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
-use tombolo::discovery::{Discovery, DiscoveryError, Found};
+use tombolo::discovery::{Discovery, DiscoveryError, File, Found};
 use tombolo::status::Verdict;
 use tombolo::{Declaration, Node};
 
@@ -21,10 +21,10 @@ fn free_address() -> String {
 async fn waits(node: &Node, cause: &str) {
     let late = node.wait_for_ready(MOMENT).await.unwrap_err();
     assert!(late.to_string().contains(cause), "{late}");
-    let declared = node.create_table("t", Declaration::default());
+    let declared = node.raw_table_with("t", Declaration::default());
     assert!(tokio::time::timeout(Duration::from_millis(50), declared).await.is_err());
     let table = node.raw_table("t").unwrap();
-    assert!(!table.is_writable() && table.put(b"k", b"v", None).is_err());
+    assert!(!table.is_writable() && table.insert(b"k", b"v", None).is_err());
     let status = node.status();
     assert_eq!(status.verdict, Verdict::Joining);
     assert!(status.missing.iter().any(|one| one.contains(cause)), "{:?}", status.missing);
@@ -37,6 +37,73 @@ async fn a_node_that_is_refused_serves_nobody_and_names_the_reason() {
     let second = builder("n2").secret("another").join([first.status().address]);
     let second = second.begin_after(Duration::from_millis(100)).start().await.unwrap();
     waits(&second, "secret").await;
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_table_fails_with_the_reason_of_a_refusal_that_will_not_pass() {
+    let first = builder("n1").secret("right").start().await.unwrap();
+    let wrong = [
+        (builder("n2").secret("wrong"), "no secret in common"),
+        (builder("n2"), "no secret in common"),
+        (builder("n2").secret("right").cluster_name("other"), "no cluster name in common"),
+    ];
+    for (second, reason) in wrong {
+        let second = second.begin_after(Duration::from_secs(3_600)).join([first.status().address]);
+        let second = second.start().await.unwrap();
+        let opened = tokio::time::timeout(3 * PATIENCE, second.table::<u8, u8>("t")).await;
+        let error = opened.unwrap().unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_table_fails_while_the_discovery_file_is_missing_and_opens_once_it_is_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("nodes");
+    let first = start("n1", &[]).await;
+    let second = builder("n2").discovery(File::new(&path)).begin_after(MOMENT);
+    let second = second.start().await.unwrap();
+    let opened = tokio::time::timeout(3 * PATIENCE, second.database("d")).await;
+    let error = opened.unwrap().unwrap_err().to_string();
+    assert!(error.contains("not there yet"), "{error}");
+    std::fs::write(&path, first.status().address).unwrap();
+    second.wait_for_ready(PATIENCE).await.unwrap();
+    second.database("d").await.unwrap();
+}
+
+/// A back-end that answers with an empty list several times, and then with its addresses.
+struct EmptyAtFirst(usize, Vec<String>);
+
+impl Discovery for EmptyAtFirst {
+    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+        let mut found = Found::default();
+        self.0 = self.0.saturating_sub(1);
+        self.1.iter().filter(|_| self.0 == 0).for_each(|address| found.add(address).unwrap());
+        Ok(found)
+    }
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn an_empty_list_of_nodes_begins_a_cluster_only_after_the_stated_wait() {
+    let first = start("n1", &[]).await;
+    first.table::<u8, u8>("t").await.unwrap().insert(&1, &2).await.unwrap();
+    let second = builder("n2").discovery(EmptyAtFirst(5, vec![first.status().address]));
+    let second = second.begin_after(Duration::from_secs(3_600)).start().await.unwrap();
+    assert_eq!(second.table::<u8, u8>("t").await.unwrap().get(&1).unwrap(), Some(2));
+
+    let alone = builder("n3").discovery(EmptyAtFirst(0, Vec::new())).begin_after(MOMENT);
+    alone.start().await.unwrap().wait_for_ready(3 * PATIENCE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_can_start_at_the_address_of_one_that_has_just_left() {
+    let mut node = start("n1", &[]).await;
+    let address = node.status().address.parse().unwrap();
+    for _ in 0..20 {
+        node.leave().await;
+        drop(TcpListener::bind(address).unwrap());
+        node = builder("n1").listen(address).start().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -75,7 +142,7 @@ async fn a_node_whose_discovery_fails_waits_and_is_ready_with_every_record() {
     let first = start("n1", &[]).await;
     let shared = tables(std::slice::from_ref(&first), "t").await;
     for number in 0..1_000_u32 {
-        shared[0].put(&number.to_be_bytes(), b"v", None).unwrap();
+        shared[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
     }
     let works = Arc::new(AtomicBool::new(false));
     let late = Late(Arc::clone(&works), first.status().address);
@@ -115,7 +182,7 @@ impl Discovery for Registry {
 async fn a_registry_that_names_the_node_itself_first_begins_no_cluster() {
     let first = start("n1", &[]).await;
     let shared = tables(std::slice::from_ref(&first), "t").await;
-    shared[0].put(b"lock", b"held", None).unwrap();
+    shared[0].insert(b"lock", b"held", None).unwrap();
     let own = free_address();
     let others = vec![first.status().address];
     let registry = Registry { own: own.clone(), others, answers: 0 };
@@ -169,7 +236,7 @@ async fn an_operator_begins_a_cluster_where_somebody_says_nothing() {
 async fn every_address_of_a_name_is_dialled() {
     let first = start("n1", &[]).await;
     let shared = tables(std::slice::from_ref(&first), "t").await;
-    shared[0].put(b"k", b"v", None).unwrap();
+    shared[0].insert(b"k", b"v", None).unwrap();
     let address = first.status().address.replace("127.0.0.1", "localhost");
     // `localhost` may also stand for ::1. There, a process accepts connections and never answers.
     let port = address.rsplit_once(':').unwrap().1.parse().unwrap();

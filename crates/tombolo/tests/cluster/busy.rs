@@ -36,7 +36,7 @@ impl Events {
 
 /// Writes more than the sockets hold. The task returns the peers that acknowledged it in time.
 fn write_much(table: &RawTable, key: &[u8]) -> JoinHandle<Vec<String>> {
-    let receipt = table.put(key, &vec![7; 16 << 20], None).unwrap();
+    let receipt = table.insert(key, &vec![7; 16 << 20], None).unwrap();
     let table = table.clone();
     let acked = async move { table.acknowledged(receipt, Ack::All, TIMEOUT).await };
     tokio::spawn(async move { acked.await.unwrap().by.to_vec() })
@@ -139,11 +139,12 @@ async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() 
     equal(&others).await;
     let mut last = None;
     while_held(&large[1], || {
-        let put =
-            |batch: tombolo::raw::RawBatch, key: u32| batch.put(&key.to_be_bytes(), &[7; 64], None);
+        let put = |batch: tombolo::raw::RawBatch, key: u32| {
+            batch.insert(&key.to_be_bytes(), &[7; 64], None)
+        };
         (0..5_000).fold(large[0].batch(), put).write().unwrap();
-        last = Some(large[0].put(&0_u32.to_be_bytes(), b"later", None).unwrap());
-        let receipt = others[0].put(b"k", b"v", None).unwrap();
+        last = Some(large[0].insert(&0_u32.to_be_bytes(), b"later", None).unwrap());
+        let receipt = others[0].insert(b"k", b"v", None).unwrap();
         let acked = others[0].acknowledged(receipt, Ack::All, PATIENCE);
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| runtime.block_on(acked)).unwrap();

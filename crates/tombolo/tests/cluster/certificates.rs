@@ -64,8 +64,8 @@ async fn nodes_with_certificates_link_over_tls() {
     assert!(nodes[0].status().certificates[0].expires > nodes[0].status().now);
     let tables = tables(&nodes, "t").await;
     // More than a record of TLS holds, and than rustls buffers.
-    tables[0].put(b"large", &[b'v'; 3_000_000], None).unwrap();
-    tables[1].put(b"small", b"value", None).unwrap();
+    tables[0].insert(b"large", &[b'v'; 3_000_000], None).unwrap();
+    tables[1].insert(b"small", b"value", None).unwrap();
     equal(&tables).await;
 }
 

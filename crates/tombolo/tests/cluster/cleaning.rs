@@ -5,7 +5,7 @@ use crate::database::pair;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 use tombolo::raw::{Call, Transaction, TransactionError};
-use tombolo::{Ack, Consistency, Database, DatabaseError};
+use tombolo::{Ack, Consistency, Database, WriteError};
 
 /// Writes counters and sets that expire at once, and counters that are deleted.
 async fn leave_remains(database: &Database) {
@@ -17,9 +17,9 @@ async fn leave_remains(database: &Database) {
             at.add(&deleted, 1)?;
             at.set_mut(&set)?.insert(b"member")?;
         }
-        Ok(())
+        Ok::<_, WriteError>(())
     };
-    database.transaction(fill).await.unwrap();
+    database.transaction(|t| fill(t.raw())).await.unwrap();
     let end = |at: &mut Transaction<'_>| {
         let soon = Some(at.now() + Duration::from_millis(1));
         for number in 0..300_u16 {
@@ -27,9 +27,9 @@ async fn leave_remains(database: &Database) {
             at.set_expiry(format!("set {number}").as_bytes(), soon)?;
             at.delete(format!("deleted {number}").as_bytes())?;
         }
-        Ok::<_, DatabaseError>(())
+        Ok::<_, WriteError>(())
     };
-    database.transaction(end).await.unwrap();
+    database.transaction(|t| end(t.raw())).await.unwrap();
     assert!(!database.raw().is_empty());
 }
 
@@ -46,7 +46,7 @@ async fn expired_collections_and_deleted_counters_are_freed() {
 async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
     let (_nodes, databases) = pair(Consistency::Eventual).await;
     databases[1].counter("k").add(1).await.unwrap();
-    databases[0].delete("k").await.unwrap();
+    databases[0].remove("k").await.unwrap();
     until("no record is left", || databases.iter().all(|it| it.raw().is_empty())).await;
 }
 
@@ -102,7 +102,7 @@ async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collecti
         Ok(())
     };
     transact(node.raw(), replace).unwrap();
-    assert_eq!(node.set("k").count(), Ok(1));
+    assert_eq!(node.set::<String>("k").len(), Ok(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,13 +131,13 @@ async fn the_members_of_the_losing_type_reach_the_ledger() {
         let (nodes, [a, b]) = pair(consistency).await;
         cut_apart(&nodes[..1], &nodes[1..]);
         until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
-        a.set("k").insert("loser").await.unwrap();
-        b.map("k").insert("winner", "1").await.unwrap();
+        a.set::<String>("k").insert("loser").await.unwrap();
+        b.map::<String, String>("k").insert("winner", "1").await.unwrap();
         heal_all(&nodes);
         whole(&nodes).await;
         until("the leader has noted it", || !a.raw().conflicts().is_empty()).await;
         assert_eq!(a.raw().conflicts()[0].key_text, "k loser");
         until("only the winner is left", || a.raw().len() == 1 && b.raw().len() == 1).await;
-        assert_eq!(a.map("k").get("winner"), Ok(Some(b"1".to_vec())));
+        assert_eq!(a.map::<String, String>("k").get("winner"), Ok(Some("1".to_owned())));
     }
 }

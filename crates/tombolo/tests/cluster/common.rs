@@ -92,7 +92,7 @@ pub fn transact<R>(
     table: &RawTable,
     mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, TransactionError>,
 ) -> Result<(Option<Receipt>, R), WriteError> {
-    table.transact(b"", Order::Table, |at| Ok(run(at)?))
+    table.try_transaction(b"", Order::Table, |at| Ok(run(at)?))
 }
 
 /// Runs `during` while the table's lock is held, so that the table takes in nothing from its peers.
@@ -120,14 +120,14 @@ pub fn declared(policy: &str) -> Declaration {
 pub async fn declare(nodes: &[Node], name: &str, declaration: &Declaration) -> Vec<RawTable> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.create_table(name, declaration.clone()).await.unwrap());
+        tables.push(node.raw_table_with(name, declaration.clone()).await.unwrap());
     }
     tables
 }
 
 /// Writes a record, and waits until every linked node has it.
 pub async fn write(table: &RawTable, key: &[u8], new: &[u8]) -> Receipt {
-    let receipt = table.put(key, new, None).unwrap();
+    let receipt = table.insert(key, new, None).unwrap();
     table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     receipt
 }

@@ -7,7 +7,7 @@ use tombolo::{Ack, Node};
 /// Adds 1 to a counter. Returns the sum, which the node must show at once.
 async fn count(table: &RawTable, ack: Ack) -> u64 {
     let add = AtomicOp::new("n", Edit::Add(1));
-    let (_, AtomicResult::Done(Some(sum))) = table.execute(add, ack, PATIENCE).await.unwrap()
+    let (_, AtomicResult::Done(Some(sum))) = table.write_atomic(add, ack, PATIENCE).await.unwrap()
     else {
         panic!("an addition tells its sum");
     };

@@ -28,7 +28,7 @@ async fn a_value_that_changes_on_its_way_ends_the_link_and_comes_again() {
 
     // The relay changes the value twice: in the op, and in the sync that follows.
     armed.store(2, Ordering::SeqCst);
-    tables[0].put(b"account", RIGHT, None).unwrap();
+    tables[0].insert(b"account", RIGHT, None).unwrap();
     until("the value is there", || {
         let there = value(&tables[1], b"account");
         assert_ne!(there.as_deref(), Some(WRONG));

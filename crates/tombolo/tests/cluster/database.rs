@@ -2,8 +2,8 @@ use crate::common::{
     PATIENCE, cluster, cut_apart, declare, equal, heal_all, start, transact, until, whole,
 };
 use std::time::{Duration, SystemTime};
-use tombolo::raw::{Filter, Transaction, Watch, cluster_time};
-use tombolo::{Ack, Consistency, Database, DatabaseError, Declaration, Node, WatchEvent};
+use tombolo::raw::{Filter, Transaction, TransactionError, Watch, cluster_time};
+use tombolo::{Ack, Consistency, Database, Declaration, Node, ReadError, WatchEvent, WriteError};
 use tombolo_data::{Aspect, CollectionType, Subject};
 
 pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
@@ -28,42 +28,42 @@ async fn writes_from_both_sides_of_a_split_survive_the_merge() {
 async fn write_on_both_sides(consistency: Consistency) {
     let (nodes, [a, b]) = pair(consistency).await;
     a.counter("visits").add(5).await.unwrap();
-    a.map("cart").insert("apples", "3").await.unwrap();
-    a.set("likes").insert("ada").await.unwrap();
-    a.sorted_set("board").insert("ada", 10.0).await.unwrap();
+    a.map::<String, i64>("cart").insert("apples", &3).await.unwrap();
+    a.set::<String>("likes").insert("ada").await.unwrap();
+    a.sorted_set::<String>("board").insert("ada", 10.0).await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
 
     assert_eq!(a.counter("visits").add(2).await, Ok(7));
     assert_eq!(b.counter("visits").add(-1).await, Ok(4));
-    assert_eq!(a.map("cart").add("apples", 1).await, Ok(4));
-    assert_eq!(b.map("cart").add("apples", 2).await, Ok(5));
-    b.map("cart").insert("pears", "1").await.unwrap();
-    assert_eq!(a.set("likes").remove("ada").await, Ok(true));
-    b.set("likes").insert("ada").await.unwrap();
-    b.set("likes").insert("bob").await.unwrap();
-    assert_eq!(a.sorted_set("board").add("ada", 1.0).await, Ok(11.0));
-    assert_eq!(b.sorted_set("board").add("ada", 2.5).await, Ok(12.5));
-    b.sorted_set("board").insert("bob", 1.0).await.unwrap();
+    assert_eq!(a.map::<String, i64>("cart").add("apples", 1).await, Ok(4));
+    assert_eq!(b.map::<String, i64>("cart").add("apples", 2).await, Ok(5));
+    b.map::<String, i64>("cart").insert("pears", &1).await.unwrap();
+    assert_eq!(a.set::<String>("likes").remove("ada").await, Ok(true));
+    b.set::<String>("likes").insert("ada").await.unwrap();
+    b.set::<String>("likes").insert("bob").await.unwrap();
+    assert_eq!(a.sorted_set::<String>("board").add("ada", 1.0).await, Ok(11.0));
+    assert_eq!(b.sorted_set::<String>("board").add("ada", 2.5).await, Ok(12.5));
+    b.sorted_set::<String>("board").insert("bob", 1.0).await.unwrap();
 
     heal_all(&nodes);
     whole(&nodes).await;
     for database in [&a, &b] {
         until("the increments add up", || database.counter("visits").get() == Ok(6)).await;
-        let cart = database.map("cart");
+        let cart = database.map::<String, i64>("cart");
         until("the cart has all", || {
-            let expected = [("apples", "6"), ("pears", "1")].map(|(k, v)| (k.into(), v.into()));
-            cart.entries() == Ok(expected.into())
+            let expected = [("apples".to_owned(), 6), ("pears".to_owned(), 1)];
+            cart.to_vec() == Ok(expected.into())
         })
         .await;
-        let likes = database.set("likes");
+        let likes = database.set::<String>("likes");
         // Ada was inserted again where her removal had not been seen.
-        until("both like it", || likes.count() == Ok(2)).await;
+        until("both like it", || likes.len() == Ok(2)).await;
         assert_eq!(likes.contains("ada"), Ok(true));
-        let board = database.sorted_set("board");
-        let expected = vec![(b"bob".to_vec(), 1.0), (b"ada".to_vec(), 13.5)];
+        let board = database.sorted_set::<String>("board");
+        let expected = vec![("bob".to_owned(), 1.0), ("ada".to_owned(), 13.5)];
         until("the scores add up", || board.range(0..9) == Ok(expected.clone())).await;
-        assert_eq!((board.rank("ada"), board.count()), (Ok(Some(1)), Ok(2)));
+        assert_eq!((board.rank("ada"), board.len()), (Ok(Some(1)), Ok(2)));
     }
 }
 
@@ -84,8 +84,8 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let end = cluster_time() + Duration::from_secs(3_600);
-    a.raw().put(b"k", b"5", Some(end)).unwrap();
-    b.map("k").insert("field", "value").await.unwrap();
+    a.raw().insert(b"k", b"5", Some(end)).unwrap();
+    b.map::<String, String>("k").insert("field", "value").await.unwrap();
     heal_all(&nodes);
     whole(&nodes).await;
     until("the string is shown", || b.counter("k").get() == Ok(5)).await;
@@ -99,7 +99,7 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_key() {
     let (nodes, [a, b]) = pair(Consistency::Eventual).await;
-    a.set("likes").insert("ada").await.unwrap();
+    a.set::<String>("likes").insert("ada").await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let expire = |database: &Database, after: u64| {
@@ -112,15 +112,15 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
     expire(&a, 1);
     let expiring = a.raw().fingerprint();
     expire(&b, 3_600_000);
-    until("it is over on one side", || a.set("likes").count() == Ok(0)).await;
+    until("it is over on one side", || a.set::<String>("likes").len() == Ok(0)).await;
     until("upkeep has confirmed the end", || a.raw().fingerprint() != expiring).await;
-    a.set("likes").insert("bob").await.unwrap();
+    a.set::<String>("likes").insert("bob").await.unwrap();
     heal_all(&nodes);
     whole(&nodes).await;
     for database in [a, b] {
-        let likes = database.set("likes");
+        let likes = database.set::<String>("likes");
         until("only the new one is left", || {
-            (likes.count(), likes.contains("bob")) == (Ok(1), Ok(true))
+            (likes.len(), likes.contains("bob")) == (Ok(1), Ok(true))
         })
         .await;
     }
@@ -130,29 +130,31 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
 async fn a_key_has_one_type_until_it_is_deleted() {
     let node = start("n1", &[]).await;
     let shop = node.database("shop").await.unwrap();
-    let cart = shop.map("k");
+    let cart = shop.map::<String, String>("k");
     assert_eq!((cart.get("a"), cart.remove("a").await), (Ok(None), Ok(false)));
     cart.insert("a", "text").await.unwrap();
-    assert!(matches!(cart.add("a", 1).await, Err(DatabaseError::Refused(_))));
-    assert_eq!(cart.get("a"), Ok(Some(b"text".to_vec())));
-    assert_eq!(shop.set("k").insert("a").await, Err(DatabaseError::OtherType));
-    assert_eq!(shop.counter("k").add(1).await, Err(DatabaseError::OtherType));
-    assert_eq!(shop.counter("k").get(), Err(DatabaseError::OtherType));
-    assert_eq!(shop.delete("k").await, Ok(true));
-    assert_eq!(shop.delete("k").await, Ok(false));
+    let numbers = shop.map::<String, i64>("k");
+    assert_eq!(numbers.add("a", 1).await, Err(TransactionError::NotAnInteger.into()));
+    assert!(matches!(numbers.get("a"), Err(ReadError::Decode(_))));
+    assert_eq!(cart.get("a"), Ok(Some("text".to_owned())));
+    assert_eq!(shop.set::<String>("k").insert("a").await, Err(TransactionError::WrongType.into()));
+    assert_eq!(shop.counter("k").add(1).await, Err(TransactionError::WrongType.into()));
+    assert_eq!(shop.counter("k").get(), Err(ReadError::OtherType));
+    assert_eq!(shop.remove("k").await, Ok(true));
+    assert_eq!(shop.remove("k").await, Ok(false));
 
     let counter = shop.counter("k");
     assert_eq!(counter.get(), Ok(0));
-    counter.set(5).await.unwrap();
+    counter.insert(5).await.unwrap();
     assert_eq!(counter.add(i64::MIN).await, Ok(5 + i64::MIN));
     assert!(counter.add(-6).await.is_err());
     assert_eq!(counter.get(), Ok(5 + i64::MIN));
-    assert_eq!(cart.insert("a", "b").await, Err(DatabaseError::OtherType));
-    let board = shop.sorted_set("board");
-    assert!(matches!(board.insert("a", f64::NAN).await, Err(DatabaseError::Refused(_))));
+    assert_eq!(cart.insert("a", "b").await, Err(TransactionError::WrongType.into()));
+    let board = shop.sorted_set::<String>("board");
+    assert!(matches!(board.insert("a", f64::NAN).await, Err(WriteError::Invalid(_))));
     board.insert("a", f64::INFINITY).await.unwrap();
     assert!(board.add("a", f64::NEG_INFINITY).await.is_err());
-    assert_eq!(board.score("a"), Ok(Some(f64::INFINITY)));
+    assert_eq!(board.get("a"), Ok(Some(f64::INFINITY)));
 }
 
 /// The first reader after the expiry changes the index of the collections, also in the middle of a
@@ -161,24 +163,19 @@ async fn a_key_has_one_type_until_it_is_deleted() {
 async fn a_scan_of_collections_may_read_the_table() {
     let node = start("n1", &[]).await;
     let shop = node.database("shop").await.unwrap();
-    shop.set("likes").insert("ada").await.unwrap();
+    shop.set::<String>("likes").insert("ada").await.unwrap();
     let table = shop.raw();
-    let expire = shop.transaction(|at| {
-        let soon = at.now() + Duration::from_millis(1);
-        at.set_expiry(b"likes", Some(soon))?;
-        Ok(())
-    });
-    expire.await.unwrap();
+    shop.set::<String>("likes").touch(Duration::from_millis(1)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(table.look(|at| at.keys()), 0);
-    assert_eq!(shop.set("likes").count(), Ok(0));
+    assert_eq!(shop.set::<String>("likes").len(), Ok(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_of_one_key_begins_with_the_members_under_it() {
     let node = start("n1", &[]).await;
     let shop = node.database("shop").await.unwrap();
-    shop.set("likes").insert("ada").await.unwrap();
+    shop.set::<String>("likes").insert("ada").await.unwrap();
     shop.counter("visits").add(2).await.unwrap();
 
     let mut likes = shop.raw().watch(Filter::Key(b"likes".to_vec()));
@@ -193,7 +190,7 @@ async fn a_watch_of_one_key_begins_with_the_members_under_it() {
 }
 
 /// Gives out the next number to a key of its own, and counts that in a sum and in a set.
-fn draw(at: &mut Transaction<'_>) -> Result<u8, DatabaseError> {
+fn draw(at: &mut Transaction<'_>) -> Result<u8, WriteError> {
     let number = at.get(b"last")?.map_or(0, |last| last[0]) + 1;
     at.put(b"last", &[number], None)?;
     at.set_mut(b"drawn")?.insert(&[number])?;
@@ -212,7 +209,8 @@ async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
             let mut numbers = Vec::new();
             for _ in 0..20 {
                 let count = database.counter("count");
-                let (number, added) = tokio::join!(database.transaction(draw), count.add(100));
+                let (number, added) =
+                    tokio::join!(database.transaction(|t| draw(t.raw())), count.add(100));
                 added.unwrap();
                 numbers.push(number.unwrap());
             }
@@ -227,16 +225,17 @@ async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
     assert_eq!(numbers, (1..=60).collect::<Vec<u8>>());
     let database = nodes[2].database("shop").await.unwrap();
     until("all increments are there", || database.counter("count").get().ok() == Some(6_060)).await;
-    until("all members are there", || database.set("drawn").count().ok() == Some(60)).await;
+    until("all members are there", || database.set::<Vec<u8>>("drawn").len().ok() == Some(60))
+        .await;
 }
 
 #[tokio::test]
 async fn a_transaction_that_fails_writes_nothing() {
     let (nodes, _) = cluster(1).await;
     let database = nodes[0].database("shop").await.unwrap();
-    let fails = |at: &mut Transaction<'_>| draw(at).and(Err::<(), _>(DatabaseError::OtherType));
-    assert!(matches!(database.transaction(fails).await, Err(DatabaseError::OtherType)));
-    assert_eq!(database.transaction(draw).await.unwrap(), 1);
+    let fails = |at: &mut Transaction<'_>| draw(at).and(Err::<(), _>(WriteError::Paused));
+    assert!(matches!(database.transaction(|t| fails(t.raw())).await, Err(WriteError::Paused)));
+    assert_eq!(database.transaction(|t| draw(t.raw())).await.unwrap(), 1);
 }
 
 #[tokio::test]
@@ -250,19 +249,19 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
         if !is_covered {
             // The deposit arrives just after the read.
             transact(&raw, |other| other.put(b"funds", b"100", None)).unwrap();
-            return Err(DatabaseError::OtherType);
+            return Err(WriteError::Paused);
         }
         Ok(at.delete(b"funds")?)
     };
-    assert!(database.transaction(withdraw).await.unwrap());
+    assert!(database.transaction(|t| withdraw(t.raw())).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     let a = start("n1", &[]).await;
     let eventual = Declaration::database(Consistency::Eventual);
-    a.create_table("default", eventual.clone()).await.unwrap();
-    a.create_table("plain", Declaration::default()).await.unwrap();
+    a.raw_table_with("default", eventual.clone()).await.unwrap();
+    a.raw_table_with("plain", Declaration::default()).await.unwrap();
     let b = start("n2", &[&a]).await;
     assert_eq!(b.database("default").await.unwrap().raw().declaration(), eventual);
     let new = b.database("shop").await.unwrap();

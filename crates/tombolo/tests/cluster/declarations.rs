@@ -15,8 +15,8 @@ fn of_kind(kind: Kind) -> Declaration {
 async fn race(nodes: &[Node], name: &str, declared: [Declaration; 2]) -> RawTable {
     let [first, second] = declared;
     let both = tokio::join!(
-        nodes[0].create_table(name, first.clone()),
-        nodes[1].create_table(name, second.clone())
+        nodes[0].raw_table_with(name, first.clone()),
+        nodes[1].raw_table_with(name, second.clone())
     );
     let (table, refused) = match both {
         (Ok(table), Err(refused)) | (Err(refused), Ok(table)) => (table, refused),
@@ -44,10 +44,10 @@ async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_tol
     for (number, pair) in pairs.into_iter().enumerate() {
         let name = format!("t{number}");
         let table = race(&nodes, &name, pair).await;
-        let receipt = table.put(b"k", b"v", None).unwrap();
+        let receipt = table.insert(b"k", b"v", None).unwrap();
         table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
         for node in &nodes {
-            let there = node.create_table(&name, table.declaration()).await.unwrap();
+            let there = node.raw_table_with(&name, table.declaration()).await.unwrap();
             until("every node has it", || value(&there, b"k").is_some()).await;
         }
     }
@@ -63,10 +63,10 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
     whole(&nodes).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
-    let set = nodes[0].create_table("t", of_kind(Kind::Set)).await.unwrap();
-    let ordered = nodes[1].create_table("t", of_kind(Kind::OrderedSet)).await.unwrap();
-    set.put(b"k", b"set", None).unwrap();
-    ordered.put(b"k", b"ordered", None).unwrap();
+    let set = nodes[0].raw_table_with("t", of_kind(Kind::Set)).await.unwrap();
+    let ordered = nodes[1].raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap();
+    set.insert(b"k", b"set", None).unwrap();
+    ordered.insert(b"k", b"ordered", None).unwrap();
     heal_all(&nodes);
     for (node, table) in nodes.iter().zip([&set, &ordered]) {
         until("the conflict is named", || {
@@ -76,7 +76,7 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
         .await;
         let error = node.wait_for_ready(std::time::Duration::ZERO).await.unwrap_err();
         assert!(error.to_string().contains("kind=ordered_set"), "{error}");
-        let receipt = table.put(b"later", b"v", None).unwrap();
+        let receipt = table.insert(b"later", b"v", None).unwrap();
         table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     }
     assert_eq!(value(&set, b"k").as_deref(), Some(&b"set"[..]));
@@ -92,10 +92,45 @@ async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     assert!(refused.contains("admin().alter"), "{refused}");
     node.admin().alter("t", minute.clone()).unwrap();
     node.table_with::<u8, u8>("t", minute).await.unwrap();
-    let refused = node.create_table("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
+    let refused =
+        node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
     assert!(refused.contains("another name"), "{refused}");
 
     let odd = Declaration { ttl: Some(Duration::from_nanos(1)), ..Declaration::default() };
-    let refused = node.create_table("odd", odd).await.unwrap_err().to_string();
+    let refused = node.raw_table_with("odd", odd).await.unwrap_err().to_string();
     assert!(refused.contains("whole milliseconds, not 1ns"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_write_after_a_race_of_kinds_waits_for_every_node() {
+    let (nodes, _) = cluster(3).await;
+    for round in 0..60 {
+        let mut racing = tokio::task::JoinSet::new();
+        for (number, node) in nodes.iter().cloned().enumerate() {
+            let kind = if (round + number) % 3 == 0 { Kind::OrderedSet } else { Kind::Set };
+            racing.spawn(async move {
+                let table = node.table_with::<u8, u8>(&format!("t{round}"), of_kind(kind)).await;
+                Some(table.ok()?.insert(&1, &1).await.unwrap().by.len())
+            });
+        }
+        let copies: Vec<usize> = racing.join_all().await.into_iter().flatten().collect();
+        assert!(!copies.is_empty() && copies.iter().all(|by| *by == 2), "{round}: {copies:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
+    let (nodes, _) = cluster(2).await;
+    cut_apart(&nodes[..1], &nodes[1..]);
+    until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
+    let mut tables = Vec::new();
+    for hours in 1..8 {
+        let ttl = Some(Duration::from_secs(hours * 3_600));
+        let name = format!("t{hours}");
+        let expiring = Declaration { ttl, ..Declaration::default() };
+        nodes[0].table_with::<u8, u8>(&name, expiring).await.unwrap();
+        tables.push(nodes[1].table::<u8, u8>(&name).await.unwrap());
+    }
+    heal_all(&nodes);
+    until("all expire", || tables.iter().all(|it| it.raw().declaration().ttl.is_some())).await;
 }

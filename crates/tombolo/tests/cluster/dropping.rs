@@ -3,7 +3,7 @@
 use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo::admin::DropError;
+use tombolo::admin::AdminError;
 use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Filter};
 use tombolo::{Ack, Declaration, Node, WatchEvent, WriteError};
 
@@ -14,26 +14,26 @@ fn lacks(node: &Node, name: &str) -> bool {
 #[tokio::test]
 async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     let (nodes, before) = cluster(3).await;
-    before[0].put(b"k", &[7; 100_000], None).unwrap();
+    before[0].insert(b"k", &[7; 100_000], None).unwrap();
     equal(&before).await;
     let mut watch = before[2].watch(Filter::All);
     nodes[1].admin().drop_table("t").unwrap();
     until("it is gone", || nodes.iter().all(|node| lacks(node, "t"))).await;
-    assert_eq!(nodes[0].admin().drop_table("t"), Err(DropError::Unknown("t".to_owned())));
-    assert_eq!(before[0].put(b"k", b"v", None), Err(WriteError::Withdrawn));
+    assert_eq!(nodes[0].admin().drop_table("t"), Err(AdminError::NoTable("t".to_owned())));
+    assert_eq!(before[0].insert(b"k", b"v", None), Err(WriteError::Withdrawn));
     assert!(!before[0].is_complete());
     until("its records are freed", || before.iter().all(|table| table.info().bytes == 0)).await;
     while watch.next().await.is_some() {}
 
     let anew = tables(&nodes, "t").await;
     assert!(anew.iter().all(|table| table.is_empty()));
-    anew[2].put(b"k", b"new", None).unwrap();
+    anew[2].insert(b"k", b"new", None).unwrap();
     equal(&anew).await;
     assert!(anew[0].is_complete() && !before[0].is_complete());
     // The leader of the new table executes atomic operations.
     let edit = Edit::Put { value: b"1".as_slice().into(), expiry: Expiry::Default };
     let op = AtomicOp { key: b"a".into(), expect: Expect::Absent, edit, tell_previous: false };
-    anew[1].execute(op, Ack::All, PATIENCE).await.unwrap();
+    anew[1].write_atomic(op, Ack::All, PATIENCE).await.unwrap();
 }
 
 #[tokio::test]
@@ -41,7 +41,7 @@ async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
     let (nodes, tables) = cluster(1).await;
     let mut slow = tables[0].watch_changes(Filter::All);
     let mut other = tables[0].watch_changes(Filter::All);
-    tables[0].put(b"k", b"last", None).unwrap();
+    tables[0].insert(b"k", b"last", None).unwrap();
     nodes[0].admin().drop_table("t").unwrap();
     // This one ends with the table, and the slow one has not read anything until then.
     while other.next().await.is_some() {}
@@ -59,12 +59,12 @@ async fn a_table_with_fragments_is_dropped_whole() {
     let (nodes, _) = cluster(2).await;
     let spread = Declaration { fragments: 4, ..Declaration::default() };
     for round in 0..3u8 {
-        let table = nodes[0].create_table("spread", spread.clone()).await.unwrap();
+        let table = nodes[0].raw_table_with("spread", spread.clone()).await.unwrap();
         assert!(table.is_empty(), "round {round}");
         for key in 0..50u8 {
-            table.put(&[key], &[round], None).unwrap();
+            table.insert(&[key], &[round], None).unwrap();
         }
-        let other = nodes[1].create_table("spread", spread.clone()).await.unwrap();
+        let other = nodes[1].raw_table_with("spread", spread.clone()).await.unwrap();
         equal(&[table, other]).await;
         nodes[usize::from(round % 2)].admin().drop_table("spread").unwrap();
         until("it is gone", || nodes.iter().all(|node| lacks(node, "spread"))).await;
@@ -81,7 +81,7 @@ async fn a_table_stays_dropped_although_a_node_and_its_snapshots_were_away() {
     let goes = kept("goes").join([stays.status().address]).start().await.unwrap();
     whole(&[stays.clone(), goes.clone()]).await;
     let records = tables(&[stays.clone(), goes.clone()], "t").await;
-    records[0].put(b"k", b"v", None).unwrap();
+    records[0].insert(b"k", b"v", None).unwrap();
     equal(&records).await;
     goes.leave().await;
     stays.admin().drop_table("t").unwrap();

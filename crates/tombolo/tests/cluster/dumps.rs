@@ -18,7 +18,7 @@ fn records(dump: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Vec<u8>)> {
 async fn fill(table: &RawTable, count: u32, size: usize) {
     let mut last = None;
     for number in 0..count {
-        last = Some(table.put(&number.to_be_bytes(), &vec![number as u8; size], None).unwrap());
+        last = Some(table.insert(&number.to_be_bytes(), &vec![number as u8; size], None).unwrap());
     }
     table.acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
 }
@@ -29,7 +29,7 @@ async fn another_nodes_copy_is_read_in_parts() {
     fill(&tables[0], 5_000, 300).await;
     let large = vec![7; 2 << 20];
     let latest = UNIX_EPOCH + Duration::from_millis(u64::MAX);
-    let receipt = tables[0].put(b"large", &large, Some(latest)).unwrap();
+    let receipt = tables[0].insert(b"large", &large, Some(latest)).unwrap();
     tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     let dump = tables[1].remote_dump("n1", PATIENCE).await.unwrap();
     assert_eq!(records(&dump), content(&tables[0]));
@@ -60,9 +60,9 @@ async fn a_dump_has_each_lasting_key_exactly_once_despite_concurrent_writes() {
             if stop.load(Relaxed) {
                 return;
             }
-            table.put(&(round % 3_000).to_be_bytes(), &[1; 400], None).unwrap();
-            table.delete(&(5_000 + round % 1_777).to_be_bytes()).unwrap();
-            let receipt = table.put(&(5_000 + round % 2_000).to_be_bytes(), b"comes", None);
+            table.insert(&(round % 3_000).to_be_bytes(), &[1; 400], None).unwrap();
+            table.remove(&(5_000 + round % 1_777).to_be_bytes()).unwrap();
+            let receipt = table.insert(&(5_000 + round % 2_000).to_be_bytes(), b"comes", None);
             table.acknowledged(receipt.unwrap(), Ack::Local, PATIENCE).await.unwrap();
             tokio::task::yield_now().await;
         }
@@ -123,7 +123,7 @@ async fn a_node_without_the_table_says_so() {
     // attempts make both likely.
     for number in 0..20 {
         let name = format!("t{number}");
-        let table = a.create_table(&name, Declaration::default()).await.unwrap();
+        let table = a.raw_table_with(&name, Declaration::default()).await.unwrap();
         match table.remote_dump("b", PATIENCE).await {
             Ok(records) => assert!(records.is_empty()),
             Err(DumpError::UnknownTable { node, table }) => {

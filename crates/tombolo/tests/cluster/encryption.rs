@@ -34,8 +34,8 @@ async fn with_a_secret_nothing_readable_passes_unless_both_nodes_want_plain_link
     for (settings, encrypted) in [(plain, false), (|node| node.secret("hush"), true)] {
         let (nodes, relay) = cluster(settings).await;
         let tables = tables(&nodes, "accounts").await;
-        tables[0].put(b"a key", &[b'v'; 200_000], None).unwrap();
-        tables[1].put(b"another", b"a small value", None).unwrap();
+        tables[0].insert(b"a key", &[b'v'; 200_000], None).unwrap();
+        tables[1].insert(b"another", b"a small value", None).unwrap();
         equal(&tables).await;
         assert!(nodes.iter().all(|node| node.status().links[0].encrypted == encrypted));
         let seen = &relay.lock().unwrap().seen;
@@ -64,7 +64,7 @@ async fn changed_repeated_or_missing_bytes_close_an_encrypted_link() {
             // new link is not attacked, or it would never come up.
             let is_old = since() == before;
             relay.lock().unwrap().attack = is_old.then_some(attack);
-            tables[0].put(name.as_bytes(), b"value", None).unwrap();
+            tables[0].insert(name.as_bytes(), b"value", None).unwrap();
             !is_old && since().is_some()
         })
         .await;

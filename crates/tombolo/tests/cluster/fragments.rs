@@ -7,7 +7,7 @@ use crate::common::{
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 use std::time::{Duration, UNIX_EPOCH};
-use tombolo::admin::AlterError;
+use tombolo::admin::AdminError;
 use tombolo::conflict::Choice;
 use tombolo::raw::RawTable;
 use tombolo::status::TableStatus;
@@ -27,7 +27,7 @@ fn status(node: &Node) -> TableStatus {
 
 fn fill(table: &RawTable, keys: &[Vec<u8>], value: &[u8]) {
     for key in keys {
-        table.put(key, value, None).unwrap();
+        table.insert(key, value, None).unwrap();
     }
 }
 
@@ -115,8 +115,8 @@ async fn a_scan_shows_each_key_exactly_once_while_others_come() {
         let mut number = 0u32;
         let found = scanned(&table, at_least, || {
             number += 1;
-            table.put(&number.to_be_bytes(), b"comes", None).unwrap();
-            table.delete(&(number / 2).to_be_bytes()).unwrap();
+            table.insert(&number.to_be_bytes(), b"comes", None).unwrap();
+            table.remove(&(number / 2).to_be_bytes()).unwrap();
         });
         let found: Vec<_> = found.into_iter().filter(|key| stays.contains(key)).collect();
         assert_eq!(found.len(), stays.len());
@@ -151,8 +151,8 @@ async fn an_ordered_set_is_read_in_the_order_of_its_keys() {
     let mut found = Vec::new();
     let see = |key: &[u8], _: tombolo::raw::RawRecord<'_>| {
         found.push(key.to_vec());
-        table.put(&[key, b"+"].concat(), b"behind", None).unwrap();
-        table.put(&[b"a", key].concat(), b"before all", None).unwrap();
+        table.insert(&[key, b"+"].concat(), b"behind", None).unwrap();
+        table.insert(&[b"a", key].concat(), b"before all", None).unwrap();
         ControlFlow::Continue(())
     };
     table.range(Bound::Included(&b"key"[..]), Bound::Unbounded, see).unwrap();
@@ -167,7 +167,7 @@ async fn all_objects_of_a_key_of_a_bag_are_found() {
     let tables = declare(&nodes, "x", &four(Kind::Bag)).await;
     for key in keys(20) {
         for object in [&b"b"[..], b"a", b"c\0"] {
-            tables[0].add(&key, object, None).unwrap();
+            tables[0].insert_object(&key, object, None).unwrap();
         }
     }
     equal(&tables).await;
@@ -175,8 +175,8 @@ async fn all_objects_of_a_key_of_a_bag_are_found() {
     assert_eq!(bag.len(), 60);
     assert_eq!(bag.objects(b"key:00007"), [&b"a"[..], b"b", b"c\0"]);
     assert!(bag.contains_object(b"key:00007", b"c\0"));
-    bag.delete_object(b"key:00007", b"a").unwrap().expect("it was there");
-    bag.delete(b"key:00008").unwrap().expect("they were there");
+    bag.remove_object(b"key:00007", b"a").unwrap().expect("it was there");
+    bag.remove(b"key:00008").unwrap().expect("they were there");
     equal(&tables).await;
     assert_eq!(tables[0].objects(b"key:00007"), [&b"b"[..], b"c\0"]);
     assert_eq!((tables[0].objects(b"key:00008").len(), tables[0].len()), (0, 56));
@@ -189,7 +189,7 @@ async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number()
     fill(&tables[0], &keys(50), b"v");
     let fewer = Declaration { fragments: 2, ..four(Kind::Set) };
     let refused = nodes[0].admin().alter("x", fewer.clone()).unwrap_err();
-    assert!(matches!(refused, AlterError::Fragments { ours: 4, wanted: 2, .. }), "{refused}");
+    assert!(matches!(refused, AdminError::Fragments { ours: 4, wanted: 2, .. }), "{refused}");
     let altered = Declaration { policy: Policy::MergeOnly, ..four(Kind::Set) };
     nodes[1].admin().alter("x", altered.clone()).unwrap();
     until("all know it", || tables.iter().all(|table| table.declaration() == altered)).await;
@@ -221,14 +221,14 @@ async fn another_number_of_fragments_is_another_table() {
     declare(&nodes[..1], "x", &four(Kind::Set)).await;
     until("it is on the other node", || nodes[1].raw_table("x").is_some()).await;
     let other = Declaration { fragments: 2, ..four(Kind::Set) };
-    let refused = nodes[1].create_table("x", other).await.map(drop).unwrap_err();
+    let refused = nodes[1].raw_table_with("x", other).await.map(drop).unwrap_err();
     assert!(matches!(refused, CreateError::Mismatch(_)));
     let text = refused.to_string();
     assert!(text.contains(" fragments=4 ") && text.contains(" fragments=2 "), "{text}");
     for wrong in [0, 65] {
         let wrong = Declaration { fragments: wrong, ..Declaration::default() };
         assert!(matches!(
-            nodes[0].create_table("y", wrong).await.map(drop),
+            nodes[0].raw_table_with("y", wrong).await.map(drop),
             Err(CreateError::Invalid(_))
         ));
     }
@@ -238,8 +238,8 @@ async fn another_number_of_fragments_is_another_table() {
 async fn tables_with_different_fragment_counts_stay_apart() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
-    let ours = a.create_table("x", four(Kind::Set)).await.unwrap();
-    let theirs = b.create_table("x", Declaration::default()).await.unwrap();
+    let ours = a.raw_table_with("x", four(Kind::Set)).await.unwrap();
+    let theirs = b.raw_table_with("x", Declaration::default()).await.unwrap();
     fill(&ours, &keys(20), b"a");
     write(&theirs, b"k", b"b").await;
     let c = start("c", &[&a, &b]).await;
@@ -264,8 +264,8 @@ async fn all_fragments_converge_after_a_split() {
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     for key in &keys(300)[..100] {
-        tables[0].delete(key).unwrap();
-        tables[1].put(&[key, &b"'"[..]].concat(), b"island", None).unwrap();
+        tables[0].remove(key).unwrap();
+        tables[1].insert(&[key, &b"'"[..]].concat(), b"island", None).unwrap();
     }
     heal_all(&nodes);
     whole(&nodes).await;
@@ -273,7 +273,7 @@ async fn all_fragments_converge_after_a_split() {
     assert!(tables.iter().all(|table| table.len() == 300));
     // A new node is filled in all fragments before it may write.
     let late = start("late", &[&nodes[0]]).await;
-    let table = late.create_table("x", four(Kind::Set)).await.unwrap();
+    let table = late.raw_table_with("x", four(Kind::Set)).await.unwrap();
     assert_eq!(content(&table), content(&tables[0]));
 }
 
@@ -288,7 +288,7 @@ async fn a_table_that_holds_is_kept_apart_and_joined_as_one() {
     let mine = write(&tables[0], b"key:00001", b"n1").await;
     let their_key = keys(99)
         .into_iter()
-        .find(|key| tables[1].put(key, b"n2", None).unwrap().fragment() != mine.fragment());
+        .find(|key| tables[1].insert(key, b"n2", None).unwrap().fragment() != mine.fragment());
     let their_key = their_key.unwrap();
     heal_all(&nodes);
     let held = |node: &Node| status(node).held.iter().filter(|held| held.apart).count();
@@ -332,7 +332,7 @@ async fn many_writes_are_acknowledged_in_every_fragment() {
     assert_eq!(other.len(), 100, "all were acknowledged");
     let receipt = acked.receipt.unwrap();
     assert_eq!(table.raw().acknowledged_by(receipt), ["n2"]);
-    table.delete_many(&numbers).await.unwrap();
+    table.remove_many(&numbers).await.unwrap();
     assert_eq!(other.len(), 0);
     // A write without peers is acknowledged at once; with Ack::Count(2) it waits in its fragment.
     cut_apart(&nodes[..1], &nodes[1..]);
@@ -350,9 +350,9 @@ fn receipts_compare_within_a_fragment() {
         let (nodes, _) = cluster(1).await;
         let table = declare(&nodes, "x", &four(Kind::Set)).await.remove(0);
         let all = keys(50);
-        let receipts = all.iter().map(|key| table.put(key, b"v", None).unwrap());
+        let receipts = all.iter().map(|key| table.insert(key, b"v", None).unwrap());
         let receipts: Vec<Receipt> = receipts.collect();
-        let again = table.put(&all[0], b"w", None).unwrap();
+        let again = table.insert(&all[0], b"w", None).unwrap();
         assert!(again > receipts[0] && again.fragment() == receipts[0].fragment());
         let other = receipts.iter().find(|other| other.fragment() != again.fragment()).unwrap();
         assert_eq!(again.partial_cmp(other), None);

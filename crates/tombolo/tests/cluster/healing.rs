@@ -6,8 +6,9 @@ use crate::common::{
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use tombolo::conflict::{Choice, Outcome, Resolution, Sibling};
+use tombolo::conflict::{Choice, Resolution, Sibling};
 use tombolo::raw::RawTable;
+use tombolo::status::Outcome;
 use tombolo::{Ack, Declaration, Kind, Node, NodeEvent, OwnerDown, Policy};
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
@@ -41,7 +42,7 @@ async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
     write(&tables[0], b"both", b"first").await;
     tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     write(&tables[1], b"both", b"second").await;
-    tables[2].delete(b"before").unwrap();
+    tables[2].remove(b"before").unwrap();
     write(&tables[0], b"before", b"written meanwhile").await;
     heal_all(&nodes);
     whole(&nodes).await;
@@ -130,20 +131,20 @@ async fn bags_are_united_and_objects_with_a_second_key_are_versions() {
     let bags = declare(&nodes, "bag", &bag).await;
     let per = Declaration { kind: Kind::Bag, ..declared("last_version(/v,per=/id)") };
     let versions = declare(&nodes, "versions", &per).await;
-    bags[0].add(b"k", b"common", None).unwrap();
+    bags[0].insert_object(b"k", b"common", None).unwrap();
     until("n2 has it", || bags[1].contains_object(b"k", b"common")).await;
     cut(&nodes).await;
-    bags[0].add(b"k", b"one", None).unwrap();
-    bags[1].add(b"k", b"two", None).unwrap();
-    bags[0].add(b"k", b"three", None).unwrap();
-    bags[1].add(b"k", b"three", None).unwrap();
-    bags[1].delete_object(b"k", b"common").unwrap().unwrap();
-    assert_eq!(bags[1].delete_object(b"k", b"absent").unwrap(), None);
+    bags[0].insert_object(b"k", b"one", None).unwrap();
+    bags[1].insert_object(b"k", b"two", None).unwrap();
+    bags[0].insert_object(b"k", b"three", None).unwrap();
+    bags[1].insert_object(b"k", b"three", None).unwrap();
+    bags[1].remove_object(b"k", b"common").unwrap().unwrap();
+    assert_eq!(bags[1].remove_object(b"k", b"absent").unwrap(), None);
     for (node, objects) in [(0, ["a0", "b2", "c0"]), (1, ["a1", "b1", "c0"])] {
         for object in objects {
             let (id, v) = object.split_at(1);
             let object = format!(r#"{{"id":"{id}","v":{v}}}"#);
-            versions[node].add(b"k", object.as_bytes(), None).unwrap();
+            versions[node].insert_object(b"k", object.as_bytes(), None).unwrap();
         }
     }
     heal_all(&nodes);
@@ -159,9 +160,9 @@ async fn bags_are_united_and_objects_with_a_second_key_are_versions() {
             && no_siblings(&nodes)
     })
     .await;
-    let error = bags[0].put(b"k", b"v", None).unwrap_err();
+    let error = bags[0].insert(b"k", b"v", None).unwrap_err();
     assert!(error.to_string().contains("kind=bag"), "{error}");
-    bags[1].delete(b"k").unwrap().unwrap();
+    bags[1].remove(b"k").unwrap().unwrap();
     until("all objects are gone", || bags[0].objects(b"k").is_empty()).await;
 }
 
@@ -224,7 +225,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     let (nodes, _) = cluster(2).await;
     let hide = Declaration { owner_down: OwnerDown::Hide, ..declared("newest") };
     let refused = Declaration { owner_down: OwnerDown::Hide, ..Declaration::default() };
-    let error = nodes[0].create_table("refused", refused).await.err().unwrap();
+    let error = nodes[0].raw_table_with("refused", refused).await.err().unwrap();
     assert!(error.to_string().contains("newest"), "{error}");
     let tables = declare(&nodes, "sessions", &hide).await;
     let downs = Arc::new(AtomicUsize::new(0));
@@ -235,7 +236,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
         panic!("a hook that breaks");
     });
     let third = third.start().await.unwrap();
-    let table3 = third.create_table("sessions", hide.clone()).await.unwrap();
+    let table3 = third.raw_table_with("sessions", hide.clone()).await.unwrap();
     write(&tables[0], b"of n1", b"1").await;
     write(&tables[1], b"of n2", b"2").await;
     write(&table3, b"of n3", b"3").await;
@@ -258,7 +259,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     drop(second);
     until("n2's record is hidden", || value(&table3, b"of n2").is_none()).await;
     let again = start("n2", &[&third]).await;
-    let table2 = again.create_table("sessions", hide).await.unwrap();
+    let table2 = again.raw_table_with("sessions", hide).await.unwrap();
     until("it is gone for good", || {
         third.status().tables.iter().any(|table| table.name == "sessions" && table.records == 2)
     })
@@ -272,7 +273,7 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
     let (nodes, tables) = split(&declared("yield_island")).await;
     write(&tables[0], b"both", b"of the smaller").await;
     write(&tables[0], b"exclusive", b"of the smaller").await;
-    tables[0].delete(b"before").unwrap();
+    tables[0].remove(b"before").unwrap();
     write(&tables[1], b"both", b"of the larger").await;
     write(&tables[2], b"other", b"of the larger").await;
     // n3 comes later: a result that a sync with it brings first leaves no entry on n1.
@@ -339,7 +340,7 @@ async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
     write(&tables[0], b"both", b"a").await;
     write(&tables[1], b"both", b"b").await;
     write(&tables[1], b"two", b"2").await;
-    assert!(tables[1].delete(b"before").unwrap().is_some(), "n2 has it");
+    assert!(tables[1].remove(b"before").unwrap().is_some(), "n2 has it");
     until("n3 has the delete", || value(&tables[2], b"before").is_none()).await;
     heal_all(&nodes);
     let preview = |node: &Node| {
@@ -395,8 +396,8 @@ async fn a_policy_is_altered_while_writers_go_on() {
     equal(&tables).await;
     // The first declaration is still accepted from programs that do not know the alteration. Any
     // other one is refused.
-    nodes[0].create_table("x", Declaration::default()).await.unwrap();
-    assert!(nodes[0].create_table("x", declared("ignore")).await.is_err());
+    nodes[0].raw_table_with("x", Declaration::default()).await.unwrap();
+    assert!(nodes[0].raw_table_with("x", declared("ignore")).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
-use tombolo::raw::RawTable;
 use tombolo::status::DiscoveryPhase;
 use tombolo::{Ack, Declaration, Node, NodeEvent, Policy};
 
@@ -32,10 +31,10 @@ impl Drop for Gate {
 }
 
 async fn replicates(one: &Node, other: &Node) {
-    let from = one.create_table("alive", Declaration::default()).await.unwrap();
-    let to = other.create_table("alive", Declaration::default()).await.unwrap();
+    let from = one.raw_table_with("alive", Declaration::default()).await.unwrap();
+    let to = other.raw_table_with("alive", Declaration::default()).await.unwrap();
     for key in [b"a", b"b", b"c"] {
-        let receipt = from.put(key, b"v", None).unwrap();
+        let receipt = from.insert(key, b"v", None).unwrap();
         from.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
         assert_eq!(value(&to, key).as_deref(), Some(&b"v"[..]));
     }
@@ -122,12 +121,12 @@ async fn siblings(
     whole(&[one.clone(), other.clone()]).await;
     let policy = Policy::Resolve("r".to_owned());
     let declaration = Declaration { policy, ..Declaration::default() };
-    let a = one.create_table("s", declaration.clone()).await.unwrap();
-    let b = other.create_table("s", declaration).await.unwrap();
+    let a = one.raw_table_with("s", declaration.clone()).await.unwrap();
+    let b = other.raw_table_with("s", declaration).await.unwrap();
     one.admin().cut("n2").unwrap();
     other.admin().cut("n1").unwrap();
-    a.put(b"k", b"1", None).unwrap();
-    b.put(b"k", b"2", None).unwrap();
+    a.insert(b"k", b"1", None).unwrap();
+    b.insert(b"k", b"2", None).unwrap();
     one.admin().heal();
     other.admin().heal();
     whole(&[one.clone(), other.clone()]).await;
@@ -160,7 +159,7 @@ async fn a_resolver_that_blocks_is_named_with_its_table() {
     assert!(value(&table, b"k").is_some());
     let (_, seen) = transact(&table, |at| at.get(b"k")).unwrap();
     assert_eq!(seen, value(&table, b"k"));
-    let receipt = other.raw_table("s").unwrap().put(b"other", b"v", None).unwrap();
+    let receipt = other.raw_table("s").unwrap().insert(b"other", b"v", None).unwrap();
     let far = other.raw_table("s").unwrap();
     far.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     gate.0.store(true, SeqCst);
@@ -186,7 +185,7 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
     let renamed =
         tokio::task::spawn_blocking(move || transact(&renames, |at| at.rename(b"k", b"new")));
     until("the resolver is asked", || asked.load(SeqCst)).await;
-    let writer = tokio::task::spawn_blocking(move || table.put(b"other", b"v", None));
+    let writer = tokio::task::spawn_blocking(move || table.insert(b"other", b"v", None));
     let written = tokio::time::timeout(PATIENCE, writer).await;
     gate.0.store(true, SeqCst);
     written.expect("the table is not locked").unwrap().unwrap();
@@ -320,49 +319,4 @@ async fn the_back_end_of_the_example_is_asked() {
     .await;
     let error = one.status().discovery.error.unwrap();
     assert!(error.contains("environment variable not found"), "{error}");
-}
-
-/// The hook deletes the records of a node that was only cut off. The node returns before the hook
-/// is done, and writes.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_returning_node_waits_until_the_cleanup_of_its_records_is_done() {
-    let gate = Gate::default();
-    let waits = gate.clone();
-    let table = Arc::new(std::sync::OnceLock::<RawTable>::new());
-    let cleans = Arc::clone(&table);
-    let one = builder("n1").on_node_down(move |node| {
-        waits.wait();
-        let table = cleans.get().expect("it was opened");
-        let receipt = table.delete(format!("{node}/ada").as_bytes()).unwrap();
-        assert!(receipt.is_some(), "the record is there");
-    });
-    let one = one.start().await.unwrap();
-    let two = start("n2", &[&one]).await;
-    whole(&[one.clone(), two.clone()]).await;
-    let here = one.create_table("sessions", Declaration::default()).await.unwrap();
-    let there = two.create_table("sessions", Declaration::default()).await.unwrap();
-    assert!(table.set(here.clone()).is_ok());
-    there.put(b"n2/ada", b"old", None).unwrap();
-    until("n1 has it", || value(&here, b"n2/ada").is_some()).await;
-    one.admin().cut("n2").unwrap();
-    until("it counts as down", || !one.down_history().is_empty()).await;
-    one.admin().heal();
-    there.put(b"n2/grace", b"new", None).unwrap();
-    until("n2 is refused", || {
-        two.status().refusals.iter().any(|refusal| refusal.reason.contains("cleans up"))
-    })
-    .await;
-    assert!(one.status().links.is_empty(), "the hook has not returned");
-    // A write here does not wait for the node that is held back.
-    let receipt = here.put(b"n1/bob", b"here", None).unwrap();
-    one.wait_for_members(1, PATIENCE).await.unwrap();
-    here.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
-    gate.0.store(true, SeqCst);
-    until("both have the same", || {
-        let keys: [(&[u8], bool); 3] = [(b"n2/ada", false), (b"n2/grace", true), (b"n1/bob", true)];
-        keys.iter().all(|(key, there_is)| {
-            [&here, &there].iter().all(|table| value(table, key).is_some() == *there_is)
-        })
-    })
-    .await;
 }

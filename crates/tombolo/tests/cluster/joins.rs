@@ -14,9 +14,9 @@ async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     write(&tables[0], b"only1", b"1").await;
     write(&tables[1], b"only2", b"2").await;
-    tables[0].delete(b"gone").unwrap();
+    tables[0].remove(b"gone").unwrap();
     write(&tables[0], b"both", b"first").await;
-    tables[0].delete(b"late").unwrap();
+    tables[0].remove(b"late").unwrap();
     tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     write(&tables[2], b"both", b"second").await;
     write(&tables[1], b"late", b"written after the delete").await;
@@ -41,14 +41,14 @@ async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {
 async fn a_node_that_starts_anew_is_whole_again_ten_times_in_a_row() {
     let (mut nodes, mut shared) = cluster(3).await;
     for number in 0..2_000u32 {
-        shared[0].put(&number.to_be_bytes(), &[1; 64], None).unwrap();
+        shared[0].insert(&number.to_be_bytes(), &[1; 64], None).unwrap();
     }
     equal(&shared).await;
     for round in 0..10u32 {
         let node = nodes.pop().unwrap();
         let table = shared.pop().unwrap();
         drop((node, table));
-        shared[1].delete(&round.to_be_bytes()).unwrap();
+        shared[1].remove(&round.to_be_bytes()).unwrap();
         let again = start("n3", &[&nodes[1]]).await;
         let table = tables(std::slice::from_ref(&again), "t").await.pop().unwrap();
         assert!(table.len() > 1_000, "a table may be written once it was filled");
@@ -64,7 +64,7 @@ async fn a_node_that_starts_anew_is_whole_again_ten_times_in_a_row() {
 async fn writers_go_on_while_a_node_is_filled() {
     let (mut nodes, mut shared) = cluster(2).await;
     for number in 0..20_000u32 {
-        shared[0].put(&number.to_be_bytes(), &[1; 100], None).unwrap();
+        shared[0].insert(&number.to_be_bytes(), &[1; 100], None).unwrap();
     }
     equal(&shared).await;
     let writer = shared[0].clone();
@@ -87,9 +87,9 @@ async fn a_partial_split_is_bridged() {
     nodes[0].admin().cut("n2").unwrap();
     nodes[1].admin().cut("n1").unwrap();
     until("n1 and n2 are apart", || nodes[0].status().links.len() == 1).await;
-    tables[0].put(b"k", b"v", None).unwrap();
+    tables[0].insert(b"k", b"v", None).unwrap();
     until("n3 passes it on", || value(&tables[1], b"k").is_some()).await;
-    tables[1].delete(b"k").unwrap();
+    tables[1].remove(b"k").unwrap();
     until("the delete comes back", || value(&tables[0], b"k").is_none()).await;
     until("the delete is stable although two members are apart", || {
         nodes.iter().all(|node| node.status().tables.iter().all(|table| table.tombstones == 0))
@@ -102,12 +102,12 @@ async fn a_partial_split_is_bridged() {
 async fn a_table_declared_otherwise_is_refused_with_both_declarations() {
     let (nodes, _) = cluster(3).await;
     let short = Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::default() };
-    let table = nodes[0].create_table("sessions", short).await.unwrap();
+    let table = nodes[0].raw_table_with("sessions", short).await.unwrap();
     until("it is everywhere", || nodes[1].raw_table("sessions").is_some()).await;
-    let error = nodes[1].create_table("sessions", Declaration::default()).await.err().unwrap();
+    let error = nodes[1].raw_table_with("sessions", Declaration::default()).await.err().unwrap();
     let text = error.to_string();
     assert!(text.contains("ttl=60000ms on") && text.contains("owner_down=keep here"), "{text}");
-    let receipt = table.put(b"k", b"v", None).unwrap();
+    let receipt = table.insert(b"k", b"v", None).unwrap();
     table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     let expires = |record: Option<tombolo::raw::RawRecord<'_>>| record.unwrap().expires.unwrap();
     let there = nodes[2].raw_table("sessions").unwrap();
@@ -122,8 +122,8 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     let mut apart = Vec::new();
     for (node, kind) in nodes.iter().zip([Kind::Set, Kind::OrderedSet]) {
         let declaration = Declaration { kind, ..Declaration::default() };
-        let table = node.create_table("torn", declaration).await.unwrap();
-        table.put(node.name().as_bytes(), b"v", None).unwrap();
+        let table = node.raw_table_with("torn", declaration).await.unwrap();
+        table.insert(node.name().as_bytes(), b"v", None).unwrap();
         apart.push(table);
     }
     heal_all(&nodes);
@@ -138,6 +138,6 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     write(&shared[0], b"others", b"go on").await;
     equal(&shared).await;
     assert!(apart.iter().all(|table| table.len() == 1), "nothing of it passed");
-    let receipt = apart[0].put(b"k", b"v", None).unwrap();
+    let receipt = apart[0].insert(b"k", b"v", None).unwrap();
     apart[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
 }

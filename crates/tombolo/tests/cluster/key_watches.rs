@@ -7,7 +7,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::time::timeout;
 use tombolo::raw::{Call, KeyWatch, Transaction};
-use tombolo::{Ack, AtomicError, Consistency, Database, Node, Refused};
+use tombolo::{Ack, Consistency, Database, Node, Refused, WriteError};
 
 const BOTH: [Consistency; 2] = [Consistency::Ordered, Consistency::Eventual];
 
@@ -29,7 +29,7 @@ async fn passes(follower: &Database, watch: &KeyWatch) -> bool {
     for procedure in ["of the leader", "of the follower"] {
         let call = Call { procedure, unless_changed: &[watch], ..Call::default() };
         match follower.raw().call(call, Ack::All, PATIENCE).await {
-            Ok(_) | Err(AtomicError::Refused(Refused::Changed)) => {}
+            Ok(_) | Err(WriteError::Refused(Refused::Changed)) => {}
             Err(error) => panic!("{error}"),
         }
     }
@@ -47,10 +47,10 @@ async fn a_key_that_came_and_went_has_changed() {
     for consistency in BOTH {
         let (_nodes, [leader, follower]) = nodes(consistency).await;
         let watches = ["string", "set"].map(|key| watch(&follower, key));
-        leader.counter("string").set(1).await.unwrap();
-        leader.set("set").insert("member").await.unwrap();
-        leader.delete("string").await.unwrap();
-        leader.set("set").remove("member").await.unwrap();
+        leader.counter("string").insert(1).await.unwrap();
+        leader.set::<String>("set").insert("member").await.unwrap();
+        leader.remove("string").await.unwrap();
+        leader.set::<String>("set").remove("member").await.unwrap();
         for watch in &watches {
             assert!(!passes(&follower, watch).await);
         }
@@ -63,8 +63,8 @@ async fn a_key_that_came_and_went_is_noticed_by_a_node_that_missed_both_writes()
     let leader = leader.with_ack(Ack::Local, PATIENCE);
     let watch = watch(&follower, "k");
     let pause = follower.raw().pause();
-    leader.counter("k").set(1).await.unwrap();
-    leader.delete("k").await.unwrap();
+    leader.counter("k").insert(1).await.unwrap();
+    leader.remove("k").await.unwrap();
     drop(pause);
     let call = Call { procedure: "of the leader", unless_changed: &[&watch], ..Call::default() };
     let refused = follower.raw().call(call, Ack::All, PATIENCE).await;
@@ -78,12 +78,12 @@ async fn a_key_that_expires_has_changed_unless_it_had_expired_before() {
         let soon = Some(at.now() + Duration::from_secs(3));
         at.put(b"string", b"", soon)?;
         at.set_mut(b"set")?.insert(b"member")?;
-        Ok(at.set_expiry(b"set", soon)?)
+        at.set_expiry(b"set", soon).map_err(WriteError::from)
     };
-    leader.transaction(fill).await.unwrap();
+    leader.transaction(|t| fill(t.raw())).await.unwrap();
     let early = ["string", "set"].map(|key| watch(&follower, key));
-    let were_alive = follower.set("set").count() == Ok(1);
-    until("both have expired", || follower.set("set").count() == Ok(0)).await;
+    let were_alive = follower.set::<String>("set").len() == Ok(1);
+    until("both have expired", || follower.set::<String>("set").len() == Ok(0)).await;
     let late = ["string", "set"].map(|key| watch(&follower, key));
     until("upkeep has removed them", || follower.raw().is_empty()).await;
     for (early, late) in early.iter().zip(&late) {
@@ -96,13 +96,13 @@ async fn a_key_that_expires_has_changed_unless_it_had_expired_before() {
 async fn writes_of_other_keys_are_no_change() {
     for consistency in BOTH {
         let (_nodes, [leader, follower]) = nodes(consistency).await;
-        leader.set("k").insert("member").await.unwrap();
+        leader.set::<String>("k").insert("member").await.unwrap();
         let watch = follower.raw().watch_keys([&b"k"[..], b"missing"]);
         let noise = async {
             loop {
                 leader.counter("kk").add(1).await.unwrap();
-                leader.set("other").insert("k").await.unwrap();
-                leader.delete("other").await.unwrap();
+                leader.set::<String>("other").insert("k").await.unwrap();
+                leader.remove("other").await.unwrap();
             }
         };
         let calls = async {
@@ -119,9 +119,9 @@ async fn an_arrival_wakes_the_watch_that_has_waited_longest() {
     let (nodes, [leader, follower]) = nodes(Consistency::Ordered).await;
     let [mut first, mut second, mut third] = [(); 3].map(|()| watch(&follower, "jobs"));
     assert!(![&mut first, &mut second, &mut third].into_iter().any(has_arrival));
-    leader.set("other").insert("1").await.unwrap();
+    leader.set::<String>("other").insert("1").await.unwrap();
     assert!(!has_arrival(&mut first));
-    leader.set("jobs").insert("1").await.unwrap();
+    leader.set::<String>("jobs").insert("1").await.unwrap();
     timeout(PATIENCE, first.arrival()).await.unwrap();
     assert!(![&mut first, &mut second, &mut third].into_iter().any(has_arrival));
     drop(first);
@@ -129,7 +129,7 @@ async fn an_arrival_wakes_the_watch_that_has_waited_longest() {
     assert!(has_arrival(&mut second));
 
     let mut late = watch(&follower, "late");
-    leader.set("late").insert("1").await.unwrap();
+    leader.set::<String>("late").insert("1").await.unwrap();
     assert!(has_arrival(&mut late), "it came before the wait began");
     nodes[0].admin().drop_table("shop").unwrap();
     timeout(PATIENCE, third.arrival()).await.unwrap();

@@ -17,9 +17,9 @@ async fn members_and_their_leader_are_named_and_answer() {
     nodes[0].ping("n3").await.unwrap();
     let unknown = nodes[0].ping("n9").await.unwrap_err();
     let linked = vec!["n2".to_owned(), "n3".to_owned()];
-    let PingError::NotLinked { node, linked: mut known } = unknown else { panic!("{unknown}") };
+    let PingError { missing, linked: mut known, .. } = unknown;
     known.sort();
-    assert_eq!((node.as_str(), known), ("n9", linked));
+    assert_eq!((missing, known), (vec!["n9".to_owned()], linked));
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -27,8 +27,8 @@ async fn a_ping_of_all_is_answered_when_all_have_every_write() {
     let (nodes, tables) = cluster(3).await;
     let others = crate::common::tables(&nodes, "u").await;
     for number in 0..500_u32 {
-        tables[0].put(&number.to_be_bytes(), b"v", None).unwrap();
-        others[0].put(&number.to_be_bytes(), b"v", None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
+        others[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
     }
     nodes[0].ping_all(PATIENCE).await.unwrap();
     for table in tables[1..].iter().chain(&others[1..]) {
@@ -135,9 +135,9 @@ async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
     let b = start("b", &[]).await;
     // Tables of different kinds can never merge, so neither declaration gives way.
     let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
-    a.create_table("same", Declaration::default()).await.unwrap();
-    a.create_table("other", Declaration::default()).await.unwrap();
-    b.create_table("other", ordered).await.unwrap();
+    a.raw_table_with("same", Declaration::default()).await.unwrap();
+    a.raw_table_with("other", Declaration::default()).await.unwrap();
+    b.raw_table_with("other", ordered).await.unwrap();
     let c = builder("c").join([a.status().address, b.status().address]).start().await.unwrap();
     until("the conflict is seen", || {
         let status = a.status();
@@ -206,7 +206,7 @@ async fn a_node_that_leaves_after_a_split_takes_no_write_along() {
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     for number in 0..20_000_u32 {
-        tables[0].put(&number.to_be_bytes(), &[7; 100], None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), &[7; 100], None).unwrap();
     }
     heal_all(&nodes);
     until("they are linked", || !nodes[0].status().links.is_empty()).await;

@@ -116,7 +116,7 @@ async fn a_node_on_the_callers_runtime_is_one_like_any_other() {
     let nodes = [a, b];
     whole(&nodes).await;
     let tables = tables(&nodes, "t").await;
-    tables[0].put(b"k", b"v", None).unwrap();
+    tables[0].insert(b"k", b"v", None).unwrap();
     until("it crosses", || tables[1].len() == 1).await;
 }
 
@@ -187,4 +187,20 @@ async fn a_linked_node_that_meets_a_start_time_in_the_future_may_start_again() {
     let _bridge = start("n4", &[&first, &other]).await;
     let reason = tokio::time::timeout(PATIENCE, later.stopped()).await.unwrap();
     assert!(matches!(reason, StopReason::Outranked { .. }), "{reason}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_without_reconnects_stay_apart_until_they_are_told() {
+    let a = builder("a").reconnect(None).start().await.unwrap();
+    let b = builder("b").reconnect(None).join([a.status().address]).start().await.unwrap();
+    let nodes = [a, b];
+    whole(&nodes).await;
+    nodes[0].admin().cut("b").unwrap();
+    until("both count the other as down", || nodes.iter().all(|it| it.other_nodes().is_empty()))
+        .await;
+    // A dial of b would have been refused.
+    let reaches = nodes[1].status().discovery.nodes;
+    assert!(matches!(reaches[0].reach, tombolo::status::Reach::Node(_)), "{reaches:?}");
+    nodes[0].admin().heal();
+    whole(&nodes).await;
 }

@@ -8,37 +8,37 @@ use tombolo::raw::{
     AtomicOp, CollectionType, Edit, Expect, Expiry, RawTable, Transaction, cluster_time,
 };
 use tombolo::status::Verdict;
-use tombolo::{Ack, AtomicError, Declaration, Evict, InsertError, Policy, Refused, WriteError};
+use tombolo::{Ack, Declaration, Evict, Policy, Refused, WriteError};
 
 #[tokio::test]
 async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() {
     let (nodes, tables) = cluster(2).await;
     let table = &tables[0];
-    table.put(b"a", b"12345", None).unwrap();
-    table.put(b"b", b"12345", None).unwrap();
+    table.insert(b"a", b"12345", None).unwrap();
+    table.insert(b"b", b"12345", None).unwrap();
     equal(&tables).await;
     nodes[0].set_max_memory(Some(1));
-    assert_eq!(table.put(b"new", b"", None), Err(WriteError::MemoryFull));
-    assert_eq!(table.put(b"a", b"123456", None), Err(WriteError::MemoryFull));
-    table.put(b"a", b"54321", None).unwrap();
-    table.delete(b"b").unwrap();
+    assert_eq!(table.insert(b"new", b"", None), Err(WriteError::MemoryFull));
+    assert_eq!(table.insert(b"a", b"123456", None), Err(WriteError::MemoryFull));
+    table.insert(b"a", b"54321", None).unwrap();
+    table.remove(b"b").unwrap();
     assert!(nodes[0].status().verdict_line.contains("writes that grow are refused"));
     assert_eq!(nodes[0].status().verdict, Verdict::Whole);
     // Writes of other nodes are not refused, or the nodes would differ.
-    tables[1].put(b"new", b"from the other node", None).unwrap();
+    tables[1].insert(b"new", b"from the other node", None).unwrap();
     equal(&tables).await;
     assert_eq!(value(table, b"new").as_deref(), Some(&b"from the other node"[..]));
     nodes[0].set_max_memory(None);
-    table.put(b"new again", b"1", None).unwrap();
+    table.insert(b"new again", b"1", None).unwrap();
 }
 
 #[tokio::test]
 async fn a_node_that_joins_evicts_nothing() {
     let first = builder("n1").sync_rate(1_000_000).start().await.unwrap();
     let evicts = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
-    let table = first.create_table("t", evicts).await.unwrap();
+    let table = first.raw_table_with("t", evicts).await.unwrap();
     for number in 0..400u32 {
-        table.put(&number.to_be_bytes(), &[7; 10_000], None).unwrap();
+        table.insert(&number.to_be_bytes(), &[7; 10_000], None).unwrap();
     }
     // Enough for both copies, but not enough for the last third to come without an eviction.
     let limit = first.memory().used * 17 / 10;
@@ -61,7 +61,7 @@ async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
     node.admin().alter("b", limit).unwrap();
     let objects = |count: u8| (0..count).map(|it| ("k".to_owned(), vec![it; 1_000]));
     let refused = bag.insert_many(objects(200)).await.unwrap_err();
-    assert!(matches!(refused, InsertError::Write(WriteError::MemoryFull)), "{refused}");
+    assert!(matches!(refused, WriteError::MemoryFull), "{refused}");
     assert_eq!(bag.len(), 0);
     bag.insert_many(objects(50)).await.unwrap();
     assert_eq!(bag.len(), 50);
@@ -70,16 +70,16 @@ async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
 #[tokio::test]
 async fn a_full_leader_refuses_atomic_operations_that_grow() {
     let node = start("n1", &[]).await;
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
-    table.put(b"other", b"takes some memory", None).unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    table.insert(b"other", b"takes some memory", None).unwrap();
     node.set_max_memory(Some(1));
     let value = b"1".as_slice().into();
     let edit = Edit::Put { value, expiry: Expiry::Default };
     let op = AtomicOp { key: b"k".into(), expect: Expect::Absent, edit, tell_previous: false };
-    let refused = table.execute(op.clone(), Ack::All, PATIENCE).await.unwrap_err();
-    assert_eq!(refused, AtomicError::Refused(Refused::Memory));
+    let refused = table.write_atomic(op.clone(), Ack::All, PATIENCE).await.unwrap_err();
+    assert_eq!(refused, WriteError::Refused(Refused::Memory));
     node.set_max_memory(None);
-    table.execute(op, Ack::All, PATIENCE).await.unwrap();
+    table.write_atomic(op, Ack::All, PATIENCE).await.unwrap();
 }
 
 /// Fills a table beyond the limit of the first node, which writes. Returns the number of records.
@@ -93,7 +93,7 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
         let key = number.to_be_bytes();
         // Key 0 is read all the time.
         tables[0].read(&0u32.to_be_bytes(), |_| ());
-        let receipt = tables[0].put(&key, &value, expires(number)).unwrap();
+        let receipt = tables[0].insert(&key, &value, expires(number)).unwrap();
         tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     }
     equal(&tables).await;
@@ -157,12 +157,12 @@ fn add_members(table: &RawTable, numbers: Range<u32>) -> Result<(), WriteError> 
 async fn a_large_collection_is_evicted_in_one_step() {
     let node = start("n1", &[]).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    let table = node.create_table("large", newest.clone()).await.unwrap();
+    let table = node.raw_table_with("large", newest.clone()).await.unwrap();
     add_members(&table, 0..17_000).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).unwrap();
-    table.put(b"string", b"1", None).unwrap();
+    table.insert(b"string", b"1", None).unwrap();
     assert!(!table.look(|at| at.exists(b"set")));
     until("the members are freed", || table.len() == 1).await;
     assert_eq!(node.memory().evicted, 1);
@@ -172,7 +172,7 @@ async fn a_large_collection_is_evicted_in_one_step() {
 async fn a_transaction_does_not_evict_the_collection_that_it_extends() {
     let node = start("n1", &[]).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    let table = node.create_table("large", newest.clone()).await.unwrap();
+    let table = node.raw_table_with("large", newest.clone()).await.unwrap();
     add_members(&table, 0..200).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
@@ -197,25 +197,25 @@ async fn a_table_may_have_a_limit_of_its_own() {
     let node = start("n1", &[]).await;
     let limit = 100_000;
     let small = Declaration { max_memory: Some(limit), ..Declaration::default() };
-    let table = node.create_table("small", small.clone()).await.unwrap();
-    let other = node.create_table("other", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("small", small.clone()).await.unwrap();
+    let other = node.raw_table_with("other", Declaration::default()).await.unwrap();
     let mut fits = 0u32;
-    while table.put(&fits.to_be_bytes(), &[7; 1_000], None).is_ok() {
+    while table.insert(&fits.to_be_bytes(), &[7; 1_000], None).is_ok() {
         fits += 1;
     }
     assert!((90..100).contains(&fits), "{fits}");
     assert!(table.info().bytes as u64 <= limit);
-    other.put(b"k", &[7; 200_000], None).unwrap();
-    table.put(&0u32.to_be_bytes(), &[8; 1_000], None).unwrap();
-    table.delete(&0u32.to_be_bytes()).unwrap();
-    table.put(b"new", &[7; 1_000], None).unwrap();
+    other.insert(b"k", &[7; 200_000], None).unwrap();
+    table.insert(&0u32.to_be_bytes(), &[8; 1_000], None).unwrap();
+    table.remove(&0u32.to_be_bytes()).unwrap();
+    table.insert(b"new", &[7; 1_000], None).unwrap();
 
     let evicts = Declaration { evict: Evict::AllKeysLfu, ..small };
     node.admin().alter("small", evicts).unwrap();
     for number in 0..250u32 {
         // Key 1 is read often, and then no more.
         (number..100).for_each(|_| table.read(&1u32.to_be_bytes(), |_| ()));
-        table.put(&number.to_be_bytes(), &[7; 1_000], None).unwrap();
+        table.insert(&number.to_be_bytes(), &[7; 1_000], None).unwrap();
     }
     assert!((80..100).contains(&table.len()), "{}", table.len());
     assert!(

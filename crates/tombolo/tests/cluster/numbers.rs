@@ -8,20 +8,20 @@ use tombolo::{Ack, Declaration, Node, Policy, WatchEvent};
 async fn node_with_numbers() -> (Node, RawTable) {
     let node = builder("n").start().await.unwrap();
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    let table = node.create_table("t", newest).await.unwrap();
+    let table = node.raw_table_with("t", newest).await.unwrap();
     (node, table)
 }
 
 async fn add(table: &RawTable, key: &[u8], by: i64) {
     let edit = Edit::Add(by);
     let op = AtomicOp { key: key.to_vec(), expect: Expect::Anything, edit, tell_previous: false };
-    table.execute(op, Ack::Local, PATIENCE).await.unwrap();
+    table.write_atomic(op, Ack::Local, PATIENCE).await.unwrap();
 }
 
 #[tokio::test]
 async fn every_read_shows_the_increments() {
     let (_node, table) = node_with_numbers().await;
-    table.put(b"set", b"5", None).unwrap();
+    table.insert(b"set", b"5", None).unwrap();
     for _ in 0..3 {
         add(&table, b"set", 1).await;
         add(&table, b"new", 2).await;
@@ -43,16 +43,16 @@ async fn every_read_shows_the_increments() {
 async fn a_plain_write_takes_the_increments_away() {
     let (_node, table) = node_with_numbers().await;
     add(&table, b"n", 7).await;
-    table.put(b"n", b"1", None).unwrap();
+    table.insert(b"n", b"1", None).unwrap();
     assert_eq!(value(&table, b"n"), Some(b"1".to_vec()));
     add(&table, b"n", 7).await;
-    table.batch().put(b"n", b"2", None).put(b"m", b"", None).write().unwrap();
+    table.batch().insert(b"n", b"2", None).insert(b"m", b"", None).write().unwrap();
     assert_eq!(value(&table, b"n"), Some(b"2".to_vec()));
     add(&table, b"n", 7).await;
     transact(&table, |at| at.rename(b"n", b"m")).unwrap();
     assert_eq!(content(&table), [(b"m".to_vec(), b"9".to_vec())]);
     add(&table, b"m", 7).await;
-    table.delete(b"m").unwrap();
+    table.remove(b"m").unwrap();
     assert_eq!(content(&table), []);
 }
 
@@ -71,7 +71,7 @@ async fn a_watch_tells_the_number() {
     add(&table, b"n", 1).await;
     let event = next().await;
     assert!(matches!(&event, WatchEvent::Update { value, .. } if **value == *b"2"), "{event:?}");
-    table.delete(b"n").unwrap();
+    table.remove(b"n").unwrap();
     let event = next().await;
     assert!(matches!(&event, WatchEvent::Delete { key, .. } if **key == *b"n"), "{event:?}");
     add(&table, b"n", 5).await;

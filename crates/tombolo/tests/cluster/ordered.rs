@@ -11,8 +11,7 @@ use tombolo::raw::{
     cluster_time,
 };
 use tombolo::{
-    Ack, Acked, Consistency, Declaration, Evict, InsertError, Node, OwnerDown, Policy, Table,
-    WriteError,
+    Ack, Acked, Consistency, Declaration, Evict, Node, OwnerDown, Policy, Table, WriteError,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -47,24 +46,24 @@ async fn every_write_of_a_typed_table_is_made_by_the_leader() {
     for table in [&follower, &leader] {
         table.insert(&1, &10).ttl(HOUR).await.unwrap();
         assert!(table.remaining(&1).is_some());
-        assert_eq!(table.put(&1, &11).await.unwrap().previous, Ok(Some(10)));
+        assert_eq!(table.replace(&1, &11).await.unwrap().previous, Ok(Some(10)));
         assert_eq!(table.remaining(&1), None);
         table.touch(&1, HOUR).await.unwrap();
         assert!(table.remaining(&1).is_some());
         assert_eq!(table.touch(&99, HOUR).await.unwrap().receipt, None);
-        assert_eq!(table.put(&2, &20).await.unwrap().previous, Ok(None));
+        assert_eq!(table.replace(&2, &20).await.unwrap().previous, Ok(None));
         table.insert_many((3..10).map(|key| (key, 10 * key))).await.unwrap();
-        assert!(table.delete(&2).await.unwrap().receipt.is_some());
-        assert_eq!(table.delete(&2).await.unwrap().receipt, None);
-        table.delete_many([3, 4, 99]).await.unwrap();
-        table.delete_object(&5, &50).await.unwrap();
-        table.delete_objects([(6, 60), (7, 0)]).await.unwrap();
-        let batch = table.batch().delete(&8).unwrap().insert(&12, &120).unwrap();
+        assert!(table.remove(&2).await.unwrap().receipt.is_some());
+        assert_eq!(table.remove(&2).await.unwrap().receipt, None);
+        table.remove_many([3, 4, 99]).await.unwrap();
+        table.remove_object(&5, &50).await.unwrap();
+        table.remove_objects([(6, 60), (7, 0)]).await.unwrap();
+        let batch = table.batch().remove(&8).unwrap().insert(&12, &120).unwrap();
         batch.insert_until(&13, &130, cluster_time() + HOUR).unwrap().write().await.unwrap();
         assert!(table.remaining(&13).is_some());
         assert_eq!(table.take(&9).await, Ok(Some(90)));
         for node in [&follower, &leader] {
-            let mut left = node.dump().unwrap();
+            let mut left = node.dump();
             left.sort_unstable();
             assert_eq!(left, [(1, 11), (7, 70), (12, 120), (13, 130)]);
         }
@@ -83,10 +82,10 @@ async fn a_hot_key_on_the_leader_makes_no_write_of_a_follower_fail() {
     };
     let writes = async {
         for _ in 0..5 {
-            follower.put(&1, &0).await.unwrap();
+            follower.replace(&1, &0).await.unwrap();
             follower.touch(&1, HOUR).await.unwrap();
-            follower.delete(&1).await.unwrap();
-            follower.batch().delete(&1).unwrap().write().await.unwrap();
+            follower.remove(&1).await.unwrap();
+            follower.batch().remove(&1).unwrap().write().await.unwrap();
         }
     };
     tokio::select! { () = writes => {} () = noise => {} }
@@ -97,10 +96,10 @@ async fn a_typed_write_waits_for_the_end_of_a_pause() {
     let (_nodes, leader, follower) = typed().await;
     let pause = follower.raw().pause();
     let early = follower.insert(&1, &1).timeout(Duration::from_millis(50)).await;
-    assert_eq!(early, Err(InsertError::Write(WriteError::Paused)));
+    assert_eq!(early, Err(WriteError::Paused));
     let (written, ()) = tokio::join!(follower.insert(&2, &2), async { drop(pause) });
     written.unwrap();
-    assert_eq!(leader.dump().unwrap(), [(2, 2)]);
+    assert_eq!(leader.dump(), [(2, 2)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,9 +108,9 @@ async fn writes_that_cannot_wait_are_refused() {
     let tables = declare(&nodes, "o", &ordered()).await;
     put(&tables[1], b"k", b"kept").await;
     for table in &tables {
-        assert_eq!(table.put(b"k", b"", None), Err(WriteError::Ordered));
-        assert_eq!(table.delete(b"k"), Err(WriteError::Ordered));
-        assert_eq!(table.batch().delete(b"k").write(), Err(WriteError::Ordered));
+        assert_eq!(table.insert(b"k", b"", None), Err(WriteError::Ordered));
+        assert_eq!(table.remove(b"k"), Err(WriteError::Ordered));
+        assert_eq!(table.batch().remove(b"k").write(), Err(WriteError::Ordered));
     }
     assert_eq!(transact(&tables[1], |at| at.delete(b"k")), Err(WriteError::NotLeader));
     assert_eq!(value(&tables[0], b"k"), Some(b"kept".to_vec()));
@@ -131,32 +130,32 @@ async fn a_record_belongs_to_the_node_that_asked_for_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
     let (nodes, [_, shop]) = pair(Consistency::Ordered).await;
-    shop.counter("visits").set(5).await.unwrap();
+    shop.counter("visits").insert(5).await.unwrap();
     assert_eq!(shop.counter("visits").add(2).await, Ok(7));
-    shop.map("cart").insert("apples", "3").await.unwrap();
-    shop.map("cart").insert("pears", "1").await.unwrap();
-    assert_eq!(shop.map("cart").add("apples", 1).await, Ok(4));
-    shop.set("likes").insert("ada").await.unwrap();
-    shop.set("likes").insert("bob").await.unwrap();
-    shop.sorted_set("board").insert("ada", 1.0).await.unwrap();
-    shop.sorted_set("board").insert("bob", 1.0).await.unwrap();
-    assert_eq!(shop.sorted_set("board").add("ada", 0.5).await, Ok(1.5));
+    shop.map::<String, i64>("cart").insert("apples", &3).await.unwrap();
+    shop.map::<String, i64>("cart").insert("pears", &1).await.unwrap();
+    assert_eq!(shop.map::<String, i64>("cart").add("apples", 1).await, Ok(4));
+    shop.set::<String>("likes").insert("ada").await.unwrap();
+    shop.set::<String>("likes").insert("bob").await.unwrap();
+    shop.sorted_set::<String>("board").insert("ada", 1.0).await.unwrap();
+    shop.sorted_set::<String>("board").insert("bob", 1.0).await.unwrap();
+    assert_eq!(shop.sorted_set::<String>("board").add("ada", 0.5).await, Ok(1.5));
     for was_there in [true, false] {
-        assert_eq!(shop.map("cart").remove("pears").await, Ok(was_there));
-        assert_eq!(shop.set("likes").remove("bob").await, Ok(was_there));
-        assert_eq!(shop.sorted_set("board").remove("bob").await, Ok(was_there));
+        assert_eq!(shop.map::<String, String>("cart").remove("pears").await, Ok(was_there));
+        assert_eq!(shop.set::<String>("likes").remove("bob").await, Ok(was_there));
+        assert_eq!(shop.sorted_set::<String>("board").remove("bob").await, Ok(was_there));
     }
     let file = crate::backups::file(&nodes[1], None);
     for key in ["visits", "cart", "likes", "board"] {
-        assert_eq!(shop.delete(key).await, Ok(true));
+        assert_eq!(shop.remove(key).await, Ok(true));
     }
     assert_eq!(shop.raw().look(|at| at.keys()), 0);
 
     crate::backups::restored(&nodes[1], &file, false).await;
     assert_eq!(shop.counter("visits").get(), Ok(7));
-    assert_eq!(shop.map("cart").entries(), Ok([("apples".into(), "4".into())].into()));
-    assert_eq!(shop.set("likes").members(), Ok(vec![b"ada".to_vec()]));
-    assert_eq!(shop.sorted_set("board").range(0..9), Ok(vec![(b"ada".to_vec(), 1.5)]));
+    assert_eq!(shop.map::<String, i64>("cart").to_vec(), Ok(vec![("apples".into(), 4)]));
+    assert_eq!(shop.set::<String>("likes").to_vec(), Ok(vec!["ada".to_owned()]));
+    assert_eq!(shop.sorted_set::<String>("board").range(0..9), Ok(vec![("ada".to_owned(), 1.5)]));
     assert_only_the_leader_wrote(&nodes, "shop");
 }
 
@@ -199,14 +198,16 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
         for number in 0..100_000_u32 {
             at.set_mut(b"set")?.insert(&number.to_be_bytes())?;
         }
-        Ok(at.rename(b"set", b"renamed")? && at.members(b"set", CollectionType::Set)?.is_empty())
+        Ok::<_, WriteError>(
+            at.rename(b"set", b"renamed")? && at.members(b"set", CollectionType::Set)?.is_empty(),
+        )
     };
-    assert_eq!(follower.transaction(fill).await, Ok(true));
+    assert_eq!(follower.transaction(|t| fill(t.raw())).await, Ok(true));
     assert_eq!(
-        [&leader, &follower].map(|it| it.set("renamed").count()),
+        [&leader, &follower].map(|it| it.set::<String>("renamed").len()),
         [Ok(100_000), Ok(100_000)]
     );
-    assert_eq!(follower.delete("renamed").await, Ok(true));
+    assert_eq!(follower.remove("renamed").await, Ok(true));
     until("the members are freed", || leader.raw().is_empty() && follower.raw().is_empty()).await;
 }
 
@@ -238,7 +239,10 @@ async fn a_counter_never_outlives_its_expiry() {
     let (nodes, [leader, follower]) = pair(Consistency::Ordered).await;
     nodes[0].set_procedure("limit", |at, key| vec![limit(at, key).unwrap().into()]);
     for _ in 0..50 {
-        assert_eq!(follower.transaction(|at| Ok(limit(at, b"proposed")?)).await, Ok(true));
+        assert_eq!(
+            follower.transaction(|at| Ok::<_, WriteError>(limit(at.raw(), b"proposed")?)).await,
+            Ok(true)
+        );
         for (argument, long) in [(&b"long"[..], true), (b"short", false)] {
             let call = Call { procedure: "limit", argument, long, ..Call::default() };
             assert_eq!(*follower.raw().call(call, Ack::Local, PATIENCE).await.unwrap().1, [1]);

@@ -1,14 +1,18 @@
 //! Paused tables, after the pause tests of CETS.
 
-use crate::common::{PATIENCE, cluster, content, equal, until, value};
+use crate::common::{PATIENCE, cluster, content, declare, equal, until, value};
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Table, WriteError};
+use tombolo::{Ack, Declaration, Encoding, Table, WriteError};
 
-/// Opens the table `t` as a typed table.
-async fn typed(nodes: &[tombolo::Node]) -> Table<u32, u32> {
-    nodes[0].table::<u32, u32>("t").await.unwrap()
+/// Starts a cluster with a typed table. Returns it as bytes on each node, and typed on the first.
+async fn typed_cluster(count: usize) -> (Vec<tombolo::Node>, Vec<RawTable>, Table<u32, u32>) {
+    let (nodes, _) = cluster(count).await;
+    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::default() };
+    let tables = declare(&nodes, "numbers", &typed).await;
+    let table = nodes[0].table("numbers").await.unwrap();
+    (nodes, tables, table)
 }
 
 fn sorted(table: &Table<u32, u32>) -> Vec<(u32, u32)> {
@@ -27,13 +31,12 @@ async fn let_them_wait() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_table_that_is_paused_twice_moves_when_both_guards_are_gone() {
-    let (nodes, tables) = cluster(2).await;
-    let table = typed(&nodes).await;
+    let (nodes, tables, table) = typed_cluster(2).await;
     let first = tables[0].pause();
     let second = table.pause();
     let paused = nodes[0].status().tables[0].paused.clone().unwrap();
     assert_eq!(paused.guards, 2);
-    assert_eq!(tables[0].put(b"k", b"v", None), Err(WriteError::Paused));
+    assert_eq!(tables[0].insert(b"k", b"v", None), Err(WriteError::Paused));
     let writer = tokio::spawn({
         let table = table.clone();
         async move { table.insert(&1, &1).await }
@@ -61,20 +64,19 @@ async fn a_guard_is_dropped_when_its_task_is_aborted_or_panics() {
     until("the owner has paused the table", || tables[0].is_paused()).await;
     owner.abort();
     assert!(owner.await.unwrap_err().is_cancelled());
-    assert!(tables[0].put(b"k", b"v", None).is_ok());
+    assert!(tables[0].insert(b"k", b"v", None).is_ok());
     let table = tables[0].clone();
     let owner = tokio::spawn(async move {
         let _guard = table.pause();
         panic!("the owner dies");
     });
     assert!(owner.await.unwrap_err().is_panic());
-    assert!(tables[0].put(b"k", b"w", None).is_ok());
+    assert!(tables[0].insert(b"k", b"w", None).is_ok());
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn writes_that_wait_are_made_in_the_order_in_which_they_came() {
-    let (nodes, tables) = cluster(2).await;
-    let table = typed(&nodes).await;
+    let (_nodes, tables, table) = typed_cluster(2).await;
     let guard = table.pause();
     let order = Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut writers = Vec::new();
@@ -115,8 +117,7 @@ async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_pause_in_the_middle_of_the_line_costs_nobody_his_place() {
-    let (nodes, _tables) = cluster(1).await;
-    let table = typed(&nodes).await;
+    let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
     let turn_taker = table.raw().clone();
     let mut line = Box::pin(turn_taker.unpaused());
@@ -150,8 +151,7 @@ fn futures_poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_writer_that_gives_up_leaves_the_line_and_writes_nothing() {
-    let (nodes, _tables) = cluster(1).await;
-    let table = typed(&nodes).await;
+    let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
     let mut first = Box::pin(table.insert(&1, &1));
     assert!(futures_poll(&mut first).is_none());
@@ -168,7 +168,7 @@ async fn a_writer_that_gives_up_leaves_the_line_and_writes_nothing() {
 
 async fn writes_elsewhere_wait(tables: &[RawTable]) {
     let guard = tables[1].pause();
-    let receipt = tables[0].put(b"far", b"1", None).unwrap();
+    let receipt = tables[0].insert(b"far", b"1", None).unwrap();
     let late = tables[0].acknowledged(receipt, Ack::All, Duration::from_millis(150)).await;
     assert_eq!(late.unwrap_err().missing, ["n2"]);
     assert_eq!(value(&tables[1], b"far"), None, "it is not let in");
@@ -189,7 +189,7 @@ async fn a_ping_of_all_names_the_node_that_is_paused() {
     let (nodes, tables) = cluster(3).await;
     nodes[0].ping_all(PATIENCE).await.unwrap();
     let guard = tables[2].pause();
-    tables[0].put(b"k", b"v", None).unwrap();
+    tables[0].insert(b"k", b"v", None).unwrap();
     let missing = nodes[0].ping_all(Duration::from_millis(200)).await.unwrap_err().missing;
     assert_eq!(missing, ["n3"]);
     drop(guard);
@@ -201,13 +201,13 @@ async fn a_ping_of_all_names_the_node_that_is_paused() {
 async fn a_node_that_joins_during_a_pause_is_served_by_the_paused_one() {
     let (nodes, tables) = cluster(1).await;
     for number in 0..200_u32 {
-        tables[0].put(&number.to_be_bytes(), b"v", None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
     }
     let _guard = tables[0].pause();
     let before = content(&tables[0]);
     let second = crate::common::start("n2", &[&nodes[0]]).await;
-    let copy = second.create_table("t", Default::default()).await.unwrap();
-    copy.put(b"new", b"v", None).unwrap();
+    let copy = second.raw_table_with("t", Default::default()).await.unwrap();
+    copy.insert(b"new", b"v", None).unwrap();
     until("the newcomer has all", || copy.len() == 201).await;
     assert_eq!(content(&tables[0]), before, "and the paused table has not moved");
 }

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use tombolo::raw::{Call, RawTable, Transaction};
-use tombolo::{Ack, AtomicError, Refused};
+use tombolo::{Ack, Refused, WriteError};
 
-async fn call(table: &RawTable, procedure: &str, long: bool) -> Result<String, AtomicError> {
+async fn call(table: &RawTable, procedure: &str, long: bool) -> Result<String, WriteError> {
     let call = Call { procedure, long, ..Call::default() };
     let (_, answer) = table.call(call, Ack::All, PATIENCE).await?;
     Ok(String::from_utf8(answer.to_vec()).unwrap())

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
 use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
-use tombolo::{Ack, AtomicError, Consistency, Declaration, Evict, Kind, Node};
+use tombolo::{Ack, Consistency, Declaration, Evict, Kind, Node, WriteError};
 
 /// Returns three nodes with an ordered database. The last one follows.
 async fn database() -> (Vec<Node>, Vec<RawTable>) {
@@ -20,7 +20,7 @@ async fn write(
     table: &RawTable,
     mut run: impl FnMut(&mut Transaction<'_>) -> Result<(), TransactionError>,
 ) {
-    let run = |at: &mut Transaction<'_>| Ok::<_, AtomicError>(run(at)?);
+    let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(run(at)?);
     table.transaction(b"", Ack::All, PATIENCE, run).await.unwrap();
 }
 
@@ -193,8 +193,8 @@ async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
 async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     let (nodes, tables) = database().await;
     let bag = Declaration { kind: Kind::Bag, fragments: 4, ..Declaration::default() };
-    let bag = nodes[2].create_table("bag", bag).await.unwrap();
-    bag.add(b"key", b"saved", None).unwrap();
+    let bag = nodes[2].raw_table_with("bag", bag).await.unwrap();
+    bag.insert_object(b"key", b"saved", None).unwrap();
     write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
     let saved = keys(&tables[0]);
     let [all, one] = [None, Some("db")].map(|only| file(&nodes[2], only));
@@ -202,9 +202,9 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
         (0..3_000).try_for_each(|it| fill(at, format!("{it}").as_bytes(), (it % 7) as u8, 0))
     })
     .await;
-    (0..9).for_each(|key| _ = bag.add(&[key], b"new", None).unwrap());
-    let later = nodes[2].create_table("later", Declaration::default()).await.unwrap();
-    later.put(b"key", b"new", None).unwrap();
+    (0..9).for_each(|key| _ = bag.insert_object(&[key], b"new", None).unwrap());
+    let later = nodes[2].raw_table_with("later", Declaration::default()).await.unwrap();
+    later.insert(b"key", b"new", None).unwrap();
     let deleted = async |file, options| {
         let tables = try_restore(&nodes[2], file, options).await.unwrap().tables;
         Vec::from_iter(tables.iter().map(|table| format!("{} {}", table.name, table.deleted)))
@@ -226,7 +226,7 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
 async fn a_restore_ends_only_when_the_peers_have_the_data_even_if_it_writes_nothing() {
     let (nodes, tables) = cluster(2).await;
     let pause = tables[1].pause();
-    tables[0].put(b"key", b"1", None).unwrap();
+    tables[0].insert(b"key", b"1", None).unwrap();
     let file = file(&nodes[0], None);
     let mut restore = std::pin::pin!(try_restore(&nodes[0], &file, options(false, false)));
     assert!(tokio::time::timeout(Duration::from_millis(300), &mut restore).await.is_err());
@@ -240,7 +240,7 @@ async fn a_restore_names_the_members_that_are_down() {
     let (nodes, tables) = cluster(3).await;
     cut_apart(&nodes[..2], &nodes[2..]);
     until("the link is gone", || tables[0].info().other_nodes == ["n2"]).await;
-    tables[0].put(b"key", b"1", None).unwrap();
+    tables[0].insert(b"key", b"1", None).unwrap();
     let restored = try_restore(&nodes[0], &file(&nodes[0], None), options(false, false)).await;
     assert_eq!(restored.unwrap().down, ["n3"]);
 }
@@ -248,10 +248,10 @@ async fn a_restore_names_the_members_that_are_down() {
 #[tokio::test]
 async fn a_table_with_other_limits_of_memory_is_restored() {
     let [one, two] = [start("n1", &[]).await, start("n2", &[]).await];
-    let table = one.create_table("t", Declaration::default()).await.unwrap();
-    table.put(b"key", b"1", None).unwrap();
+    let table = one.raw_table_with("t", Declaration::default()).await.unwrap();
+    table.insert(b"key", b"1", None).unwrap();
     let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
-    two.create_table("t", evicting).await.unwrap();
+    two.raw_table_with("t", evicting).await.unwrap();
     assert_eq!(counts(&restored(&two, &file(&one, None), false).await[0]), [1, 0, 0, 0]);
 }
 
@@ -259,7 +259,7 @@ async fn a_table_with_other_limits_of_memory_is_restored() {
 async fn a_node_that_is_catching_up_compares_no_key_before_it_has_caught_up() {
     let (nodes, tables) = cluster(2).await;
     let write = |value: &[u8]| {
-        let batch = (0..32).fold(tables[0].batch(), |batch, key| batch.put(&[key], value, None));
+        let batch = (0..32).fold(tables[0].batch(), |batch, key| batch.insert(&[key], value, None));
         batch.write().unwrap().unwrap()
     };
     tables[0].acknowledged(write(b"saved"), Ack::All, PATIENCE).await.unwrap();

@@ -34,7 +34,7 @@ async fn filled(change: impl Fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
     whole(&nodes).await;
     let tables = tables(&nodes, "t").await;
     for number in 0..100u8 {
-        tables[0].put(&[number], b"kept", None).unwrap();
+        tables[0].insert(&[number], b"kept", None).unwrap();
     }
     equal(&tables).await;
     nodes

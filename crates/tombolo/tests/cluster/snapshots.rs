@@ -35,18 +35,18 @@ async fn a_restarted_node_asks_for_the_difference_and_brings_back_no_delete() {
     whole(&[stays.clone(), goes.clone()]).await;
     let records = tables(&[stays.clone(), goes.clone()], "t").await;
     for number in 0..2_000u32 {
-        records[0].put(&number.to_be_bytes(), b"value", None).unwrap();
+        records[0].insert(&number.to_be_bytes(), b"value", None).unwrap();
     }
     equal(&records).await;
     goes.leave().await;
     drop(goes);
-    records[0].delete(&7u32.to_be_bytes()).unwrap();
-    records[0].put(&8u32.to_be_bytes(), b"newer", None).unwrap();
-    records[0].put(b"new", b"value", None).unwrap();
+    records[0].remove(&7u32.to_be_bytes()).unwrap();
+    records[0].insert(&8u32.to_be_bytes(), b"newer", None).unwrap();
+    records[0].insert(b"new", b"value", None).unwrap();
 
     let described = kept("goes", dir.path()).join([stays.status().address]);
     let back = described.start().await.unwrap();
-    let again = back.create_table("t", Declaration::default()).await.unwrap();
+    let again = back.raw_table_with("t", Declaration::default()).await.unwrap();
     equal(&[records[0].clone(), again.clone()]).await;
     assert_eq!(value(&again, &7u32.to_be_bytes()), None);
     assert_eq!(value(&again, &8u32.to_be_bytes()).as_deref(), Some(&b"newer"[..]));
@@ -69,27 +69,27 @@ async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
     let declared = [Declaration::default(), bag, merge];
     for (name, declared) in names.iter().zip(&declared) {
         for node in [&one, &two] {
-            node.create_table(name, declared.clone()).await.unwrap();
+            node.raw_table_with(name, declared.clone()).await.unwrap();
         }
     }
     let at = |node: &Node, name: &str| node.raw_table(name).unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
-    at(&one, names[0]).put(b"a", b"1", Some(far)).unwrap();
-    at(&one, names[0]).put(b"gone", b"1", None).unwrap();
-    at(&two, names[1]).add(b"k", b"x", None).unwrap();
-    at(&one, names[1]).add(b"k", b"y", None).unwrap();
+    at(&one, names[0]).insert(b"a", b"1", Some(far)).unwrap();
+    at(&one, names[0]).insert(b"gone", b"1", None).unwrap();
+    at(&two, names[1]).insert_object(b"k", b"x", None).unwrap();
+    at(&one, names[1]).insert_object(b"k", b"y", None).unwrap();
     for name in names {
         equal(&[at(&one, name), at(&two, name)]).await;
     }
     // Concurrent writes during a network cut leave siblings.
     one.admin().cut("n2").unwrap();
     two.admin().cut("n1").unwrap();
-    at(&one, names[2]).put(b"s", b"left", None).unwrap();
-    at(&two, names[2]).put(b"s", b"right", None).unwrap();
+    at(&one, names[2]).insert(b"s", b"left", None).unwrap();
+    at(&two, names[2]).insert(b"s", b"right", None).unwrap();
     one.admin().heal();
     two.admin().heal();
     equal(&[at(&one, names[2]), at(&two, names[2])]).await;
-    at(&one, names[0]).delete(b"gone").unwrap();
+    at(&one, names[0]).remove(b"gone").unwrap();
     equal(&[at(&one, names[0]), at(&two, names[0])]).await;
     let before: Vec<u64> = names.iter().map(|name| at(&one, name).fingerprint()).collect();
     one.leave().await;
@@ -109,7 +109,7 @@ async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
     assert_eq!(at(&one, names[2]).siblings(b"s").len(), 2);
     assert_eq!(one.status().snapshots.unwrap().tables.len(), 3);
     // Writes after the restart are new: the process is a new incarnation.
-    at(&one, names[0]).put(b"a", b"2", None).unwrap();
+    at(&one, names[0]).insert(b"a", b"2", None).unwrap();
     equal(&[at(&one, names[0]), at(&two, names[0])]).await;
 }
 
@@ -122,11 +122,11 @@ async fn records_whose_owner_is_replaced_do_not_come_back_with_its_snapshot() {
         ..Declaration::default()
     };
     let node = kept_start("n1", dir.path(), &[]).await;
-    node.create_table("online", hides.clone()).await.unwrap().put(b"me", b"1", None).unwrap();
+    node.raw_table_with("online", hides.clone()).await.unwrap().insert(b"me", b"1", None).unwrap();
     node.leave().await;
     drop(node);
     let node = kept_start("n1", dir.path(), &[]).await;
-    let table = node.create_table("online", hides).await.unwrap();
+    let table = node.raw_table_with("online", hides).await.unwrap();
     assert_eq!(value(&table, b"me"), None);
     assert!(table.is_empty(), "it is gone, and not only hidden");
 }
@@ -136,11 +136,11 @@ async fn a_running_node_writes_snapshots_of_changed_tables() {
     let dir = tempfile::tempdir().unwrap();
     let every = Duration::from_millis(20);
     let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let at = |node: &Node| node.status().snapshots.unwrap().tables.get("t").copied();
     until("there is a snapshot", || at(&node).is_some()).await;
     let first = at(&node).unwrap();
-    table.put(b"k", &[7; 3_000], None).unwrap();
+    table.insert(b"k", &[7; 3_000], None).unwrap();
     until("there is a newer one", || at(&node).is_some_and(|now| now.bytes > first.bytes)).await;
     // A process that ends without a goodbye leaves its last regular snapshot.
     drop((table, node));
@@ -155,12 +155,12 @@ async fn a_folder_that_cannot_be_written_is_shown_and_the_node_goes_on() {
     let every = Duration::from_millis(20);
     let node = builder("n1").snapshots(&folder, every).start().await.unwrap();
     // A directory in the place of the temporary file makes writing fail, even for root.
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let status = || node.status().snapshots.unwrap();
     until("there is a snapshot", || status().tables.contains_key("t")).await;
     let file = files(&folder, ".snapshot").remove(0).with_extension("snapshot.tmp");
     std::fs::create_dir(&file).unwrap();
-    table.put(b"k", b"v", None).unwrap();
+    table.insert(b"k", b"v", None).unwrap();
     until("the error is shown", || status().error.is_some()).await;
     assert_eq!(value(&table, b"k").as_deref(), Some(&b"v"[..]));
     std::fs::remove_dir(&file).unwrap();
@@ -178,8 +178,8 @@ async fn two_nodes_do_not_share_a_folder() {
 /// Writes a snapshot with one record, by a node that then leaves.
 async fn one_snapshot(dir: &Path, cluster: &str) -> PathBuf {
     let node = kept("n1", dir).cluster_name(cluster).start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
-    table.put(b"k", &[9; 5_000], None).unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    table.insert(b"k", &[9; 5_000], None).unwrap();
     node.leave().await;
     files(&dir.join("n1"), ".snapshot").remove(0)
 }
@@ -191,11 +191,11 @@ async fn damaged(cluster: &str, damage: impl FnOnce(&Path)) -> String {
     let file = one_snapshot(dir.path(), cluster).await;
     damage(&file);
     let node = kept_start("n1", dir.path(), &[]).await;
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     assert_eq!(content(&table), []);
     let aside = files(&dir.path().join("n1"), ".damaged-");
     assert_eq!(aside.len(), 1, "{aside:?}");
-    table.put(b"k", b"after", None).unwrap();
+    table.insert(b"k", b"after", None).unwrap();
     let said = node.status().snapshots.unwrap().set_aside.join("\n");
     assert!(said.contains(&aside[0].display().to_string()), "{said}");
     node.leave().await;
@@ -266,11 +266,11 @@ async fn writers_go_on_while_a_snapshot_is_made_and_it_holds_what_was_there() {
     let every = Duration::from_millis(5);
     let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
     let mut events = node.events();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     for number in 0..20_000u32 {
-        table.put(&number.to_be_bytes(), &number.to_le_bytes(), None).unwrap();
+        table.insert(&number.to_be_bytes(), &number.to_le_bytes(), None).unwrap();
         if number % 3 == 0 {
-            table.delete(&(number / 2).to_be_bytes()).unwrap();
+            table.remove(&(number / 2).to_be_bytes()).unwrap();
         }
         if number % 500 == 0 {
             tokio::task::yield_now().await;
@@ -291,12 +291,12 @@ async fn every_interval_will_do() {
     let dir = tempfile::tempdir().unwrap();
     let often = builder("often").snapshots(dir.path().join("often"), Duration::ZERO);
     let often = often.start().await.unwrap();
-    often.create_table("t", Declaration::default()).await.unwrap();
+    often.raw_table_with("t", Declaration::default()).await.unwrap();
     until("a snapshot is there", || !files(&dir.path().join("often"), ".snapshot").is_empty())
         .await;
     let never = builder("never").snapshots(dir.path().join("never"), Duration::MAX);
     let never = never.start().await.unwrap();
-    never.create_table("t", Declaration::default()).await.unwrap();
+    never.raw_table_with("t", Declaration::default()).await.unwrap();
     never.admin().drop_table("t").unwrap();
     until("the drop is on disk", || !files(&dir.path().join("never"), ".dropped").is_empty()).await;
 }

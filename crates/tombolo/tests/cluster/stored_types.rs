@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
-use tombolo::{Compact, Compared, Declaration, InsertError, Kind, Node, Policy, Table, Versioned};
+use tombolo::{Compact, Compared, Declaration, Kind, Node, Policy, Table, Versioned, WriteError};
 
 #[derive(Serialize, Deserialize, PartialEq, Clone, Debug)]
 #[serde(tag = "type")]
@@ -74,7 +74,7 @@ async fn keys_are_found_again_and_read_as_they_were_written() {
     let ids = a.table::<[u8; 4], u32>("ids").await.unwrap();
     ids.insert(&[1, 2, 3, 200], &7).await.unwrap();
     assert_eq!(ids.get(&[1, 2, 3, 200]).unwrap(), Some(7));
-    assert_eq!(ids.dump().unwrap(), [([1, 2, 3, 200], 7)]);
+    assert_eq!(ids.dump(), [([1, 2, 3, 200], 7)]);
 
     let lists = a.table::<Vec<u16>, u32>("lists").await.unwrap();
     lists.insert(&vec![1, 2], &7).await.unwrap();
@@ -111,10 +111,10 @@ async fn a_program_of_another_version_reads_the_fields_that_it_knows() {
     let outcome = old.compare_and_set("ada", Some(&ada()), None).await.unwrap();
     assert_eq!(outcome, Compared::Differs(Some(older.clone())));
     let newer = new.get("ada").unwrap().unwrap();
-    new.delete_object("ada", &Newer { age: 36, ..newer }).await.unwrap();
+    new.remove_object("ada", &Newer { age: 36, ..newer }).await.unwrap();
     assert!(new.contains("ada"));
     let newer = new.get("ada").unwrap().unwrap();
-    new.delete_object("ada", &newer).await.unwrap();
+    new.remove_object("ada", &newer).await.unwrap();
     assert!(!new.contains("ada"));
 }
 
@@ -153,9 +153,9 @@ async fn hash_maps_are_compared_without_their_order() {
     let read = table.get(&1).unwrap();
     let outcome = table.compare_and_set(&1, read.as_ref(), Some(&changed)).await.unwrap();
     assert!(matches!(outcome, Compared::Set(_)), "{outcome:?}");
-    table.delete_object(&1, &value).await.unwrap();
+    table.remove_object(&1, &value).await.unwrap();
     assert_eq!(table.get(&1).unwrap(), Some(changed.clone()));
-    table.delete_object(&1, &changed).await.unwrap();
+    table.remove_object(&1, &changed).await.unwrap();
     assert!(table.is_empty());
 }
 
@@ -165,7 +165,7 @@ where
     V: Serialize + DeserializeOwned,
 {
     let error = table.insert(key, value).await.unwrap_err();
-    assert!(matches!(error, InsertError::Encode(_)), "{error}");
+    assert!(matches!(error, WriteError::Encode(_)), "{error}");
     assert!(error.to_string().contains(text), "{error}");
     assert!(table.is_empty());
 }

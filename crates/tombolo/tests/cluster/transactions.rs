@@ -6,7 +6,7 @@ use crate::common::{
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use tombolo::raw::{Call, Order, RawTable, Transaction, TransactionError};
-use tombolo::{Ack, AtomicError, Consistency, Declaration, Node, Policy, Refused, WriteError};
+use tombolo::{Ack, Consistency, Declaration, Node, Policy, Refused, WriteError};
 
 const ACCOUNTS: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
 const MONEY: i64 = 1_000;
@@ -38,9 +38,9 @@ fn long(argument: &[u8]) -> Call<'_> {
 async fn bank() -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, tables) = cluster(3).await;
     nodes.iter().for_each(|node| node.set_procedure("p", transfer));
-    let opened = ACCOUNTS
-        .iter()
-        .fold(tables[0].batch(), |batch, key| batch.put(key, MONEY.to_string().as_bytes(), None));
+    let opened = ACCOUNTS.iter().fold(tables[0].batch(), |batch, key| {
+        batch.insert(key, MONEY.to_string().as_bytes(), None)
+    });
     let opened = opened.write().unwrap().unwrap();
     tables[0].acknowledged(opened, Ack::All, PATIENCE).await.unwrap();
     (nodes, tables)
@@ -65,8 +65,8 @@ async fn transfers(table: RawTable, from: usize, over: Arc<AtomicBool>) -> (Vec<
             .await
         {
             Ok((_, answer)) => done.push(String::from_utf8_lossy(&answer).parse().unwrap()),
-            Err(AtomicError::Uncertain { .. } | AtomicError::Timeout(_)) => unsure += 1,
-            Err(AtomicError::NoLeader) => {}
+            Err(WriteError::Uncertain { .. } | WriteError::Timeout(_)) => unsure += 1,
+            Err(WriteError::NoLeader) => {}
             Err(error) => panic!("{error}"),
         }
     }
@@ -115,7 +115,7 @@ async fn transfers_from_all_nodes_happen_once_each_and_nobody_sees_half() {
 async fn a_procedure_that_fails_changes_nothing() {
     let (nodes, tables) = cluster(2).await;
     let unset = tables[1].call(long(b""), Ack::All, PATIENCE).await;
-    assert!(matches!(unset, Err(AtomicError::Refused(Refused::NoProcedure))), "{unset:?}");
+    assert!(matches!(unset, Err(WriteError::Refused(Refused::NoProcedure))), "{unset:?}");
     for node in &nodes {
         node.set_procedure("p", |at, argument| {
             at.put(b"k", argument, None).unwrap();
@@ -126,7 +126,7 @@ async fn a_procedure_that_fails_changes_nothing() {
     tables[1].call(long(b"kept"), Ack::All, PATIENCE).await.unwrap();
     for call in [long(b"panic"), Call { long: false, ..long(b"panic") }] {
         let panicked = tables[1].call(call, Ack::All, PATIENCE).await;
-        assert!(matches!(panicked, Err(AtomicError::Refused(Refused::Panicked))), "{panicked:?}");
+        assert!(matches!(panicked, Err(WriteError::Refused(Refused::Panicked))), "{panicked:?}");
     }
     for table in &tables {
         assert_eq!(value(table, b"k"), Some(b"kept".to_vec()));
@@ -136,7 +136,7 @@ async fn a_procedure_that_fails_changes_nothing() {
 #[tokio::test]
 async fn a_call_that_was_given_up_before_its_turn_is_not_executed() {
     let node = builder("n").start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
     let has_begun = Arc::new(AtomicBool::new(false));
@@ -183,8 +183,8 @@ async fn a_call_in_each_island_merges_like_any_other_write() {
 #[tokio::test]
 async fn a_transaction_sees_its_own_writes_and_drops_those_of_a_failed_attempt() {
     let node = builder("n").start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
-    table.put(b"held", b"0", None).unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    table.insert(b"held", b"0", None).unwrap();
     let done = transact(&table, |at| {
         at.put(b"held", b"1", None)?;
         let early = at.attempt(|at| {
@@ -212,7 +212,7 @@ async fn a_transaction_sees_its_own_writes_and_drops_those_of_a_failed_attempt()
 async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile() {
     let node = builder("n").start().await.unwrap();
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    let table = node.create_table("t", newest).await.unwrap();
+    let table = node.raw_table_with("t", newest).await.unwrap();
     let seen = table.look(|at| {
         let before = at.exists(b"cart");
         if !before {
@@ -226,7 +226,7 @@ async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile()
 #[tokio::test]
 async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
     let node = builder("n").max_memory(100 << 20).start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     // The tests share one count of bytes, so the node may be full already.
     table.accept_writes_when_full();
     let mut written = 0_u32;
@@ -245,7 +245,7 @@ async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
 async fn a_transaction_stays_in_one_fragment() {
     let node = builder("n").start().await.unwrap();
     let split = Declaration { fragments: 4, ..Declaration::default() };
-    let table = node.create_table("t", split).await.unwrap();
+    let table = node.raw_table_with("t", split).await.unwrap();
     let all = transact(&table, |at| {
         at.put(b"0", b"", None)?;
         (1..50_u8).try_for_each(|key| at.put(&[key], b"", None))
@@ -253,8 +253,8 @@ async fn a_transaction_stays_in_one_fragment() {
     assert_eq!(all.unwrap_err(), WriteError::Fragments);
     assert_eq!(table.len(), 0);
     let bag = Declaration { kind: tombolo::Kind::Bag, ..Declaration::default() };
-    let bag = node.create_table("bag", bag).await.unwrap();
-    let refused = bag.transact(b"0", Order::Table, |_| Ok::<_, WriteError>(()));
+    let bag = node.raw_table_with("bag", bag).await.unwrap();
+    let refused = bag.try_transaction(b"0", Order::Table, |_| Ok::<_, WriteError>(()));
     assert!(matches!(refused, Err(WriteError::Kind(_))), "{refused:?}");
 }
 
@@ -262,7 +262,7 @@ async fn a_transaction_stays_in_one_fragment() {
 async fn a_reader_without_the_lock_sees_the_table_at_one_moment() {
     let node = builder("n").start().await.unwrap();
     let eventual = Declaration::database(Consistency::Eventual);
-    let table = node.create_table("t", eventual).await.unwrap();
+    let table = node.raw_table_with("t", eventual).await.unwrap();
     let is_over = Arc::new(AtomicBool::new(false));
     let ends = Arc::clone(&is_over);
     let reader = table.clone();
@@ -277,7 +277,7 @@ async fn a_reader_without_the_lock_sees_the_table_at_one_moment() {
         }
     });
     for number in 1..=20_000 {
-        table.put(b"a", number.to_string().as_bytes(), None).unwrap();
+        table.insert(b"a", number.to_string().as_bytes(), None).unwrap();
         transact(&table, |at| at.add(b"b", 1)).unwrap();
     }
     is_over.store(true, Ordering::SeqCst);

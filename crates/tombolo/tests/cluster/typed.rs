@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 use tombolo::{
-    Ack, CreateError, Declaration, InsertError, Kind, Node, OwnerDown, Policy, RangeError, Record,
-    Table, WriteError,
+    Ack, CreateError, Declaration, Kind, Node, OwnerDown, Policy, ReadError, Record, Table,
+    WriteError,
 };
 
 async fn two() -> [Node; 2] {
@@ -43,7 +43,7 @@ fn churn(table: &Table<i64, u64>, over: &Arc<AtomicBool>) -> tokio::task::JoinHa
             let write = table.insert(&number, &round).ack(Ack::Local);
             write.await.unwrap();
             table.insert(&(10_000 + number), &round).ack(Ack::Local).await.unwrap();
-            table.delete(&(10_000 + number / 2)).ack(Ack::Local).await.unwrap();
+            table.remove(&(10_000 + number / 2)).ack(Ack::Local).await.unwrap();
             tokio::task::yield_now().await;
         }
     })
@@ -123,7 +123,7 @@ async fn an_ordered_table_has_the_order_of_its_keys_on_every_node() {
 
     let hashed = a.table::<u8, u8>("hashed").await.unwrap();
     let refused = hashed.range(..).err().unwrap();
-    assert!(matches!(refused, RangeError::NotOrdered(_)), "{refused}");
+    assert!(matches!(refused, ReadError::NotOrdered(_)), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,14 +176,14 @@ async fn records_are_found_by_their_own_keys() {
     let all = [session(1, "ada"), session(2, "grace"), session(3, "edsger")];
     here.insert_many(&all).await.unwrap();
     assert_eq!(there.get(&all[1].key()).unwrap().as_ref(), Some(&all[1]));
-    let replaced = there.put(&session(2, "barbara")).await.unwrap();
+    let replaced = there.replace(&session(2, "barbara")).await.unwrap();
     assert_eq!(replaced.previous.unwrap().as_ref(), Some(&all[1]));
-    let unmade = here.delete_record(&all[1]).await.unwrap();
+    let unmade = here.remove_record(&all[1]).await.unwrap();
     assert!(unmade.receipt.is_none() && here.contains(&all[1].key()), "it has changed since");
-    here.delete_record(&session(2, "barbara")).await.unwrap();
-    here.delete(&all[0].key()).await.unwrap();
-    assert_eq!(there.dump().unwrap(), [all[2].clone()]);
-    assert_eq!(there.find(|session| session.user == "edsger").unwrap().unwrap(), all[2]);
+    here.remove_record(&session(2, "barbara")).await.unwrap();
+    here.remove(&all[0].key()).await.unwrap();
+    assert_eq!(there.dump(), [all[2].clone()]);
+    assert_eq!(there.find(|session| session.user == "edsger").unwrap(), all[2]);
     assert_eq!(there.remote_dump("a").await.unwrap(), [all[2].clone()]);
 }
 
@@ -212,7 +212,7 @@ async fn a_bag_holds_many_objects_a_key() {
     assert_eq!(BTreeSet::from_iter(items(here.keys())).len(), 3);
     assert_eq!(items(here.keys()).len(), 3);
     assert_eq!(here.filter(|_, (_, port)| *port == 80).count(), 2);
-    let mut dumps = [here.dump().unwrap(), there.dump().unwrap()];
+    let mut dumps = [here.dump(), there.dump()];
     dumps.iter_mut().for_each(|dump| dump.sort());
     let mut remote = here.remote_dump("b").await.unwrap();
     remote.sort();
@@ -224,10 +224,10 @@ async fn a_bag_holds_many_objects_a_key() {
     assert!(left > ttl / 2 && left <= ttl, "{left:?}");
     assert_eq!(there.remaining("web", &web[1]), None);
 
-    let gone = there.delete_objects([("web".to_owned(), web[0].clone())]).await.unwrap();
+    let gone = there.remove_objects([("web".to_owned(), web[0].clone())]).await.unwrap();
     assert!(gone.receipt.is_some());
-    assert!(here.delete_object("web", &web[0]).await.unwrap().receipt.is_none());
-    here.delete("web").await.unwrap();
+    assert!(here.remove_object("web", &web[0]).await.unwrap().receipt.is_none());
+    here.remove("web").await.unwrap();
     assert_eq!((here.len(), here.get_all("web").unwrap()), (2, vec![]));
     until("the bags are equal", || here.fingerprint() == there.fingerprint()).await;
 
@@ -242,12 +242,12 @@ async fn put_returns_the_previous_value() {
     let [a, b] = two().await;
     let here = a.table::<String, u32>("t").await.unwrap();
     let there = b.table::<String, u32>("t").await.unwrap();
-    assert_eq!(here.put("k", &1).await.unwrap().previous, Ok(None));
-    let replaced = there.put("k", &2).await.unwrap();
+    assert_eq!(here.replace("k", &1).await.unwrap().previous, Ok(None));
+    let replaced = there.replace("k", &2).await.unwrap();
     assert_eq!((replaced.previous, &*replaced.acked.by), (Ok(Some(1)), &["a".to_owned()][..]));
     assert_eq!(here.get("k").unwrap(), Some(2));
     let of_texts = b.table::<String, String>("t").await.unwrap();
-    let replaced = of_texts.put("k", "text").await.unwrap();
+    let replaced = of_texts.replace("k", "text").await.unwrap();
     assert!(replaced.previous.is_err(), "the put was made, and what it replaced was no text");
     assert_eq!(of_texts.get("k").unwrap().as_deref(), Some("text"));
 }
@@ -286,7 +286,7 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     let here = a.table::<u32, u32>("t").await.unwrap();
     let there = b.table::<u32, u32>("t").await.unwrap();
     drop(here.insert(&1, &1));
-    drop(here.put(&1, &1));
+    drop(here.replace(&1, &1));
     drop(here.insert_many((0..100).map(|number| (number, number))));
     assert_eq!((here.len(), here.raw().fingerprint()), (0, there.raw().fingerprint()));
 
@@ -303,13 +303,13 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     until("all of it is on the other node", || there.len() == 1_000).await;
 
     let error = here.insert(&1, &2).ack(Ack::Count(9)).timeout(Duration::ZERO).await.unwrap_err();
-    let InsertError::Timeout(late) = error else { panic!("{error}") };
+    let WriteError::Timeout(late) = error else { panic!("{error}") };
     assert_eq!(here.get(&1).unwrap(), Some(2));
     let acked = here.wait(late.receipt.unwrap(), Ack::All, PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
     let mut requests = tokio::task::JoinSet::new();
     for number in 0..20 {
-        requests.spawn(here.delete(&number));
+        requests.spawn(here.remove(&number));
     }
     while let Some(response) = requests.join_next().await {
         response.unwrap().unwrap();
@@ -323,12 +323,12 @@ async fn of_many_records_none_is_written_if_one_cannot_be() {
     let table = a.table::<u32, Vec<u8>>("t").await.unwrap();
     let fits = vec![0; 10];
     let error = table.insert_many([(1, &fits), (2, &vec![0; 65 << 20])]).await.unwrap_err();
-    assert!(matches!(error, InsertError::Write(WriteError::TooLarge { .. })), "{error}");
+    assert!(matches!(error, WriteError::TooLarge { .. }), "{error}");
     assert!(table.is_empty());
 
     let keyed = a.table::<Unwritable, u8>("keyed").await.unwrap();
     let error = keyed.insert_many([(Unwritable(false), 1), (Unwritable(true), 2)]).await;
-    assert!(matches!(error, Err(InsertError::Encode(_))), "{error:?}");
+    assert!(matches!(error, Err(WriteError::Encode(_))), "{error:?}");
     assert!(keyed.is_empty() && !keyed.contains(&Unwritable(true)));
     assert_eq!(keyed.get(&Unwritable(true)), Ok(None));
 }
@@ -351,15 +351,18 @@ async fn an_undecodable_record_is_an_error_item_and_iteration_continues() {
     let a = start("a", &[]).await;
     let table = a.table_with::<String, u32>("t", ordered()).await.unwrap();
     table.insert("b", &7).await.unwrap();
-    // The untyped table accepts bytes that are not a key of the type.
-    table.raw().put(b"no end", b"\x07", None).unwrap();
-    table.raw().put(b"a\0\0", b"", None).unwrap();
+    // Another program opens the table with other types.
+    let numbers = a.table_with::<u8, u32>("t", ordered()).await.unwrap();
+    numbers.insert(&200, &7).await.unwrap();
+    let flags = a.table_with::<String, bool>("t", ordered()).await.unwrap();
+    flags.insert("a", &true).await.unwrap();
     let read: Vec<_> = table.iter().collect();
     let good: Vec<_> = read.iter().filter_map(|item| item.as_ref().ok()).collect();
     assert_eq!((read.len(), good), (3, vec![&("b".to_owned(), 7)]));
-    let error = table.dump().unwrap_err();
+    assert_eq!(table.dump(), [("b".to_owned(), 7)]);
+    let error = table.iter().find_map(Result::err).unwrap();
     assert!(error.to_string().contains("\"t\""), "{error}");
-    assert!(matches!(table.first(), Err(RangeError::Decode(_))));
+    assert!(matches!(table.first(), Err(ReadError::Decode(_))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -372,7 +375,7 @@ async fn a_hide_tables_records_are_iterated_as_a_reader_sees_them() {
     let there = b.table_with::<u8, u8>("t", declared).await.unwrap();
     here.insert(&1, &1).await.unwrap();
     there.insert(&2, &2).await.unwrap();
-    assert_eq!(here.dump().unwrap().len(), 2);
+    assert_eq!(here.dump().len(), 2);
     b.leave().await;
     until("what b wrote is hidden", || items(here.keys()) == [1]).await;
 }
@@ -401,8 +404,8 @@ async fn an_object_of_a_bag_can_be_deleted_after_its_type_has_changed() {
     let reordered = node.bag::<u8, Reordered>("points").await.unwrap();
     assert!(reordered.contains_object(&1, &Reordered { y: 2, x: 1 }));
     let extended = node.bag::<u8, Extended>("points").await.unwrap();
-    extended.delete_object(&1, &Extended { x: 1, y: 2, z: Some(3) }).await.unwrap();
+    extended.remove_object(&1, &Extended { x: 1, y: 2, z: Some(3) }).await.unwrap();
     assert_eq!(old.len(), 1);
-    extended.delete_object(&1, &Extended { x: 1, y: 2, z: None }).await.unwrap();
+    extended.remove_object(&1, &Extended { x: 1, y: 2, z: None }).await.unwrap();
     assert!(old.is_empty());
 }

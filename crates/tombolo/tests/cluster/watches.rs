@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo::raw::{Filter, RawTable, Watch, cluster_time};
-use tombolo::{Cursor, Declaration, Kind, OwnerDown, Range, RangeError, WatchEvent};
+use tombolo::{Cursor, Declaration, Kind, OwnerDown, ReadError, WatchEvent};
 
 /// Builds a copy of a table from the events of a watch.
 struct Follower {
@@ -82,19 +82,19 @@ fn insert(key: &str, value: &str) -> WatchEvent {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_sees_the_writes_of_other_nodes() {
     let (_nodes, tables) = cluster(2).await;
-    tables[1].put(b"before", b"0", None).unwrap();
+    tables[1].insert(b"before", b"0", None).unwrap();
     equal(&tables).await;
     let mut here = Follower::new(tables[0].watch(Filter::All));
     assert_eq!(here.next().await, insert("before", "0"));
     assert_eq!(here.next().await, WatchEvent::Current);
-    tables[1].put(b"k", b"1", None).unwrap();
+    tables[1].insert(b"k", b"1", None).unwrap();
     assert_eq!(here.next().await, insert("k", "1"));
     let expires = Some(cluster_time() + Duration::from_secs(3_600));
-    tables[1].put(b"k", b"2", expires).unwrap();
+    tables[1].insert(b"k", b"2", expires).unwrap();
     let key = bytes("k");
     let value = bytes("2");
     assert_eq!(here.next().await, WatchEvent::Update { key, value, expires });
-    tables[1].delete(b"k").unwrap();
+    tables[1].remove(b"k").unwrap();
     let key = bytes("k");
     let value = bytes("2");
     assert_eq!(here.next().await, WatchEvent::Delete { key, value, expires });
@@ -106,7 +106,7 @@ async fn a_watcher_sees_a_delete_when_an_expired_record_is_swept() {
     let (_nodes, tables) = cluster(1).await;
     let mut here = Follower::new(tables[0].watch(Filter::All));
     here.current().await;
-    tables[0].put(b"k", b"v", Some(cluster_time() + Duration::from_millis(100))).unwrap();
+    tables[0].insert(b"k", b"v", Some(cluster_time() + Duration::from_millis(100))).unwrap();
     assert!(matches!(here.next().await, WatchEvent::Insert { .. }));
     let WatchEvent::Delete { expires, .. } = here.next().await else { panic!("no delete") };
     assert!(expires.is_some_and(|at| at < SystemTime::now()), "{expires:?}");
@@ -115,10 +115,10 @@ async fn a_watcher_sees_a_delete_when_an_expired_record_is_swept() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_of_changes_leaves_out_the_content() {
     let (_nodes, tables) = cluster(2).await;
-    tables[0].put(b"before", b"1", None).unwrap();
+    tables[0].insert(b"before", b"1", None).unwrap();
     until("it is on both", || tables[1].get(b"before").is_some()).await;
     let mut here = tables[1].watch_changes(Filter::All);
-    tables[0].put(b"after", b"2", None).unwrap();
+    tables[0].insert(b"after", b"2", None).unwrap();
     assert_eq!(here.next().await, Some(insert("after", "2")));
 }
 
@@ -128,12 +128,12 @@ async fn each_write_gives_a_key_another_version_on_all_nodes() {
     assert_eq!(tables[0].version(b"k"), None);
     let mut versions = Vec::new();
     for _ in 0..3 {
-        tables[0].put(b"k", b"same", None).unwrap();
+        tables[0].insert(b"k", b"same", None).unwrap();
         versions.push(tables[0].version(b"k").expect("the key has a value"));
     }
     assert!(versions[0] != versions[1] && versions[1] != versions[2]);
     until("the other has it, too", || tables[1].version(b"k") == Some(versions[2])).await;
-    tables[1].delete(b"k").unwrap();
+    tables[1].remove(b"k").unwrap();
     assert_eq!(tables[1].version(b"k"), None);
 }
 
@@ -144,9 +144,9 @@ async fn a_conflict_and_its_outcome_are_told() {
     let tables = declare(&nodes, "x", &Declaration { policy, ..Declaration::default() }).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
-    tables[0].put(b"k", b"one", None).unwrap();
+    tables[0].insert(b"k", b"one", None).unwrap();
     tokio::time::sleep(Duration::from_millis(5)).await;
-    tables[1].put(b"k", b"two", None).unwrap();
+    tables[1].insert(b"k", b"two", None).unwrap();
     let mut here = Follower::new(tables[0].watch(Filter::Key(b"k".to_vec())));
     assert_eq!(here.next().await, insert("k", "one"));
     heal_all(&nodes);
@@ -155,7 +155,7 @@ async fn a_conflict_and_its_outcome_are_told() {
     let value = bytes("two");
     let expires = None;
     assert_eq!(conflict, WatchEvent::Conflict { key, value, expires });
-    tables[0].put(b"k", b"both", None).unwrap();
+    tables[0].insert(b"k", b"both", None).unwrap();
     let key = bytes("k");
     let value = bytes("both");
     let expires = None;
@@ -169,8 +169,8 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
     let owner_down = OwnerDown::Hide;
     let declaration = Declaration { policy, owner_down, ..Declaration::default() };
     let tables = declare(&nodes, "x", &declaration).await;
-    tables[0].put(b"mine", b"1", None).unwrap();
-    tables[1].put(b"theirs", b"2", None).unwrap();
+    tables[0].insert(b"mine", b"1", None).unwrap();
+    tables[1].insert(b"theirs", b"2", None).unwrap();
     equal(&tables).await;
     let mut here = Follower::new(tables[0].watch(Filter::All));
     here.current().await;
@@ -205,7 +205,7 @@ async fn a_filter_passes_only_matching_keys() {
             [(prefix(), &keys[1..3]), (range(), &keys[2..]), (one(), &keys[1..2])];
         // Three keys exist before the watch begins.
         for key in &keys[..3] {
-            tables[0].put(key, b"0", None).unwrap();
+            tables[0].insert(key, b"0", None).unwrap();
         }
         for (filter, meant) in meant {
             let mut here = Follower::new(tables[0].watch(filter.clone()));
@@ -214,7 +214,7 @@ async fn a_filter_passes_only_matching_keys() {
             let before = meant.iter().filter(|key| tables[0].read(key, |read| read.is_some()));
             assert_eq!(there, before.copied().collect::<Vec<_>>(), "{filter:?}");
             for key in keys {
-                tables[0].put(key, b"1", None).unwrap();
+                tables[0].insert(key, b"1", None).unwrap();
             }
             for key in meant {
                 let event = here.next().await;
@@ -231,14 +231,14 @@ async fn a_bag_tells_of_its_objects() {
     let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
     let bag = Declaration { policy: "newest".parse().unwrap(), ..bag };
     let tables = declare(&nodes, "x", &bag).await;
-    tables[0].add(b"k", b"one", None).unwrap();
+    tables[0].insert_object(b"k", b"one", None).unwrap();
     let mut here = Follower::new(tables[0].watch(Filter::Key(b"k".to_vec())));
     assert_eq!(here.next().await, insert("k", "one"));
     here.current().await;
-    tables[0].add(b"key", b"not meant", None).unwrap();
-    tables[0].add(b"k", b"two", None).unwrap();
+    tables[0].insert_object(b"key", b"not meant", None).unwrap();
+    tables[0].insert_object(b"k", b"two", None).unwrap();
     assert_eq!(here.next().await, insert("k", "two"));
-    tables[0].delete_object(b"k", b"one").unwrap();
+    tables[0].remove_object(b"k", b"one").unwrap();
     let key = bytes("k");
     let value = bytes("one");
     assert_eq!(here.next().await, WatchEvent::Delete { key, value, expires: None });
@@ -251,21 +251,21 @@ async fn a_slow_watcher_is_reset_and_ends_with_the_table() {
     let mut quick = Follower::new(tables[0].watch(Filter::Key(b"last".to_vec())));
     slow.current().await;
     quick.current().await;
-    tables[1].put(b"gone", b"v", None).unwrap();
+    tables[1].insert(b"gone", b"v", None).unwrap();
     slow.until_key(b"gone").await;
     // More changes than the feed keeps.
-    tables[1].delete(b"gone").unwrap();
+    tables[1].remove(b"gone").unwrap();
     let large = vec![7; 64 * 1024];
     for number in 0..200u32 {
-        tables[1].put(&number.to_be_bytes(), &large, None).unwrap();
+        tables[1].insert(&number.to_be_bytes(), &large, None).unwrap();
     }
-    tables[1].put(b"last", b"v", None).unwrap();
+    tables[1].insert(b"last", b"v", None).unwrap();
     equal(&tables).await;
     quick.until(|event| *event == insert("last", "v")).await;
     assert_eq!(quick.copy.len(), 1);
     slow.assert_equal(&tables[0]).await;
     assert_eq!(slow.resets, 1);
-    tables[1].put(b"after", b"v", None).unwrap();
+    tables[1].insert(b"after", b"v", None).unwrap();
     assert_eq!(slow.until(|event| *event != WatchEvent::Current).await, insert("after", "v"));
 }
 
@@ -275,7 +275,7 @@ async fn a_watcher_whose_box_is_full_misses_nothing_that_is_kept() {
     let mut slow = Follower::new(tables[0].watch(Filter::All));
     slow.current().await;
     for number in 0..5_000u32 {
-        tables[0].put(b"k", &number.to_be_bytes(), None).unwrap();
+        tables[0].insert(b"k", &number.to_be_bytes(), None).unwrap();
     }
     for number in 0..5_000u32 {
         slow.next().await;
@@ -291,13 +291,13 @@ async fn a_watch_goes_on_from_its_cursor() {
     let mut first = Follower::new(tables[0].watch(filter()));
     let unfinished = first.watch.cursor();
     first.current().await;
-    tables[1].put(b"k1", b"1", None).unwrap();
-    tables[1].put(b"k2", b"2", None).unwrap();
+    tables[1].insert(b"k1", b"1", None).unwrap();
+    tables[1].insert(b"k2", b"2", None).unwrap();
     first.until_key(b"k1").await;
     let cursor: Cursor = first.watch.cursor().to_string().parse().unwrap();
     drop(first);
-    tables[0].put(b"another", b"x", None).unwrap();
-    tables[1].put(b"k3", b"3", None).unwrap();
+    tables[0].insert(b"another", b"x", None).unwrap();
+    tables[1].insert(b"k3", b"3", None).unwrap();
     equal(&tables).await;
     let mut second = Follower::new(tables[0].watch_from(filter(), &cursor));
     assert_eq!(second.next().await, insert("k2", "2"));
@@ -325,7 +325,7 @@ async fn the_cursor_of_a_watch_that_hears_nothing_moves_on() {
     assert!(nothing.is_err());
     let large = vec![7; 64 * 1024];
     for number in 0..200u32 {
-        tables[0].put(&number.to_be_bytes(), &large, None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), &large, None).unwrap();
         busy.next().await;
     }
     let mut later = None;
@@ -335,7 +335,7 @@ async fn the_cursor_of_a_watch_that_hears_nothing_moves_on() {
         later.is_some()
     })
     .await;
-    tables[0].put(b"narrow", b"v", None).unwrap();
+    tables[0].insert(b"narrow", b"v", None).unwrap();
     assert_eq!(later.unwrap().next().await, Some(insert("narrow", "v")));
 }
 
@@ -350,7 +350,7 @@ async fn ten_thousand_watchers_hear_only_of_their_own() {
         all.push(watch);
     }
     for number in (0..10_000).rev() {
-        tables[0].put(&prefix(number), &number.to_be_bytes(), None).unwrap();
+        tables[0].insert(&prefix(number), &number.to_be_bytes(), None).unwrap();
     }
     for (number, watch) in (0u32..).zip(&mut all) {
         let Some(WatchEvent::Insert { key, value, .. }) = watch.next().await else {
@@ -358,7 +358,7 @@ async fn ten_thousand_watchers_hear_only_of_their_own() {
         };
         assert_eq!((&key[..], &value[..]), (&prefix(number)[..], &number.to_be_bytes()[..]));
     }
-    tables[0].put(&prefix(7), b"again", None).unwrap();
+    tables[0].insert(&prefix(7), b"again", None).unwrap();
     assert!(matches!(all[7].next().await, Some(WatchEvent::Update { .. })));
 }
 
@@ -371,9 +371,9 @@ async fn watchers_end_with_the_table_while_all_nodes_write() {
                 let mixed = number.wrapping_mul(2_654_435_761).wrapping_add(seed) >> 16;
                 let key = (mixed % 97).to_be_bytes();
                 if mixed.is_multiple_of(3) {
-                    table.delete(&key).unwrap();
+                    table.remove(&key).unwrap();
                 } else {
-                    table.put(&key, &vec![seed as u8; (mixed % 2_000) as usize], None).unwrap();
+                    table.insert(&key, &vec![seed as u8; (mixed % 2_000) as usize], None).unwrap();
                 }
                 if number.is_multiple_of(50) {
                     tokio::task::yield_now().await;
@@ -403,18 +403,18 @@ async fn watchers_end_with_the_table_while_all_nodes_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_with_its_node() {
     let node = start("n1", &[]).await;
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let mut left = table.watch(Filter::All);
     let mut waiting = table.watch(Filter::All);
     let waiting = tokio::spawn(async move { while waiting.next().await.is_some() {} });
-    table.put(b"k", b"v", None).unwrap();
+    table.insert(b"k", b"v", None).unwrap();
     node.leave().await;
     waiting.await.unwrap();
     let ends = async { while left.next().await.is_some() {} };
     tokio::time::timeout(Duration::from_secs(30), ends).await.unwrap();
     // A watch alone does not keep a node running.
     let node = builder("n2").start().await.unwrap();
-    let table = node.create_table("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let mut watch = table.watch(Filter::All);
     drop((node, table));
     let ends = async { while watch.next().await.is_some() {} };
@@ -434,7 +434,7 @@ async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
     let told = WatchEvent::Insert { key: 1, value: "a".to_owned(), expires: None };
     assert_eq!(watch.next().await.unwrap().unwrap(), told);
     let cursor = watch.cursor();
-    table.raw().put(b"\x01", b"\xFF no text", None).unwrap();
+    node.table::<u32, bool>("t").await.unwrap().insert(&1, &true).await.unwrap();
     table.insert(&2, &"b".to_owned()).await.unwrap();
     assert!(watch.next().await.unwrap().is_err());
     let told = WatchEvent::Insert { key: 2, value: "b".to_owned(), expires: None };
@@ -455,9 +455,9 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     for key in in_hall.iter().chain(&others) {
         table.insert(key, &1).await.unwrap();
     }
-    let keys = |range: Range<(Key, u8)>| Vec::from_iter(range.map(|record| record.unwrap().0));
-    assert_eq!(keys(table.prefix(&("hall",)).unwrap()), in_hall);
-    assert_eq!(keys(table.prefix(&("hall", &7)).unwrap()), in_hall[1..]);
+    let key_of = |record: Result<(Key, u8), _>| record.unwrap().0;
+    assert_eq!(Vec::from_iter(table.prefix(&("hall",)).unwrap().map(key_of)), in_hall);
+    assert_eq!(Vec::from_iter(table.prefix(&("hall", &7)).unwrap().map(key_of)), in_hall[1..]);
 
     let mut watch = table.watch_prefix(&("hall", &7)).unwrap();
     for key in &in_hall[1..] {
@@ -465,8 +465,8 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
         assert!(matches!(event, WatchEvent::Insert { key: told, .. } if told == *key));
     }
     assert_eq!(watch.next().await.unwrap().unwrap(), WatchEvent::Current);
-    table.delete(&others[0]).await.unwrap();
-    table.delete(&in_hall[2]).await.unwrap();
+    table.remove(&others[0]).await.unwrap();
+    table.remove(&in_hall[2]).await.unwrap();
     let event = watch.next().await.unwrap().unwrap();
     assert_eq!(event, WatchEvent::Delete { key: in_hall[2].clone(), value: 1, expires: None });
 
@@ -477,19 +477,19 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     assert_eq!(texts.prefix("a/").unwrap().count(), 3);
     assert_eq!(texts.prefix("").unwrap().count(), 6);
     let unordered = node.table::<String, u8>("unordered").await.unwrap();
-    assert!(matches!(unordered.prefix("a"), Err(RangeError::NotOrdered(_))));
+    assert!(matches!(unordered.prefix("a"), Err(ReadError::NotOrdered(_))));
 }
 
 #[tokio::test]
 async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     let node = start("a", &[]).await;
-    let table = node.create_table("typing", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("typing", Declaration::default()).await.unwrap();
     let mut follower = Follower::new(table.watch(Filter::All).with_prompt_expiry());
     assert_eq!(follower.next().await, WatchEvent::Current);
     let soon = Some(cluster_time() + Duration::from_secs(1));
-    table.put(b"ada", b"renewed", soon).unwrap();
-    table.put(b"ada", b"renewed", None).unwrap();
-    table.put(b"bob", b"typing", soon).unwrap();
+    table.insert(b"ada", b"renewed", soon).unwrap();
+    table.insert(b"ada", b"renewed", None).unwrap();
+    table.insert(b"bob", b"typing", soon).unwrap();
     // A paused table sweeps nothing.
     let pause = table.pause();
     follower.until(|event| matches!(event, WatchEvent::Delete { .. })).await;
@@ -497,7 +497,7 @@ async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     assert_eq!(follower.copy.keys().collect::<Vec<_>>(), [b"ada"]);
     drop(pause);
     until("the value is swept", || node.status().tables[0].expired == 1).await;
-    table.put(b"eve", b"typing", None).unwrap();
+    table.insert(b"eve", b"typing", None).unwrap();
     assert!(matches!(follower.next().await, WatchEvent::Insert { .. }));
 }
 
@@ -506,11 +506,11 @@ async fn a_watch_copies_few_large_values_ahead() {
     let node = start("n1", &[]).await;
     for (name, kind) in [("hashed", Kind::Set), ("ordered", Kind::OrderedSet)] {
         let declaration = Declaration { kind, ..Declaration::default() };
-        let table = node.create_table(name, declaration).await.unwrap();
-        (0..50).for_each(|key| _ = table.put(&[key], &[0; 100_000], None).unwrap());
+        let table = node.raw_table_with(name, declaration).await.unwrap();
+        (0..50).for_each(|key| _ = table.insert(&[key], &[0; 100_000], None).unwrap());
         let mut follower = Follower::new(table.watch(Filter::All));
         follower.next().await;
-        (0..50).for_each(|key| _ = table.delete(&[key]).unwrap());
+        (0..50).for_each(|key| _ = table.remove(&[key]).unwrap());
         // All the content that it still tells was copied before.
         while follower.next().await != WatchEvent::Current {}
         assert_eq!(follower.copy.len(), 3, "{name}");

@@ -10,7 +10,7 @@ async fn an_acknowledged_write_is_read_on_every_node() {
     let (nodes, tables) = cluster(3).await;
     for number in 0..100u32 {
         let key = number.to_be_bytes();
-        let receipt = tables[0].put(&key, b"value", None).unwrap();
+        let receipt = tables[0].insert(&key, b"value", None).unwrap();
         let acked = tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
         assert_eq!(*acked.by, ["n2", "n3"]);
         assert!(tables.iter().all(|table| value(table, &key).as_deref() == Some(b"value")));
@@ -18,10 +18,10 @@ async fn an_acknowledged_write_is_read_on_every_node() {
     // Each write was acknowledged before the next, so none shared an arrival.
     let (times, _) = nodes[1].admin().apply_latencies().cumulated();
     assert_eq!(times.last(), Some(&(f64::INFINITY, 100)));
-    let receipt = tables[1].delete(&7u32.to_be_bytes()).unwrap().unwrap();
+    let receipt = tables[1].remove(&7u32.to_be_bytes()).unwrap().unwrap();
     tables[1].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert!(tables.iter().all(|table| value(table, &7u32.to_be_bytes()).is_none()));
-    assert_eq!(tables[1].delete(&7u32.to_be_bytes()).unwrap(), None);
+    assert_eq!(tables[1].remove(&7u32.to_be_bytes()).unwrap(), None);
     until("the delete leaves nothing behind", || {
         let left = |node: &Node| node.status().tables.iter().map(|t| t.tombstones).sum::<usize>();
         nodes.iter().all(|node| left(node) == 0)
@@ -42,9 +42,9 @@ async fn writers_on_every_node_end_with_equal_tables() {
                     let key = (number * 7 % 113).to_be_bytes();
                     let value = [node as u8, writer as u8];
                     let receipt = if number % 5 == 4 {
-                        table.delete(&key).unwrap()
+                        table.remove(&key).unwrap()
                     } else {
-                        Some(table.put(&key, &value, None).unwrap())
+                        Some(table.insert(&key, &value, None).unwrap())
                     };
                     if let Some(receipt) = receipt {
                         table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
@@ -62,7 +62,7 @@ async fn writers_on_every_node_end_with_equal_tables() {
 #[tokio::test(flavor = "multi_thread")]
 async fn counts_of_copies_and_what_is_missing_are_told() {
     let (_nodes, tables) = cluster(2).await;
-    let receipt = tables[0].put(b"k", b"v", None).unwrap();
+    let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     tables[0].acknowledged(receipt, Ack::Count(2), PATIENCE).await.unwrap();
     let short = Duration::from_millis(50);
     let error = tables[0].acknowledged(receipt, Ack::Count(3), short).await.unwrap_err();
@@ -74,7 +74,7 @@ async fn counts_of_copies_and_what_is_missing_are_told() {
 async fn a_node_that_joins_later_satisfies_a_writer_waiting_for_a_copy() {
     let a = start("a", &[]).await;
     let table = tables(std::slice::from_ref(&a), "t").await.pop().unwrap();
-    let receipt = table.put(b"k", b"v", None).unwrap();
+    let receipt = table.insert(b"k", b"v", None).unwrap();
     let waiting = table.clone();
     let waiter = tokio::spawn(async move {
         let start = Instant::now();
@@ -94,7 +94,7 @@ async fn a_table_keeps_its_node_running() {
     let [again, b] = nodes;
     let here = tables(std::slice::from_ref(&a), "t").await.pop().unwrap();
     drop((a, again));
-    let receipt = here.put(b"k", b"v", None).unwrap();
+    let receipt = here.insert(b"k", b"v", None).unwrap();
     assert_eq!(*here.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap().by, ["b"]);
     drop(here);
     until("the node ends with its last table", || b.status().links.is_empty()).await;
@@ -103,7 +103,7 @@ async fn a_table_keeps_its_node_running() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_fails_the_waits_for_unacknowledged_writes() {
     let (nodes, tables) = cluster(2).await;
-    let receipt = tables[0].put(b"k", b"v", None).unwrap();
+    let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     let waiting = tables[0].clone();
     let for_ever = Duration::from_secs(3_600);
     let waiter =
@@ -112,14 +112,14 @@ async fn a_stopping_node_fails_the_waits_for_unacknowledged_writes() {
     nodes[0].leave().await;
     let outcome = tokio::time::timeout(PATIENCE, waiter).await.expect("the node has ended");
     assert!(outcome.unwrap().is_err(), "two nodes had it, not three");
-    assert_eq!(tables[0].put(b"late", b"v", None), Err(WriteError::Stopped));
+    assert_eq!(tables[0].insert(b"late", b"v", None), Err(WriteError::Stopped));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_goes_down_is_no_longer_waited_for() {
     let (nodes, tables) = cluster(3).await;
     nodes[0].admin().cut("n3").unwrap();
-    let receipt = tables[0].put(b"k", b"v", None).unwrap();
+    let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     let acked = tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     nodes[0].admin().heal();
@@ -130,10 +130,10 @@ async fn a_node_that_goes_down_is_no_longer_waited_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_record_is_hidden_at_once_everywhere_and_swept_later() {
     let (nodes, tables) = cluster(2).await;
-    tables[1].put(b"k", b"old", None).unwrap();
+    tables[1].insert(b"k", b"old", None).unwrap();
     until("the old value is there", || value(&tables[0], b"k").is_some()).await;
     let expires = cluster_time() + Duration::from_secs(2);
-    let receipt = tables[0].put(b"k", b"new", Some(expires)).unwrap();
+    let receipt = tables[0].insert(b"k", b"new", Some(expires)).unwrap();
     tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(value(&tables[1], b"k").as_deref(), Some(&b"new"[..]));
     while cluster_time() < expires {
@@ -169,7 +169,7 @@ async fn deciding_and_writing_are_one_step() {
 async fn a_record_that_is_too_large_changes_nothing() {
     let (_nodes, tables) = cluster(1).await;
     let huge = vec![0; 65 << 20];
-    assert!(matches!(tables[0].put(b"k", &huge, None), Err(WriteError::TooLarge { .. })));
+    assert!(matches!(tables[0].insert(b"k", &huge, None), Err(WriteError::TooLarge { .. })));
     let put = transact(&tables[0], |at| at.put(b"k", &huge, None));
     assert!(matches!(put, Err(WriteError::TooLarge { .. })));
     assert!(tables[0].is_empty());
@@ -182,12 +182,12 @@ async fn large_records_cross_and_a_slow_peer_is_made_up_for_by_sync() {
     let value = vec![7; 1 << 20];
     while_held(&tables[1], || {
         for number in 0..64u32 {
-            tables[0].put(&number.to_be_bytes(), &value, None).unwrap();
+            tables[0].insert(&number.to_be_bytes(), &value, None).unwrap();
         }
     });
     equal(&tables).await;
     assert_eq!(tables[1].len(), 64);
-    let receipt = tables[0].put(b"last", b"one", None).unwrap();
+    let receipt = tables[0].insert(b"last", b"one", None).unwrap();
     tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     let overflows: u64 = nodes[0].status().links.iter().map(|link| link.overflows).sum();
     assert!(overflows > 0, "the test is to drop something");
@@ -204,7 +204,7 @@ async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
     here.insert_many(keys.iter().zip(&values)).await.unwrap();
     assert_eq!(there.get(&keys[7]).unwrap(), Some((7, false)));
     assert_eq!(there.iter().collect::<Result<Vec<_>, _>>().unwrap().len(), 50);
-    there.delete_many(&keys[..10]).await.unwrap();
+    there.remove_many(&keys[..10]).await.unwrap();
     assert_eq!((here.len(), here.fingerprint()), (40, there.fingerprint()));
     let wrong = b.table::<String, String>("typed").await.unwrap();
     let error = wrong.get(&keys[20]).unwrap_err();
@@ -214,7 +214,7 @@ async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_never_miss_a_key_that_is_overwritten() {
     let (_nodes, tables) = cluster(2).await;
-    let receipt = tables[0].put(b"hot", &[0; 100], None).unwrap();
+    let receipt = tables[0].insert(b"hot", &[0; 100], None).unwrap();
     tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     let end = Instant::now() + Duration::from_millis(500);
     let reader = tables[1].clone();
@@ -227,7 +227,7 @@ async fn readers_never_miss_a_key_that_is_overwritten() {
         reads
     });
     while Instant::now() < end {
-        let receipt = tables[0].put(b"hot", &[1; 100], None).unwrap();
+        let receipt = tables[0].insert(b"hot", &[1; 100], None).unwrap();
         tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     }
     assert!(reading.join().unwrap() > 0);
@@ -253,10 +253,10 @@ async fn a_writer_that_never_waits_lets_others_of_its_thread_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_declared_on_one_node_appears_on_all() {
     let (nodes, _) = cluster(3).await;
-    nodes[2].create_table("late", Declaration::default()).await.unwrap();
+    nodes[2].raw_table_with("late", Declaration::default()).await.unwrap();
     until("it is everywhere", || nodes.iter().all(|node| node.raw_table("late").is_some())).await;
     let late = tables(&nodes, "late").await;
-    let receipt = late[0].put(b"k", b"v", None).unwrap();
+    let receipt = late[0].insert(b"k", b"v", None).unwrap();
     let acked = late[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(acked.by.len(), 2);
 }
@@ -264,7 +264,7 @@ async fn a_table_declared_on_one_node_appears_on_all() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_node_says_how_many_nodes_are_wanted_and_how_many_there_are() {
     let (_nodes, tables) = cluster(1).await;
-    let receipt = tables[0].put(b"key", b"value", None).unwrap();
+    let receipt = tables[0].insert(b"key", b"value", None).unwrap();
     let error = tables[0].acknowledged(receipt, Ack::Count(3), Duration::ZERO).await.unwrap_err();
     assert_eq!(error.wanted, Ack::Count(3));
     assert_eq!(

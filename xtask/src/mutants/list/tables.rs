@@ -55,6 +55,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "",
     },
     Mutant {
+        name: "declarations: a table opens while a peer's gives way",
+        seeds: 0,
+        file: "node/machine/opening.rs",
+        right: "|mismatch| mismatch.lasts",
+        wrong: "|mismatch| mismatch.lasts || true",
+    },
+    Mutant {
         name: "10: a writer replaces what is hidden",
         seeds: 0,
         file: "replica/write.rs",
@@ -79,8 +86,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "9: a value is removed as soon as it expires",
         seeds: 0,
         file: "replica/expiry.rs",
-        right: "time >= at.plus(max_drift)",
-        wrong: "time >= at.plus(0 * max_drift)",
+        right: "expires.is_some_and(|at| time >= at.plus(max_drift)",
+        wrong: "expires.is_some_and(|at| time >= at.plus(0 * max_drift)",
     },
     Mutant {
         name: "9: one round sweeps all of a table",

@@ -2,12 +2,13 @@
 
 use super::Node;
 use crate::declaration::{Declaration, DeclarationError, Epochs};
-use crate::error::{AlterError, DeclarationMismatch, DeclareError, DropError};
+use crate::error::{AdminError, DeclarationMismatch, DeclareError};
 use crate::fragment;
 use crate::id::{Incarnation, TableId};
 use crate::members::Member;
 use crate::message::{Dropped, Message};
 use crate::node::agreement::{Agreement, agree};
+use crate::node::catalog::Mismatch;
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
 use crate::time::Millis;
@@ -122,13 +123,13 @@ impl<T: Tables> Node<T> {
         &mut self,
         name: &str,
         declaration: Declaration,
-    ) -> Result<Vec<Effect>, AlterError> {
-        let home = self.cx.catalog.find(name).ok_or_else(|| AlterError::Unknown(name.into()))?;
+    ) -> Result<Vec<Effect>, AdminError> {
+        let home = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         let known = &self.cx.catalog[home];
         known.check_alteration(&declaration)?;
         if known.declaration != declaration {
             let epochs = known.epochs.after(&known.declaration);
-            let epochs = epochs.ok_or_else(|| AlterError::TooOften(name.into()))?;
+            let epochs = epochs.ok_or_else(|| AdminError::TooOften(name.into()))?;
             self.cx.adopt(home, &declaration, &epochs);
         }
         Ok(self.cx.effects.take())
@@ -139,11 +140,11 @@ impl<T: Tables> Node<T> {
     ///
     /// # Errors
     ///
-    /// [`DropError`], if there is no such table or too many names were dropped.
-    pub fn drop_table(&mut self, name: &str) -> Result<Vec<Effect>, DropError> {
-        self.cx.catalog.find(name).ok_or_else(|| DropError::Unknown(name.into()))?;
+    /// [`AdminError`], if there is no such table or too many names were dropped.
+    pub fn drop_table(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
+        self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         if !self.cx.catalog.has_room_for_drop(name) {
-            return Err(DropError::TooMany(name.into()));
+            return Err(AdminError::TooMany(name.into()));
         }
         let generations = self.generation(name) + 1;
         self.learn_drop(None, &Dropped { name: name.into(), generations });
@@ -222,13 +223,9 @@ impl<T: Tables> Node<T> {
                 self.add_table(now, base, declaration, epochs);
             }
             Agreement::Mismatch => {
+                let found = Mismatch { theirs: declaration.clone(), lasts: epochs.is_settled() };
                 // Report only a declaration that is in use: an unused one is soon replaced by ours.
-                return self.on_mismatch(
-                    from,
-                    home,
-                    declaration,
-                    fragment == 0 && epochs.is_settled(),
-                );
+                return self.on_mismatch(from, home, &found, fragment == 0 && found.lasts);
             }
         }
         let id = TableId::of(name);
@@ -245,15 +242,15 @@ impl<T: Tables> Node<T> {
 
     /// Handles a peer whose declaration is incompatible with ours: no fragment is replicated
     /// between the two nodes, and no write here waits for the peer.
-    fn on_mismatch(&mut self, from: Incarnation, home: TableId, theirs: &Declaration, tell: bool) {
+    fn on_mismatch(&mut self, from: Incarnation, home: TableId, found: &Mismatch, tell: bool) {
         for id in self.cx.catalog.fragments(home).iter().copied() {
             if self.shares(from, id) {
                 self.part_from(from, id);
             }
-            self.cx.catalog.set_mismatch(id, from, Some(theirs));
+            self.cx.catalog.set_mismatch(id, from, Some(found));
         }
         if tell {
-            let mismatch = self.cx.catalog[home].mismatch(self.cx.links.name(from), theirs);
+            let mismatch = self.cx.catalog[home].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
         }
     }

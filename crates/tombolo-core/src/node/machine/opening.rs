@@ -15,9 +15,7 @@ impl<T: Tables> Node<T> {
     /// that return. A new table does not count either: all nodes would be unready at once.
     pub fn unready(&self, now: Millis) -> Vec<Unready> {
         let cx = &self.cx;
-        // Obstacles to beginning a cluster only matter without a joined peer that fills this node.
-        let searches = !cx.join.has_joined() && !cx.links.any_joined();
-        let mut missing = if searches { self.obstacles(now) } else { Vec::new() };
+        let mut missing = self.obstacles(now);
         for (id, known) in cx.catalog.iter().filter(|(_, known)| known.fragment == 0) {
             if !known.mismatches.is_empty() {
                 missing.push(Unready::Mismatch(id));
@@ -31,7 +29,11 @@ impl<T: Tables> Node<T> {
         missing
     }
 
-    fn obstacles(&self, now: Millis) -> Vec<Unready> {
+    /// Lists the reasons against beginning a cluster; empty if the node has found one.
+    pub fn obstacles(&self, now: Millis) -> Vec<Unready> {
+        if self.cx.join.has_joined() || self.cx.links.any_joined() {
+            return Vec::new();
+        }
         self.cx.join.obstacles(now, &self.cx.settings, &self.cx.links, self.membership.dials())
     }
 
@@ -107,7 +109,8 @@ impl<T: Tables> Node<T> {
         self.cx.links.iter().any(|(peer, link)| {
             // While a hold is undecided, the peer may turn out to be the one that fills this table.
             let has_declared = state.has_peer(peer)
-                || known.mismatches.contains_key(&peer)
+                // The first write must wait for a peer whose declaration gives way.
+                || known.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
                 || self.holds.is_apart(peer, id)
                 || self.holds.has(peer, id) && state.has_peers();
             // A peer sends its join state after all its declarations, so until then it may have the

@@ -2,10 +2,9 @@
 
 use super::Node;
 use crate::atomic::{Asking, RequestId};
+use crate::error::AdminError;
 use crate::id::TableId;
-use crate::members::ForgetError;
 use crate::node::event::Effect;
-use crate::node::hold::HoldError;
 use crate::node::host::Tables;
 use crate::time::Millis;
 use alloc::vec::Vec;
@@ -38,6 +37,13 @@ impl<T: Tables> Node<T> {
         self.cx.effects.take()
     }
 
+    /// Dials the lost peers until they are linked, whatever
+    /// [`Settings::reconnect`](crate::Settings::reconnect) says.
+    pub fn reconnect(&mut self, now: Millis) -> Vec<Effect> {
+        self.membership.reconnect(&mut self.cx, now);
+        self.cx.effects.take()
+    }
+
     /// Makes this node lead before all nodes that have not called this, whatever their names.
     pub fn prefer_as_leader(&mut self, now: Millis) -> Vec<Effect> {
         self.leaders.prefer();
@@ -60,14 +66,14 @@ impl<T: Tables> Node<T> {
     }
 
     /// Applies an operator's approval: the table merges with every peer that it is held apart from.
-    pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
+    pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.holding(now).approve(name)?;
         Ok(self.lead_anew(now))
     }
 
     /// Applies an operator's choice of this node's side. The content of this island replaces that
     /// of every peer from which the table is held apart.
-    pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, HoldError> {
+    pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.holding(now).choose(name)?;
         Ok(self.cx.effects.take())
     }
@@ -102,8 +108,8 @@ impl<T: Tables> Node<T> {
     ///
     /// # Errors
     ///
-    /// [`ForgetError`]: the member is unknown, is this node, or is up.
-    pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, ForgetError> {
+    /// [`AdminError`]: the member is unknown, is this node, or is up.
+    pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.membership.forget(&mut self.cx, &mut self.replication, name)?;
         Ok(self.cx.effects.take())
     }

@@ -134,7 +134,11 @@ impl<T: Tables> Node<T> {
             declaration: known.declaration.clone(),
             writable: known.writable,
             missing: self.partners(id).filter(|peer| !state.is_synced_with(*peer)).collect(),
-            mismatches: known.mismatches.clone().into_iter().collect(),
+            mismatches: known
+                .mismatches
+                .iter()
+                .map(|(peer, it)| (*peer, it.theirs.clone()))
+                .collect(),
             held: self.holds.views(id),
             epoch: known.epochs.current(),
             carried_by: state.peers().chain(self.holds.peers(id)).collect(),

@@ -23,11 +23,11 @@ pub struct ChangeView {
 /// The changed record. For a delete, this is the record as it was before.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChangedRecord {
-    /// The key as text. Bytes that are not UTF-8 are replaced.
+    /// The key as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
     pub key: String,
     /// The exact bytes of the key.
     pub key_base64: String,
-    /// The value as text. Bytes that are not UTF-8 are replaced.
+    /// The value as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
     pub value: String,
     /// The exact bytes of the value.
     pub value_base64: String,
@@ -65,10 +65,9 @@ impl ChangeView {
         let change = if member.is_some() { "update" } else { "delete" };
         Some(ChangeView { change: change.to_owned(), record: Some(record) })
     }
-}
 
-impl From<&WatchEvent> for ChangeView {
-    fn from(event: &WatchEvent) -> ChangeView {
+    /// Describes an event of a record, or of the watch itself.
+    pub(in crate::http) fn new(table: &RawTable, event: &WatchEvent) -> ChangeView {
         let (change, key, value, expires) = match event {
             WatchEvent::Insert { key, value, expires } => ("insert", key, value, *expires),
             WatchEvent::Update { key, value, expires } => ("update", key, value, *expires),
@@ -81,9 +80,9 @@ impl From<&WatchEvent> for ChangeView {
             _ => return ChangeView { change: "reset".into(), record: None },
         };
         let record = ChangedRecord {
-            key: String::from_utf8_lossy(key).into_owned(),
+            key: table.show_key(key),
             key_base64: BASE64_STANDARD.encode(key),
-            value: String::from_utf8_lossy(value).into_owned(),
+            value: table.show_value(value, usize::MAX),
             value_base64: BASE64_STANDARD.encode(value),
             expires: expires.map(millis),
             member: None,

@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
+use tombolo::raw::RawTable;
 use tombolo_data::Members;
 
 use crate::collections::{to_json, type_name};
@@ -25,11 +26,11 @@ pub struct RecordsView {
 pub struct RecordView {
     /// Name of the record for `/api/v1/record`, in base64.
     pub id: String,
-    /// The key as text. Bytes that are not UTF-8 are replaced.
+    /// The key as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
     pub key: String,
     /// The exact bytes of the key.
     pub key_base64: String,
-    /// The value as text. Bytes that are not UTF-8 are replaced.
+    /// The value as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
     pub value: String,
     /// The exact bytes of the value.
     pub value_base64: String,
@@ -37,14 +38,19 @@ pub struct RecordView {
     pub bytes: usize,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// Redis type name if the record is a hash, set, sorted set or list. The value is then JSON.
+    /// Redis type name if the record is a hash, set, sorted set or list, and `json` in a typed
+    /// table. The value is then JSON.
     #[serde(rename = "type")]
     pub collection: Option<String>,
 }
 
 impl RecordView {
+    /// The type of the records of a typed table.
+    pub const JSON: &str = "json";
+
     /// Shows a record with at most `most` bytes of its value.
     pub(in crate::http) fn new(
+        table: &RawTable,
         id: &[u8],
         key: &[u8],
         value: &[u8],
@@ -54,21 +60,26 @@ impl RecordView {
         let shown = &value[..value.len().min(most)];
         RecordView {
             id: BASE64_STANDARD.encode(id),
-            key: String::from_utf8_lossy(key).into_owned(),
+            key: table.show_key(key),
             key_base64: BASE64_STANDARD.encode(key),
-            value: String::from_utf8_lossy(shown).into_owned(),
+            value: table.show_value(value, most),
             value_base64: BASE64_STANDARD.encode(shown),
             bytes: value.len(),
             expires: expires.map(millis),
-            collection: None,
+            collection: table.is_typed().then(|| RecordView::JSON.to_owned()),
         }
     }
 
     /// Shows a collection with about `most` bytes of members.
-    pub(in crate::http) fn of_collection(key: &[u8], members: &Members, most: usize) -> RecordView {
+    pub(in crate::http) fn of_collection(
+        table: &RawTable,
+        key: &[u8],
+        members: &Members,
+        most: usize,
+    ) -> RecordView {
         let (json, left) = to_json(members, most);
         let expires = members.expires();
-        let view = RecordView::new(key, key, json.as_bytes(), expires, json.len());
+        let view = RecordView::new(table, key, key, json.as_bytes(), expires, json.len());
         let name = type_name(members.of()).to_owned();
         // Count one byte for each omitted member, as a lower bound of the full size.
         RecordView { bytes: view.bytes + left, collection: Some(name), ..view }

@@ -120,6 +120,7 @@ pub(in crate::http) struct DeclareQuery {
     pub(in crate::http) consistency: Option<String>,
     pub(in crate::http) max_memory: Option<u64>,
     pub(in crate::http) evict: Option<String>,
+    pub(in crate::http) encoding: Option<String>,
 }
 
 /// Parameters of requests that act on one table.

@@ -259,8 +259,8 @@ impl Users {
         let mut batch = table.batch();
         for write in self.writes(&known, &before, &users) {
             batch = match write {
-                Write::Put { key, text, expires } => batch.put(key.as_bytes(), &text, expires),
-                Write::Delete { key } => batch.delete(key.as_bytes()),
+                Write::Put { key, text, expires } => batch.insert(key.as_bytes(), &text, expires),
+                Write::Delete { key } => batch.remove(key.as_bytes()),
             };
         }
         let receipt = batch.write().map_err(failure::of_write)?;

@@ -1,12 +1,14 @@
 //! TOMBOLO CONFLICTS, SIBLINGS, RESOLVE and UNDO: inspection and resolution of conflicts.
 
-use tombolo::conflict::{Choice, Conflict, KeyEvent, Undecided};
+use tombolo::conflict::Choice;
+use tombolo::status::{Conflict, KeyEvent, Undecided};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
 
 use super::row::{Row, boxed, later, now};
 use crate::operate;
 use crate::operate::{LISTED, MOST_LISTED};
+use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
 use crate::time::millis;
@@ -129,6 +131,9 @@ fn parse_choice(args: Args<'_>) -> Result<Choice<'_>, Failure> {
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let choice = parse_choice(args)?;
     let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
+    if table.is_typed() && matches!(choice, Choice::Value(_)) {
+        return Err(failure::typed());
+    }
     let Settings { ack, ack_timeout, .. } = session.shared.settings;
     let receipt = operate::resolve(&table, args.at(3), choice, ack, ack_timeout).await?;
     session.writes.settled(&table, receipt);

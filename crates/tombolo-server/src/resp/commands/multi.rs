@@ -10,7 +10,8 @@ use crate::resp::session::watches::Watches;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    now(begin_transaction, Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
+    now(begin_transaction, Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING,
+        Group::Transactions, "",
         "Begins a transaction.")).keeps_caching(),
     exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
         "Executes the commands since MULTI together.")),

@@ -2,7 +2,7 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use tombolo::NotOrdered;
+use tombolo::ReadError;
 use tombolo::raw::RawRecord;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Access, Done, Group, READ, Spec};
@@ -169,14 +169,14 @@ fn previous(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     or_null(shown, reply)
 }
 
-fn or_null(shown: Result<Option<()>, NotOrdered>, reply: &mut Reply) -> Done {
+fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut Reply) -> Done {
     if shown.map_err(not_ordered)?.is_none() {
         reply.null();
     }
     Ok(())
 }
 
-fn not_ordered(error: NotOrdered) -> Failure {
+fn not_ordered(error: ReadError) -> Failure {
     Failure::Other(format!("WRONGTYPE {error}"))
 }
 

@@ -26,8 +26,8 @@ pub(super) const ROWS: &[Row] = &[
     later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
          [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] [CONSISTENCY eventual|ordered] \
-         [MAX_MEMORY bytes] [EVICT policy] [INDEX number]", "Creates a table on every node.")
-        .scope(|_| Scope::Named(2))),
+         [MAX_MEMORY bytes] [EVICT policy] [ENCODING bytes|typed] [INDEX number]",
+        "Creates a table on every node.").scope(|_| Scope::Named(2))),
     now(alter, Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
         "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
          [CONSISTENCY eventual|ordered] [MAX_MEMORY bytes|0] [EVICT policy]",
@@ -245,7 +245,7 @@ fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Options of CREATE and ALTER.
 const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS, CONSISTENCY, MAX_MEMORY, \
-                       EVICT or INDEX, each with a value";
+                       EVICT, ENCODING or INDEX, each with a value";
 
 /// Parses the options of CREATE and ALTER. The database number is returned separately, because it
 /// is not part of a declaration.
@@ -267,6 +267,7 @@ fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Fai
             b"merge" => set(Field::Merge)?,
             b"consistency" => set(Field::Consistency)?,
             b"evict" => set(Field::Evict)?,
+            b"encoding" => set(Field::Encoding)?,
             b"ttl" => changes.ttl = Some(parse_ttl(value)?),
             b"fragments" => changes.fragments = Some(parse_fragments(value)?),
             b"max_memory" => changes.max_memory = Some(parse_size(value)?),

@@ -7,7 +7,7 @@ use std::io;
 use std::iter;
 use std::sync::Arc;
 
-use tombolo::AtomicError;
+use tombolo::WriteError;
 use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
 use tombolo_redis::spec::Done;
 use tombolo_redis::{Answer, Ended};
@@ -200,7 +200,7 @@ impl Connection {
                 }
                 Err(failure) => failure,
             },
-            Err(error @ (AtomicError::Refused(_) | AtomicError::Write(_))) => {
+            Err(error) if error.is_undone() && error != WriteError::NoLeader => {
                 return self.refused(self.session.shared.failure_of(error), &pipeline);
             }
             Err(error) => self.session.shared.failure_of(error),

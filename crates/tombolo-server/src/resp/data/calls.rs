@@ -4,13 +4,12 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use tombolo::raw::{KeyWatch, RawTable};
-use tombolo::{AtomicError, Node, Refused, raw};
+use tombolo::{Node, Refused, WriteError, raw};
 use tombolo_data::{Allowance, Meter, Transaction};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Spec};
 use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Notes, PROCEDURE, serve};
 
-use crate::resp::failure::has_done_nothing;
 use crate::resp::kill::Kill;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
@@ -74,7 +73,7 @@ pub(crate) async fn ask_leader(
     call: &Call,
     long: bool,
     unless_changed: &[&KeyWatch],
-) -> Result<Arc<[u8]>, AtomicError> {
+) -> Result<Arc<[u8]>, WriteError> {
     let Settings { ack, ack_timeout, .. } = session.shared.settings;
     session.hold(COPIES * call.len()).or(Err(Refused::TooLarge))?;
     let argument = call.bytes();
@@ -82,7 +81,7 @@ pub(crate) async fn ask_leader(
     let answer = table.call(call, ack, ack_timeout).await;
     let receipt = match &answer {
         Ok((acked, _)) => acked.receipt,
-        Err(AtomicError::Timeout(lacking)) => lacking.receipt,
+        Err(WriteError::Timeout(lacking)) => lacking.receipt,
         Err(_) => None,
     };
     session.writes.settled(table, receipt);
@@ -201,8 +200,8 @@ pub(crate) async fn catch_up(
     let nothing = Call::new(&Header::default());
     match ask_leader(session, table, &nothing, false, unless_changed).await {
         Ok(_) => Ok(true),
-        Err(AtomicError::Refused(Refused::Changed)) => Ok(false),
-        Err(error) if has_done_nothing(&error) => Err(session.shared.failure_of(error)),
+        Err(WriteError::Refused(Refused::Changed)) => Ok(false),
+        Err(error) if error.is_undone() => Err(session.shared.failure_of(error)),
         // The usual texts would say that the client's command was executed, or may have been.
         Err(_) => Err(Failure::other("TRYAGAIN the cluster has not answered; nothing was done")),
     }
@@ -214,7 +213,7 @@ pub(crate) async fn write_to(
     table: &RawTable,
     words: &[&[u8]],
     unless_changed: &[&KeyWatch],
-) -> Result<Done, AtomicError> {
+) -> Result<Done, WriteError> {
     // The caller has the words, and they are copied twice here.
     session
         .hold(3 * words.iter().map(|word| word.len()).sum::<usize>())

@@ -1,7 +1,7 @@
 //! Emptying a table, for FLUSHDB and FLUSHALL.
 
 use tombolo::raw::RawTable;
-use tombolo::{AtomicError, Refused};
+use tombolo::{Refused, WriteError};
 use tombolo_redis::spec::Done;
 
 use super::calls::{catch_up, write_to};
@@ -15,7 +15,7 @@ const PORTION: (usize, usize) = (256, 256 << 10);
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
     session.shared.notifier.flushes(table);
     match write_to(session, table, &[b"flushdb"], &[]).await {
-        Err(AtomicError::Refused(Refused::TooLarge | Refused::Memory)) => {}
+        Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) => {}
         flushed => return flushed.map_err(|error| session.shared.failure_of(error))?,
     }
     catch_up(session, table, &[]).await?;

@@ -51,19 +51,21 @@ pub(crate) fn execute_here(
     };
     let executed = match order {
         None => table.look(run),
-        Some(order) => match table.transact(b"", order, |at| run(at).map_err(Stop::Failed)) {
-            Ok((None, executed)) => Ok(executed),
-            Ok((Some(receipt), executed)) => {
-                writes.wrote_to_selected(table, receipt);
-                Ok(executed)
+        Some(order) => {
+            match table.try_transaction(b"", order, |at| run(at).map_err(Stop::Failed)) {
+                Ok((None, executed)) => Ok(executed),
+                Ok((Some(receipt), executed)) => {
+                    writes.wrote_to_selected(table, receipt);
+                    Ok(executed)
+                }
+                Err(Stop::Refused(WriteError::NotLeader)) => {
+                    reply.truncate(start);
+                    return Ok(None);
+                }
+                Err(Stop::Refused(error)) => return Err(failure::of_write(error)),
+                Err(Stop::Failed(failure)) => Err(failure),
             }
-            Err(Stop::Refused(WriteError::NotLeader)) => {
-                reply.truncate(start);
-                return Ok(None);
-            }
-            Err(Stop::Refused(error)) => return Err(failure::of_write(error)),
-            Err(Stop::Failed(failure)) => Err(failure),
-        },
+        }
     };
     if !matches!(executed, Err(Failure::Long | Failure::Elsewhere(_))) {
         take_notes(session, &mut notes);

@@ -5,14 +5,13 @@
 //! changed. That delete decides between rivals: the loser takes its copy back, and begins again.
 
 use tombolo::raw::RawTable;
-use tombolo::{AtomicError, Refused};
+use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
 use tombolo_redis::{Call, Ended, Header};
 
 use super::calls::{catch_up, read_answer, read_long, write_to};
 use crate::databases::has_keys;
-use crate::resp::failure;
 use crate::resp::session::Session;
 
 /// Number of times that a MOVE begins again because another client has changed the key.
@@ -62,7 +61,8 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     session.authorize_database(transfer.database)?;
     let there = session.shared.open_database(transfer.database).await?;
     if !has_keys(&there) {
-        return Err(Failure::other("WRONGTYPE the other database is kind=bag or has fragments"));
+        let text = "WRONGTYPE the other database is kind=bag, is typed or has fragments";
+        return Err(Failure::other(text));
     }
     for _ in 0..ATTEMPTS {
         if let Some(is_done) = attempt(session, &there, [from, to], &transfer).await? {
@@ -99,9 +99,9 @@ async fn attempt(
     }
     let stopped = match write_to(session, &here, &[b"del", from], &[&original]).await {
         Ok(Ok(())) => return Ok(Some(true)),
-        Err(AtomicError::Refused(Refused::Changed)) => Ok(None),
+        Err(WriteError::Refused(Refused::Changed)) => Ok(None),
         Ok(Err(failure)) => Err(failure),
-        Err(error) if failure::has_done_nothing(&error) => Err(session.shared.failure_of(error)),
+        Err(error) if error.is_undone() => Err(session.shared.failure_of(error)),
         // The original may be gone, so the copy must stay.
         Err(error) => return Err(session.shared.failure_of(error)),
     };
@@ -116,7 +116,7 @@ async fn take_back(session: &mut Session, there: &RawTable, key: &[u8], copy: &D
         return Ok(());
     }
     match write_to(session, there, &[b"del", key], &[&unchanged]).await {
-        Err(AtomicError::Refused(Refused::Changed)) => Ok(()),
+        Err(WriteError::Refused(Refused::Changed)) => Ok(()),
         deleted => deleted.map_err(|error| session.shared.failure_of(error))?,
     }
 }

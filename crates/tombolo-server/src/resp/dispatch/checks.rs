@@ -37,6 +37,7 @@ pub(super) fn check(
     }
     if spec.has(READ | WRITE) {
         session.check_open()?;
+        session.check_not_typed()?;
     }
     Ok(())
 }

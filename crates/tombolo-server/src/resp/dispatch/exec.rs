@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::mem::take;
 use std::sync::Arc;
 
-use tombolo::{AtomicError, Refused};
+use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, each_command};
 use tombolo_redis::spec::{Done, FLUSHES, READ, Spec};
 use tombolo_redis::{Answer, Call, Ended, spec};
@@ -116,7 +116,7 @@ async fn call(
     }
     match answer {
         Ok(answer) => Ok(Some(answer)),
-        Err(AtomicError::Refused(Refused::Changed)) => Ok(None),
+        Err(WriteError::Refused(Refused::Changed)) => Ok(None),
         Err(error) => Err(session.shared.failure_of(error)),
     }
 }

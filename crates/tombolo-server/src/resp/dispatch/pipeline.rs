@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tombolo::AtomicError;
+use tombolo::WriteError;
 use tombolo_redis::protocol::{Args, Commands, Failure, Protocol, Reply};
 use tombolo_redis::spec::{FLUSHES, Route, Spec};
 use tombolo_redis::{Call, Ended, Header, spec};
@@ -79,7 +79,8 @@ fn is_exec(spec: &Spec) -> bool {
     spec.name == "exec"
 }
 
-/// True if a transaction of this client needs nothing of its node beside the checks of each command.
+/// True if a transaction of this client needs nothing of its node beside the checks of each
+/// command.
 pub(super) fn takes_transactions(session: &Session) -> bool {
     session.queue.is_none()
         && session.watches.tables().next().is_none()
@@ -213,7 +214,7 @@ impl Pipeline {
         &self,
         session: &mut Session,
         protocol: Protocol,
-    ) -> Result<Arc<[u8]>, AtomicError> {
+    ) -> Result<Arc<[u8]>, WriteError> {
         let rights = self.stored.as_ref().map(|_| session.rights());
         let header = match rights.as_ref().zip(self.stored.as_ref()) {
             None => header(session, protocol),

@@ -197,7 +197,7 @@ impl Notifier {
     ) -> Result<(RawTable, Receipt), Failure> {
         let table = own_table(&self.node, SETTINGS).await?;
         table.accept_writes_when_full();
-        let receipt = table.put(NOTIFY.as_bytes(), classes.letters().as_bytes(), None);
+        let receipt = table.insert(NOTIFY.as_bytes(), classes.letters().as_bytes(), None);
         self.refresh();
         Ok((table, receipt.map_err(failure::of_write)?))
     }

@@ -19,7 +19,7 @@ use crate::databases::{Selected, has_keys};
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
 use crate::resp::clients::registry::ClientInfo;
-use crate::resp::failure::dropped;
+use crate::resp::failure::{dropped, typed};
 use crate::resp::shared::Shared;
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
@@ -229,7 +229,13 @@ impl Session {
     pub(crate) fn check_has_keys(&self) -> Done {
         let text = "WRONGTYPE the table is kind=bag or has fragments, which only Rust programs and \
                     HTTP can use; SELECT another table";
-        if self.has_keys { Ok(()) } else { Err(Failure::other(text)) }
+        if self.has_keys { Ok(()) } else { self.check_not_typed().and(Err(Failure::other(text))) }
+    }
+
+    /// Refuses a selected table of Rust values, whose bytes mean nothing to Redis clients.
+    #[inline]
+    pub(crate) fn check_not_typed(&self) -> Done {
+        if self.table.is_typed() { Err(typed()) } else { Ok(()) }
     }
 
     /// True if this connection has paused `table`, so that its writes would wait for itself.

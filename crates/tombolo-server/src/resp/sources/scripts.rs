@@ -58,7 +58,7 @@ impl Scripts<'_> {
         let Some(table) = self.0.raw_table(SCRIPTS) else { return Ok(None) };
         let mut names = Vec::new();
         table.for_each(|sha1, _| names.push(sha1.to_vec()));
-        let batch = names.iter().fold(table.batch(), |batch, sha1| batch.delete(sha1));
+        let batch = names.iter().fold(table.batch(), |batch, sha1| batch.remove(sha1));
         let receipt = batch.write().map_err(failure::of_write)?;
         Ok(receipt.map(|receipt| (table, receipt)))
     }
@@ -90,7 +90,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     if count > MOST_LOADED || bytes > room {
         return Err(is_full());
     }
-    let receipt = table.put(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
+    let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
     session.writes.wrote(&table, receipt);
     Ok(())
 }
@@ -123,10 +123,10 @@ pub(crate) async fn note_use(session: &mut Session, text: &[u8]) -> Done {
     for (newer, (_, name, size)) in cached.iter().enumerate() {
         bytes += size;
         if newer + 1 >= MOST_CACHED || bytes > room {
-            batch = batch.delete(name);
+            batch = batch.remove(name);
         }
     }
-    let _ = batch.put(lua::sha1_of(text).as_bytes(), text, Some(cluster_time() + KEPT)).write();
+    let _ = batch.insert(lua::sha1_of(text).as_bytes(), text, Some(cluster_time() + KEPT)).write();
     Ok(())
 }
 

@@ -110,11 +110,6 @@ fn a_cut_and_a_second_link() {
          /api/v1/drills/heal on the refusing node",
     );
     says(
-        Refusal::CleaningUp,
-        "the program on the refusing node still cleans up after the refused node went down: \
-         nothing to do, the two link when that is done",
-    );
-    says(
         Refusal::AlreadyLinked,
         "the two nodes are linked by another connection already: nothing to do",
     );

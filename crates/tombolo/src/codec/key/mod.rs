@@ -19,12 +19,14 @@
 //! No value is preceded by its length, and the end of each can be recognised. So a key is never a
 //! prefix of another key of the same type.
 //!
-//! These bytes do not tell their type: a `u64` would read as an `i64` of another value. So four
-//! more bytes follow, the *shape*: a hash of the types of the numbers, and of the names of fields
-//! and variants. Keys differ before their shapes, which therefore do not affect the order.
+//! These bytes do not tell their type: a `u64` would read as an `i64` of another value. So the
+//! [`shape`] follows, with the types of the numbers and the names of fields and variants. Keys
+//! differ before their shapes, which therefore do not affect the order.
 
 mod de;
+pub(super) mod json;
 mod ser;
+mod shape;
 #[cfg(test)]
 mod tests;
 
@@ -37,7 +39,7 @@ use serde::de::{DeserializeOwned, Error as _};
 /// Appends the bytes of a key to `out`, and returns all bytes.
 pub(crate) fn encode<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Encoded, Error> {
     let Writer { mut out, shape } = Writer::write(out, key)?;
-    out.extend_from_slice(&shape.to_be_bytes());
+    out.extend(shape.iter().rev());
     Ok(Encoded { bytes: out, is_doubtful: false })
 }
 
@@ -52,7 +54,7 @@ pub(crate) fn decode<K: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<K,
     let key = K::deserialize(&mut reader)?;
     // Serde tells a reader less about the names than a writer, so the key is written again.
     let shape = Writer::write(Vec::with_capacity(bytes.len()), &key)?.shape;
-    if reader.rest != shape.to_be_bytes() {
+    if !reader.rest.iter().rev().eq(&shape) {
         return Err(Error::custom("the key was written as another type, or with other names"));
     }
     Ok(key)

@@ -1,5 +1,6 @@
 //! Writing keys.
 
+use super::shape::{self, Scalar};
 use crate::codec::composite;
 use crate::codec::msgpack::unordered::is_unordered;
 use serde::de::value::Error;
@@ -12,43 +13,51 @@ pub(super) const END: u8 = 0;
 /// Precedes the number of a variant that takes four bytes.
 pub(super) const WIDE: u8 = u8::MAX;
 
-/// Offset basis and prime of the hash FNV-1a with 32 bits.
-const BASIS: u32 = 0x811c_9dc5;
-const PRIME: u32 = 0x0100_0193;
-
 pub(super) struct Writer {
     pub(super) out: Vec<u8>,
-    /// Hash of the types and names that were written so far.
-    pub(super) shape: u32,
+    /// Tokens for the types and names that were written so far.
+    pub(super) shape: Vec<u8>,
 }
 
 type Written = Result<(), Error>;
 
 impl Writer {
     pub(super) fn write<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Writer, Error> {
-        let mut writer = Writer { out, shape: BASIS };
+        let mut writer = Writer { out, shape: Vec::new() };
         key.serialize(&mut writer)?;
         Ok(writer)
     }
 
-    /// Adds the name of a type, field or variant to the shape.
-    fn note(&mut self, name: &str) {
-        // The zero byte keeps the names apart.
-        for byte in name.bytes().chain([0]) {
-            self.shape = (self.shape ^ u32::from(byte)).wrapping_mul(PRIME);
-        }
+    /// Adds the name of a field or variant to the shape.
+    fn name(&mut self, name: &str) {
+        self.shape.push(shape::NAME);
+        self.shape.extend_from_slice(name.as_bytes());
+        self.shape.push(shape::END_OF_NAME);
+    }
+
+    /// Writes a byte that tells no more than the shape does.
+    fn mark(&mut self, byte: u8) {
+        self.out.push(byte);
+        self.shape.extend_from_slice(&[shape::MARK, byte]);
+    }
+
+    fn note(&mut self, token: u8) -> &mut Writer {
+        self.shape.push(token);
+        self
+    }
+
+    fn close(&mut self) -> Written {
+        self.note(shape::CLOSE);
+        Ok(())
     }
 
     fn variant(&mut self, index: u32, name: &str) {
-        self.note(name);
         match u8::try_from(index) {
-            Ok(index) if index < WIDE => self.out.push(index),
-            _ => {
-                // `WIDE` is greater than every one-byte index, so the later variants sort last.
-                self.out.push(WIDE);
-                self.out.extend_from_slice(&index.to_be_bytes());
-            }
+            Ok(index) if index < WIDE => self.mark(index),
+            // `WIDE` is greater than every one-byte index, so the later variants sort last.
+            _ => [WIDE].into_iter().chain(index.to_be_bytes()).for_each(|byte| self.mark(byte)),
         }
+        self.name(name);
     }
 }
 
@@ -56,7 +65,7 @@ macro_rules! numbers {
     ($($name:ident: $number:ty, $flip:expr;)*) => {
         $(fn $name(self, number: $number) -> Written {
             let flip: fn($number) -> _ = $flip;
-            self.note(stringify!($number));
+            self.note(<$number>::TOKEN);
             self.out.extend_from_slice(&flip(number).to_be_bytes());
             Ok(())
         })*
@@ -93,33 +102,32 @@ impl Serializer for &mut Writer {
     }
 
     fn serialize_str(self, text: &str) -> Written {
-        self.serialize_bytes(text.as_bytes())
+        composite::prefix(&mut self.note(String::TOKEN).out, text.as_bytes());
+        Ok(())
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Written {
-        self.note("str");
-        composite::prefix(&mut self.out, bytes);
+        composite::prefix(&mut self.note(shape::BYTES).out, bytes);
         Ok(())
     }
 
     fn serialize_none(self) -> Written {
-        self.note("None");
-        self.out.push(END);
-        Ok(())
+        self.mark(END);
+        self.serialize_unit()
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
-        self.note("Some");
-        self.out.push(MORE);
+        self.mark(MORE);
         value.serialize(self)
     }
 
     fn serialize_unit(self) -> Written {
+        self.note(shape::NULL);
         Ok(())
     }
 
     fn serialize_unit_struct(self, _: &'static str) -> Written {
-        Ok(())
+        self.serialize_unit()
     }
 
     fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Written {
@@ -144,40 +152,42 @@ impl Serializer for &mut Writer {
     where
         T: Serialize + ?Sized,
     {
-        self.variant(index, name);
+        self.note(shape::VARIANT).variant(index, name);
         value.serialize(self)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
         // Write no length prefix, which would sort lists by length first.
-        Ok(self)
+        Ok(self.note(shape::LIST))
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(mut self, items: I) -> Result<(), Error> {
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), Error> {
         must_be_ordered::<I>()?;
-        let add = |item| ser::SerializeSeq::serialize_element(&mut self, &item);
+        let mut list = self.serialize_seq(None)?;
+        let add = |item| ser::SerializeSeq::serialize_element(&mut list, &item);
         items.into_iter().try_for_each(add)?;
-        ser::SerializeSeq::end(self)
+        ser::SerializeSeq::end(list)
     }
 
-    fn collect_map<K, V, I>(mut self, entries: I) -> Result<(), Error>
+    fn collect_map<K, V, I>(self, entries: I) -> Result<(), Error>
     where
         K: Serialize,
         V: Serialize,
         I: IntoIterator<Item = (K, V)>,
     {
         must_be_ordered::<I>()?;
-        let add = |(key, value)| ser::SerializeMap::serialize_entry(&mut self, &key, &value);
+        let mut map = self.note(shape::LIST);
+        let add = |(key, value)| ser::SerializeMap::serialize_entry(&mut map, &key, &value);
         entries.into_iter().try_for_each(add)?;
-        ser::SerializeMap::end(self)
+        ser::SerializeMap::end(map)
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
-        Ok(self)
+        Ok(self.note(shape::LIST))
     }
 
     fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, Error> {
-        Ok(self)
+        Ok(self.note(shape::LIST))
     }
 
     fn serialize_tuple_variant(
@@ -187,18 +197,19 @@ impl Serializer for &mut Writer {
         name: &'static str,
         _: usize,
     ) -> Result<Self, Error> {
-        self.variant(index, name);
-        Ok(self)
+        self.note(shape::VARIANT).variant(index, name);
+        Ok(self.note(shape::LIST))
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self, Error> {
         // Without names the parts of a flattened type cannot be told apart.
         let flattened = || Error::custom("keys of ordered tables have no flattened parts");
-        length.map(|_| self).ok_or_else(flattened)
+        length.ok_or_else(flattened)?;
+        Ok(self.note(shape::LIST))
     }
 
     fn serialize_struct(self, _: &'static str, _: usize) -> Result<Self, Error> {
-        Ok(self)
+        Ok(self.note(shape::OBJECT))
     }
 
     fn serialize_struct_variant(
@@ -208,8 +219,8 @@ impl Serializer for &mut Writer {
         name: &'static str,
         _: usize,
     ) -> Result<Self, Error> {
-        self.variant(index, name);
-        Ok(self)
+        self.note(shape::VARIANT).variant(index, name);
+        Ok(self.note(shape::OBJECT))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -234,13 +245,13 @@ impl ser::SerializeSeq for &mut Writer {
     type Error = Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
-        self.out.push(MORE);
+        self.mark(MORE);
         value.serialize(&mut **self)
     }
 
     fn end(self) -> Written {
-        self.out.push(END);
-        Ok(())
+        self.mark(END);
+        self.close()
     }
 }
 
@@ -249,17 +260,18 @@ impl ser::SerializeMap for &mut Writer {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Written {
-        self.out.push(MORE);
-        key.serialize(&mut **self)
+        self.mark(MORE);
+        key.serialize(self.note(shape::LIST))
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
-        value.serialize(&mut **self)
+        value.serialize(&mut **self)?;
+        self.close()
     }
 
     fn end(self) -> Written {
-        self.out.push(END);
-        Ok(())
+        self.mark(END);
+        self.close()
     }
 }
 
@@ -274,7 +286,7 @@ macro_rules! fields {
                 $($name: &'static str,)?
                 value: &T,
             ) -> Written {
-                $(self.note($name);)?
+                $(self.name($name);)?
                 value.serialize(&mut **self)
             }
 
@@ -285,7 +297,7 @@ macro_rules! fields {
             })?
 
             fn end(self) -> Written {
-                Ok(())
+                self.close()
             }
         })*
     };

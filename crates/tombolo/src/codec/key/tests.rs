@@ -66,6 +66,9 @@ fn compare_alike<K: Serialize + DeserializeOwned + Ord + Debug>(one: &K, other: 
     assert_eq!(a.cmp(&b), one.cmp(other), "{one:?} {a:?} and {other:?} {b:?}");
     assert!(a == b || !b.starts_with(&a), "{one:?} is the beginning of {other:?}");
     assert_eq!(&decode::<K>(&a).unwrap(), one);
+    let shown = super::json::show(&a).unwrap();
+    let json = serde_json::from_str(&shown).unwrap();
+    assert_eq!(super::json::write(json, Some(&a)), Some(a), "{shown}");
 }
 
 proptest! {
@@ -126,6 +129,8 @@ proptest! {
     #[test]
     fn decoding_arbitrary_bytes_never_panics(bytes in vec(0u8..4, 0..60)) {
         let _ = decode::<Key>(&bytes);
+        let shape = bytes.iter().map(|byte| b"[.s#"[usize::from(*byte)]);
+        let _ = super::json::show(&Vec::from_iter(bytes.iter().copied().chain(shape)));
         let _ = decode::<(u64, f32, char, Option<bool>)>(&bytes);
         if let Ok(texts) = decode::<Vec<(Id, String)>>(&bytes) {
             prop_assert_eq!(encode(&texts).unwrap(), bytes);
@@ -135,8 +140,7 @@ proptest! {
 
 #[test]
 fn the_bytes_are_as_documented() {
-    // The shape is the ASCII text "u8" and a zero byte, hashed by FNV-1a.
-    assert_eq!(encode(&7u8).unwrap(), [7, 0xb1, 0xff, 0xbc, 0x68]);
+    assert_eq!(encode(&(7u8, "a")).unwrap(), *b"\x07a\0\0.sB[");
     assert_eq!(encode_prefix(&-1i16).unwrap(), [0x7f, 0xff]);
     assert_eq!(encode_prefix(&("a\0", 1u8)).unwrap(), *b"a\0\xff\0\0\x01");
     assert_eq!(encode_prefix(&Some(vec![7u8])).unwrap(), [1, 1, 7, 0]);
@@ -159,7 +163,7 @@ fn variants_beyond_a_byte_compare_alike() {
     let numbers = [0, 1, 253, 254, 255, 256, 65_535, 65_536, u32::MAX];
     let encoded = numbers.map(|number| encode(&Variant(number)).unwrap());
     assert!(encoded.is_sorted_by(|one, next| one < next && !next.starts_with(one)));
-    assert_eq!((encoded[3].len(), encoded[4].len()), (1 + 4, 5 + 4));
+    assert_eq!((encoded[3].len(), encoded[4].len()), (3 + 2, 15 + 2));
 }
 
 #[test]

@@ -15,15 +15,18 @@ pub(super) struct Decoder<'de> {
 }
 
 impl<'de> Decoder<'de> {
+    #[inline]
     pub(super) fn new(bytes: &'de [u8]) -> Decoder<'de> {
         Decoder { reader: Reader { rest: bytes }, depth: 0 }
     }
 
     /// Returns the number of bytes that were not decoded.
+    #[inline]
     pub(super) fn left(&self) -> usize {
         self.reader.rest.len()
     }
 
+    #[inline]
     fn item(&mut self) -> Result<Item<'de>, Error> {
         self.reader.item().ok_or_else(|| Error::custom("the bytes are no MessagePack or too few"))
     }
@@ -44,6 +47,7 @@ impl<'de> Decoder<'de> {
         Ok(value)
     }
 
+    #[inline]
     fn visit<V: Visitor<'de>>(&mut self, item: Item<'de>, visitor: V) -> Result<V::Value, Error> {
         match item {
             Item::Nil => visitor.visit_unit(),
@@ -62,12 +66,12 @@ impl<'de> Decoder<'de> {
                 none_left(value, bytes.left.len())
             }
             Item::Array(count) => self.nested(|decoder| {
-                let mut items = Items { decoder, left: count };
+                let mut items = Items { decoder, left: count, fields: &[] };
                 let value = visitor.visit_seq(&mut items)?;
                 none_left(value, items.left)
             }),
             Item::Map(count) => self.nested(|decoder| {
-                let mut items = Items { decoder, left: count };
+                let mut items = Items { decoder, left: count, fields: &[] };
                 let value = visitor.visit_map(&mut items)?;
                 none_left(value, items.left)
             }),
@@ -90,6 +94,7 @@ fn none_left<T>(value: T, left: usize) -> Result<T, Error> {
     }
 }
 
+#[inline]
 fn utf8(text: &[u8]) -> Result<&str, Error> {
     str::from_utf8(text).map_err(Error::custom)
 }
@@ -112,9 +117,16 @@ fn exact(item: Item<'_>, rounded: fn(f64) -> f64) -> Result<Item<'_>, Error> {
     if fits { Ok(item) } else { Err(Error::custom("a number does not fit this type of float")) }
 }
 
+/// Rounds to an `f32`. A number that JSON gave as `0.1` stays, because that `f32` is printed so.
+fn as_f32(number: f64) -> f64 {
+    let nearest = f64::from(number as f32);
+    if nearest == number { nearest } else { (number as f32).to_string().parse().unwrap_or(nearest) }
+}
+
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
+    #[inline]
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let item = self.item()?;
         self.visit(item, visitor)
@@ -178,7 +190,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let item = self.item()?;
-        self.visit(exact(item, |number| f64::from(number as f32))?, visitor)
+        self.visit(exact(item, as_f32)?, visitor)
     }
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -189,12 +201,17 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        _: &'static [&'static str],
+        fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self.item()? {
             // Serde would fill the fields by position.
             Item::Array(_) | Item::Bytes(_) => Err(Error::custom("a list is no struct")),
+            Item::Map(left) => self.nested(|decoder| {
+                let mut items = Items { decoder, left, fields };
+                let value = visitor.visit_map(&mut items)?;
+                none_left(value, items.left)
+            }),
             item => self.visit(item, visitor),
         }
     }
@@ -220,6 +237,8 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 struct Items<'d, 'de> {
     decoder: &'d mut Decoder<'de>,
     left: usize,
+    /// The names of a struct's fields, from the one that is expected next.
+    fields: &'static [&'static str],
 }
 
 impl Items<'_, '_> {
@@ -256,9 +275,19 @@ impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
     where
         S: DeserializeSeed<'de>,
     {
+        // Fields mostly come in the order of the type. Their names then need no check for UTF-8.
+        if let [name, later @ ..] = self.fields
+            && self.left > 0
+            && self.decoder.reader.take_text(name)
+        {
+            self.fields = later;
+            self.left -= 1;
+            return seed.deserialize(BorrowedStrDeserializer::new(name)).map(Some);
+        }
         de::SeqAccess::next_element_seed(self, seed)
     }
 
+    #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         seed.deserialize(&mut *self.decoder)
     }
@@ -310,6 +339,7 @@ struct Nil {
 impl<'de> Deserializer<'de> for Nil {
     type Error = Error;
 
+    #[inline]
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.levels.checked_sub(1) {
             None => visitor.visit_unit(),

@@ -15,6 +15,7 @@
 
 mod byte;
 mod de;
+pub(super) mod json;
 pub(crate) mod read;
 pub(crate) mod same;
 mod ser;
@@ -22,8 +23,8 @@ pub(super) mod unordered;
 
 use rmp::Marker;
 use serde::Serialize;
+use serde::de::Error as _;
 use serde::de::value::Error;
-use serde::de::{DeserializeOwned, Error as _};
 
 /// Extension type of nil inside of `Some`. Applications may use the types from 0 to 127.
 const SOME: i8 = b'S' as i8;
@@ -57,7 +58,7 @@ where
 }
 
 /// Decodes a value that takes up all of `bytes`.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+pub(crate) fn decode<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Error> {
     let mut decoder = de::Decoder::new(bytes);
     let value = T::deserialize(&mut decoder)?;
     match decoder.left() {

@@ -54,7 +54,18 @@ impl<'a> Reader<'a> {
         Some(())
     }
 
+    /// Takes the next value if it is the short text `text`.
+    #[inline]
+    pub(super) fn take_text(&mut self, text: &str) -> bool {
+        let Some((marker, rest)) = self.rest.split_first() else { return false };
+        let is_text = text.len() < 32 && *marker == Marker::FixStr(text.len() as u8).to_u8();
+        let rest = rest.strip_prefix(text.as_bytes()).filter(|_| is_text);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
     /// Reads a value; of an array or a map, only the number of its items.
+    #[inline]
     pub(crate) fn item(&mut self) -> Option<Item<'a>> {
         let [marker] = self.array()?;
         Some(match Marker::from_u8(marker) {
@@ -105,21 +116,25 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a big-endian length of `N` bytes, at most four.
+    #[inline]
     fn length<const N: usize>(&mut self) -> Option<usize> {
         Some(self.array::<N>()?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
     /// Reads a length of `N` bytes, and that many bytes.
+    #[inline]
     fn counted<const N: usize>(&mut self) -> Option<&'a [u8]> {
         self.length::<N>().and_then(|length| self.take(length))
     }
 
+    #[inline]
     pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (taken, rest) = self.rest.split_first_chunk()?;
         self.rest = rest;
         Some(*taken)
     }
 
+    #[inline]
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.rest.split_at_checked(length)?;
         self.rest = rest;

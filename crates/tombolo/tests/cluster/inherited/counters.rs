@@ -6,8 +6,9 @@ use crate::common::{builder, cluster, equal, heal_all, until, whole};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::Node;
-use tombolo::conflict::{Outcome, Resolution, Resolver, Sibling};
+use tombolo::conflict::{Resolution, Resolver, Sibling};
 use tombolo::raw::RawTable;
+use tombolo::status::Outcome;
 
 /// A resolver whose result depends on the key.
 fn by_key(key: &[u8], siblings: &[Sibling<'_>]) -> Resolution {

@@ -41,7 +41,7 @@ fn named(ages: &[(&str, u32)]) -> Vec<(String, u32)> {
 }
 
 fn sorted(table: &Table<String, u32>) -> Vec<(String, u32)> {
-    let mut records = table.dump().unwrap();
+    let mut records = table.dump();
     records.sort();
     records
 }
@@ -56,7 +56,7 @@ async fn the_highest_stays(declaration: Declaration) {
     ages[0].insert_many(one).await.unwrap();
     let other = named(&[("alice", 33), ("kate", 3), ("michal", 2), ("same", 7)]);
     ages[1].insert_many(other).await.unwrap();
-    ages[1].delete("gone").await.unwrap();
+    ages[1].remove("gone").await.unwrap();
     // A write that replaces values its writer has seen causes no conflict.
     ages[2].insert("kate", &1).await.unwrap();
     ages[2].insert("kate", &3).await.unwrap();
@@ -134,27 +134,10 @@ async fn records_that_carry_their_keys_are_decided_by_what_stands_in_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bag_with_a_resolver_keeps_the_objects_of_both_sides() {
-    let asked = Asked::default();
-    let nodes = three(&asked).await;
+async fn a_bag_with_a_resolver_is_refused() {
+    let node = crate::common::start("n1", &[]).await;
     let bag = Declaration { kind: Kind::Bag, ..declared("resolve(highest)") };
-    let mut bags = Vec::new();
-    for node in &nodes {
-        bags.push(node.bag_with::<String, u32>("bag", bag.clone()).await.unwrap());
-    }
-    split(&nodes, 2).await;
-    bags[0].insert("k", &1).await.unwrap();
-    bags[2].insert("k", &2).await.unwrap();
-    bags[2].insert("k", &1).await.unwrap();
-    heal_all(&nodes);
-    whole(&nodes).await;
-    until("all have both", || {
-        bags.iter().all(|bag| {
-            let mut objects = bag.get_all("k").unwrap();
-            objects.sort_unstable();
-            objects == [1, 2]
-        })
-    })
-    .await;
-    assert!(asked.lock().unwrap().is_empty(), "different objects are in no conflict");
+    let refused = node.bag_with::<String, u32>("bag", bag).await.unwrap_err().to_string();
+    assert!(refused.contains("no resolver is called"), "{refused}");
+    assert!(node.raw_table("bag").is_none());
 }

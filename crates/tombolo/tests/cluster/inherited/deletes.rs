@@ -115,16 +115,16 @@ async fn of_an_insert_and_a_delete_the_later_stays_or_what_the_delete_never_saw(
 async fn writes_made_while_a_link_breaks_eventually_reach_both_sides() {
     let (nodes, tables) = cluster(2).await;
     for number in 0..200u32 {
-        tables[0].put(&number.to_be_bytes(), b"before", None).unwrap();
+        tables[0].insert(&number.to_be_bytes(), b"before", None).unwrap();
     }
     equal(&tables).await;
     for round in 0..5u32 {
         // No write waits for acknowledgements, so the cut may come before or after any of them.
         for number in 0..40u32 {
             let number = round * 40 + number;
-            tables[0].put(format!("new {number}").as_bytes(), b"v", None).unwrap();
+            tables[0].insert(format!("new {number}").as_bytes(), b"v", None).unwrap();
             if number % 2 == 0 {
-                tables[1].delete(&number.to_be_bytes()).unwrap();
+                tables[1].remove(&number.to_be_bytes()).unwrap();
             }
             if number % 40 == 20 {
                 nodes[(round % 2) as usize]
@@ -151,7 +151,7 @@ async fn a_delete_made_while_a_node_is_filled_is_not_undone_by_the_fill() {
     let mut nodes = vec![first, second];
     let mut shared = tables(&nodes, "t").await;
     for number in 0..10_000u32 {
-        shared[0].put(&number.to_be_bytes(), &[1; 100], None).unwrap();
+        shared[0].insert(&number.to_be_bytes(), &[1; 100], None).unwrap();
     }
     equal(&shared).await;
     nodes.push(builder("n3").join([nodes[0].status().address]).start().await.unwrap());
@@ -159,12 +159,12 @@ async fn a_delete_made_while_a_node_is_filled_is_not_undone_by_the_fill() {
     until("a part is there", || progress().is_some_and(|far| far.received > 500)).await;
     for number in (0..10_000u32).step_by(50) {
         let writer = &shared[(number / 50 % 2) as usize];
-        writer.delete(&number.to_be_bytes()).unwrap().unwrap();
-        writer.put(&(20_000 + number).to_be_bytes(), b"short-lived", None).unwrap();
-        writer.delete(&(20_000 + number).to_be_bytes()).unwrap().unwrap();
+        writer.remove(&number.to_be_bytes()).unwrap().unwrap();
+        writer.insert(&(20_000 + number).to_be_bytes(), b"short-lived", None).unwrap();
+        writer.remove(&(20_000 + number).to_be_bytes()).unwrap().unwrap();
     }
     assert!(progress().is_some(), "it is still being filled");
-    let filled = nodes[2].create_table("t", Declaration::default()).await.unwrap();
+    let filled = nodes[2].raw_table_with("t", Declaration::default()).await.unwrap();
     shared.push(filled);
     whole(&nodes).await;
     equal(&shared).await;

@@ -144,7 +144,8 @@ async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them()
     let another = Registry::says(Ok(Vec::new()));
     let mut nodes = Vec::new();
     for (name, registry) in [("n1", &registry), ("n2", &registry), ("n3", &another)] {
-        nodes.push(finding(name, registry).start().await.unwrap());
+        let node = finding(name, registry).begin_after(Duration::from_secs(1));
+        nodes.push(node.start().await.unwrap());
     }
     nodes[0].wait_for_ready(PATIENCE).await.unwrap();
     assert_eq!(phase(&nodes[0]), DiscoveryPhase::StartUp, "it has found nobody yet");
@@ -212,12 +213,12 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
     whole(&nodes).await;
     for name in ["one", "two"] {
         // The first node fills the table before the second one declares it.
-        let here = nodes[0].create_table(name, Declaration::default()).await.unwrap();
+        let here = nodes[0].raw_table_with(name, Declaration::default()).await.unwrap();
         for number in 0..100u32 {
-            here.put(&number.to_be_bytes(), b"v", None).unwrap();
+            here.insert(&number.to_be_bytes(), b"v", None).unwrap();
         }
-        let there = nodes[1].create_table(name, Declaration::default()).await.unwrap();
-        let again = nodes[1].create_table(name, Declaration::default()).await.unwrap();
+        let there = nodes[1].raw_table_with(name, Declaration::default()).await.unwrap();
+        let again = nodes[1].raw_table_with(name, Declaration::default()).await.unwrap();
         equal(&[here, there.clone(), again.clone()]).await;
         write(&again, "k", "w").await;
         assert_read(&[there], "k", Some("w"));

@@ -85,12 +85,12 @@ async fn go_on(tables: &[RawTable]) {
     }
     let mut last = None;
     for number in 0..100u32 {
-        last = Some(tables[3].put(&number.to_be_bytes(), b"bulk", None).unwrap());
+        last = Some(tables[3].insert(&number.to_be_bytes(), b"bulk", None).unwrap());
     }
     tables[3].acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
     let before = tables[0].len();
     for number in 0..100u32 {
-        last = tables[0].delete(&number.to_be_bytes()).unwrap();
+        last = tables[0].remove(&number.to_be_bytes()).unwrap();
     }
     tables[0].acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
     assert!(tables.iter().all(|table| table.len() == before - 100));

@@ -6,7 +6,7 @@ use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, who
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tombolo::raw::RawTable;
-use tombolo::{Ack, AtomicError, Node, NodeBuilder, Table, UpdateError};
+use tombolo::{Ack, Node, NodeBuilder, Table, WriteError};
 
 type Ages = Table<String, u32>;
 
@@ -45,7 +45,7 @@ async fn insert_new_refuses_an_existing_key_on_every_node() {
     }
     assert!(ages.iter().all(|ages| of_alice(ages) == Some(32)));
     // A key that was deleted or has expired counts as new.
-    ages[0].delete("alice").await.unwrap();
+    ages[0].remove("alice").await.unwrap();
     assert_eq!(ages[1].insert_new_or_lookup("alice", &40).await.unwrap(), None);
     ages[1].insert("alice", &41).ttl(Duration::from_millis(1)).await.unwrap();
     until("it has expired", || ages.iter().all(|ages| of_alice(ages).is_none())).await;
@@ -218,7 +218,7 @@ async fn an_insert_on_a_node_that_has_ended_says_so() {
     let ages = ages(&nodes).await;
     nodes[0].leave().await;
     let error = ages[0].insert_new("alice", &32).await.unwrap_err();
-    let UpdateError::Atomic(AtomicError::Write(error)) = error else { panic!("{error}") };
+
     assert_eq!(error.to_string(), "the node has stopped");
     assert!(ages[1].insert_new("alice", &33).await.unwrap());
 }
@@ -230,7 +230,7 @@ async fn an_atomic_insert_waits_while_the_leaders_table_is_paused_and_others_go_
     let guard = ages[0].pause();
     let impatient = ages[1].clone().with_ack(Ack::All, Duration::from_millis(150));
     let error = impatient.insert_atomic("alice", &31).await.unwrap_err();
-    assert!(matches!(error, UpdateError::Atomic(AtomicError::NoLeader)), "{error}");
+    assert!(matches!(error, WriteError::NoLeader), "{error}");
     let writers =
         ages.iter().cloned().zip([32, 33]).map(|(ages, age)| {
             tokio::spawn(async move { ages.insert_atomic("alice", &age).await })

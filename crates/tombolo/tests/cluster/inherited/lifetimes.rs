@@ -78,7 +78,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
     nodes.push(start("n3", &[&nodes[0], &nodes[1]]).await);
     // Writers do not wait for the node that is being filled.
     tables[0].insert(&7, &"new".to_owned()).await.unwrap();
-    tables[1].delete(&49_999).await.unwrap();
+    tables[1].remove(&49_999).await.unwrap();
     whole(&nodes).await;
     tables.push(nodes[2].table::<u32, String>("large").await.unwrap());
     equal(&tables.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
@@ -86,7 +86,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
         dump.sort();
         dump
     };
-    let dump = sorted(tables[2].dump().unwrap());
+    let dump = sorted(tables[2].dump());
     assert_eq!(dump.len(), 49_999);
     assert_eq!(dump[7], (7, "new".to_owned()));
     for table in &tables {
@@ -105,7 +105,7 @@ async fn objects_of_a_bag_are_there_once_and_deleted_one_by_one_or_together() {
     let here = nodes[0].bag::<u32, u32>("bag").await.unwrap();
     let there = nodes[1].bag::<u32, u32>("bag").await.unwrap();
     let sorted = || {
-        let mut dumps = [here.dump().unwrap(), there.dump().unwrap()];
+        let mut dumps = [here.dump(), there.dump()];
         dumps.iter_mut().for_each(|dump| dump.sort_unstable());
         assert_eq!(dumps[0], dumps[1]);
         dumps[0].clone()
@@ -115,16 +115,16 @@ async fn objects_of_a_bag_are_there_once_and_deleted_one_by_one_or_together() {
         there.insert(&1, &object).await.unwrap();
     }
     assert_eq!(sorted(), [(1, 1), (1, 2)]);
-    here.delete_object(&1, &2).await.unwrap();
+    here.remove_object(&1, &2).await.unwrap();
     assert_eq!(sorted(), [(1, 1)]);
     there.insert_many([(1, 1), (1, 2), (1, 3), (1, 5), (2, 3)]).await.unwrap();
-    here.delete_objects([(1, 2), (1, 5), (1, 4), (3, 3)]).await.unwrap();
+    here.remove_objects([(1, 2), (1, 5), (1, 4), (3, 3)]).await.unwrap();
     assert_eq!(sorted(), [(1, 1), (1, 3), (2, 3)]);
-    there.delete(&1).await.unwrap();
+    there.remove(&1).await.unwrap();
     assert_eq!(sorted(), [(2, 3)]);
     // In a set, an object is deleted only if it is the value of the key.
     let set = nodes[0].table::<u32, u32>("set").await.unwrap();
     set.insert_many([(1, 1), (2, 2)]).await.unwrap();
-    set.delete_objects([(1, 1), (2, 1)]).await.unwrap();
-    assert_eq!(set.dump().unwrap(), [(2, 2)]);
+    set.remove_objects([(1, 1), (2, 1)]).await.unwrap();
+    assert_eq!(set.dump(), [(2, 2)]);
 }

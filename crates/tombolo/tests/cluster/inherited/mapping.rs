@@ -36,13 +36,13 @@ fn all(map: &Table<Key, u64>) -> BTreeMap<Key, u64> {
 async fn put_get_update_and_take(kind: Kind) {
     let (nodes, _) = cluster(2).await;
     let [here, there] = maps(&nodes, kind).await.try_into().ok().unwrap();
-    assert_eq!((here.get(&keys()[0]).unwrap(), here.dump().unwrap()), (None, vec![]));
+    assert_eq!((here.get(&keys()[0]).unwrap(), here.dump()), (None, vec![]));
     let mut model = BTreeMap::new();
     for (number, key) in (0u64..).zip(keys()) {
         let (one, other) = if number % 2 == 0 { (&here, &there) } else { (&there, &here) };
-        assert_eq!(one.put(&key, &number).await.unwrap().previous, Ok(None));
+        assert_eq!(one.replace(&key, &number).await.unwrap().previous, Ok(None));
         assert_eq!(other.get(&key).unwrap(), Some(number));
-        assert_eq!(other.put(&key, &(number + 1)).await.unwrap().previous, Ok(Some(number)));
+        assert_eq!(other.replace(&key, &(number + 1)).await.unwrap().previous, Ok(Some(number)));
         model.insert(key.clone(), number + 1);
         assert_eq!(all(one), model);
         let found: Result<Vec<_>, _> = one.filter(|other, _| *other == key).collect();
@@ -123,7 +123,7 @@ async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart()
     let first = start("n1", &[]).await;
     let made = maps(std::slice::from_ref(&first), Kind::Set).await.remove(0);
     let key = keys().remove(3);
-    made.put(&key, &1).await.unwrap();
+    made.replace(&key, &1).await.unwrap();
     let mut nodes = vec![first];
     for name in ["n2", "n3", "n4"] {
         nodes.push(start(name, &[&nodes[0]]).await);
@@ -135,7 +135,7 @@ async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart()
     assert!(all_maps.iter().all(|map| map.get(&key).unwrap().is_none()));
     drop(all_maps.remove(2));
     nodes.remove(2).leave().await;
-    assert_eq!(all_maps[2].put(&key, &2).await.unwrap().previous, Ok(None));
+    assert_eq!(all_maps[2].replace(&key, &2).await.unwrap().previous, Ok(None));
     nodes.push(start("n3", &[&nodes[1]]).await);
     whole(&nodes).await;
     let all_maps = maps(&nodes, Kind::Set).await;
@@ -150,12 +150,12 @@ async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
         tables.push(node.table::<String, u32>("own").await.unwrap());
     }
     for (node, table) in nodes.iter().zip(&tables) {
-        table.put(node.name(), &0).await.unwrap();
+        table.replace(node.name(), &0).await.unwrap();
     }
     split(&nodes, 1).await;
     later().await;
     for (node, table) in nodes.iter().zip(&tables) {
-        assert_eq!(table.put(node.name(), &1).await.unwrap().previous, Ok(Some(0)));
+        assert_eq!(table.replace(node.name(), &1).await.unwrap().previous, Ok(Some(0)));
     }
     let of_others = tables[0].filter(|_, value| *value == 0).count();
     assert_eq!(of_others, 2, "the islands do not hear of each other");

@@ -26,12 +26,12 @@ use tombolo::raw::RawTable;
 use tombolo::{Ack, Node};
 
 async fn write(table: &RawTable, key: &str, new: &str) {
-    let receipt = table.put(key.as_bytes(), new.as_bytes(), None).unwrap();
+    let receipt = table.insert(key.as_bytes(), new.as_bytes(), None).unwrap();
     table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
 }
 
 async fn remove(table: &RawTable, key: &str) {
-    let receipt = table.delete(key.as_bytes()).unwrap().expect("there is something to delete");
+    let receipt = table.remove(key.as_bytes()).unwrap().expect("there is something to delete");
     table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
 }
 

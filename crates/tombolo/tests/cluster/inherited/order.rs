@@ -14,8 +14,8 @@ fn play(table: &RawTable, steps: &str) {
         let (sign, keys) = step.split_at(1);
         for key in keys.split(',') {
             match sign {
-                "+" => drop(table.put(key.as_bytes(), step.as_bytes(), None).unwrap()),
-                _ => drop(table.delete(key.as_bytes()).unwrap()),
+                "+" => drop(table.insert(key.as_bytes(), step.as_bytes(), None).unwrap()),
+                _ => drop(table.remove(key.as_bytes()).unwrap()),
             }
         }
     }
@@ -71,9 +71,9 @@ async fn a_peer_that_was_cut_off_gets_the_outcome_of_all_that_it_missed() {
     for _ in 0..20 {
         play(&shared[0], STEPS);
     }
-    bulk[0].delete_many(&keys[..500]).await.unwrap();
+    bulk[0].remove_many(&keys[..500]).await.unwrap();
     bulk[1].insert_many(keys[250..750].iter().zip(&values)).await.unwrap();
-    bulk[0].delete_many(&keys[400..600]).await.unwrap();
+    bulk[0].remove_many(&keys[400..600]).await.unwrap();
     assert_eq!((bulk[0].len(), bulk[2].len(), shared[2].len()), (550, 1_000, 0));
     rejoin(&nodes, &[&shared]).await;
     check_played(&shared);
@@ -96,7 +96,7 @@ fn write_at_once(tables: &[RawTable], round: u32) {
             barrier.wait();
             for key in 0..20u32 {
                 let key = (round * 20 + key).to_be_bytes();
-                table.put(&key, &[number as u8], None).unwrap();
+                table.insert(&key, &[number as u8], None).unwrap();
             }
         })
     });

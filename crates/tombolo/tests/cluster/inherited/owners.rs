@@ -114,7 +114,7 @@ fn cleaning(name: &str, table: &Late) -> NodeBuilder {
         });
         let mut last = None;
         for key in owned {
-            last = table.delete(&key).unwrap().or(last);
+            last = table.remove(&key).unwrap().or(last);
         }
         let Some(last) = last else { return };
         let patience = crate::common::PATIENCE;

@@ -43,7 +43,7 @@ async fn two_pairs_are_joined_through_one_link() {
     equal(&tables).await;
     check_pairs(&tables);
     remove(&tables[1], "by 3").await;
-    tables[3].put(b"over the bridge", b"v", None).unwrap();
+    tables[3].insert(b"over the bridge", b"v", None).unwrap();
     until("deletes and inserts pass", || {
         everywhere(&tables, "by 3", None) && everywhere(&tables, "over the bridge", Some("v"))
     })
@@ -104,10 +104,10 @@ async fn line(count: usize) -> (Vec<Node>, [Vec<RawTable>; 3]) {
 async fn write_at_the_ends(all: &[Vec<RawTable>]) {
     for tables in all {
         let last = tables.last().unwrap();
-        tables[0].put(b"both", b"a", None).unwrap();
-        last.put(b"both", b"b", None).unwrap();
-        tables[0].put(b"from the left", b"1", None).unwrap();
-        last.delete(b"gone").unwrap();
+        tables[0].insert(b"both", b"a", None).unwrap();
+        last.insert(b"both", b"b", None).unwrap();
+        tables[0].insert(b"from the left", b"1", None).unwrap();
+        last.remove(b"gone").unwrap();
     }
     until("the other end has it", || {
         let arrived = |tables: &Vec<RawTable>| {
@@ -172,19 +172,19 @@ async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
     nodes.push(again);
     assert_read(&shared, "while it is away", Some("2"));
     assert_read(&shared, "of the old n3", None);
-    shared[2].put(b"new", b"3", None).unwrap();
-    let receipt = shared[2].put(b"while it is away", b"4", None).unwrap();
+    shared[2].insert(b"new", b"3", None).unwrap();
+    let receipt = shared[2].insert(b"while it is away", b"4", None).unwrap();
     let acked = shared[2].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     until("n1 has it from the middle", || everywhere(&shared, "while it is away", Some("4"))).await;
     // The nodes that are still linked continue to acknowledge each other's writes.
-    let receipt = shared[0].put(b"k", b"v", None).unwrap();
+    let receipt = shared[0].insert(b"k", b"v", None).unwrap();
     let acked = shared[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     until("n3 has it too", || everywhere(&shared, "k", Some("v"))).await;
     assert_eq!((linked(&nodes[2]), nodes[2].status().verdict), (vec!["n2".into()], Verdict::Split));
     // A table that only an end has written also reaches the other end.
-    let late = nodes[2].create_table("late", Declaration::default()).await.unwrap();
+    let late = nodes[2].raw_table_with("late", Declaration::default()).await.unwrap();
     write(&late, "k", "v").await;
     until("the table passes the middle", || nodes[0].raw_table("late").is_some()).await;
     let far = nodes[0].raw_table("late").unwrap();

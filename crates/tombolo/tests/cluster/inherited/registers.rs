@@ -19,7 +19,7 @@ async fn a_write_from_the_past_is_not_taken_in() {
     cut_apart(&nodes[1..2], &nodes[2..]);
     until("n2 and n3 are apart", || nodes[2].status().links.len() == 1).await;
     for tables in &all {
-        tables[2].put(b"k", b"first", None).unwrap();
+        tables[2].insert(b"k", b"first", None).unwrap();
     }
     later().await;
     for tables in &all {
@@ -42,7 +42,7 @@ async fn a_write_always_wins_over_a_value_that_its_writer_saw() {
             let writer = &tables[round % 3];
             let next = &tables[(round + 1) % 3];
             let value = round.to_string();
-            writer.put(b"k", value.as_bytes(), None).unwrap();
+            writer.insert(b"k", value.as_bytes(), None).unwrap();
             while text(next, "k").as_deref() != Some(&value) {
                 tokio::task::yield_now().await;
             }
@@ -51,7 +51,7 @@ async fn a_write_always_wins_over_a_value_that_its_writer_saw() {
         assert_read(tables, "k", Some("299"));
         assert!(tables.iter().all(|table| table.conflicts().is_empty()), "nobody missed another");
         write(&tables[0], "deleted", "x").await;
-        tables[1].delete(b"deleted").unwrap().unwrap();
+        tables[1].remove(b"deleted").unwrap().unwrap();
         until("n3 sees the delete", || text(&tables[2], "deleted").is_none()).await;
         write(&tables[2], "deleted", "again").await;
         assert_read(tables, "deleted", Some("again"));

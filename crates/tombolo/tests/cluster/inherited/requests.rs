@@ -3,7 +3,7 @@
 use super::freezing::freezable;
 use crate::common::{PATIENCE, cluster, start, until, whole};
 use std::time::Duration;
-use tombolo::{Ack, Acked, Bag, InsertError, Node, Table, WriteError};
+use tombolo::{Ack, Acked, Bag, Node, Table, WriteError};
 
 type Squares = Table<u32, u32>;
 
@@ -22,15 +22,15 @@ fn sorted(table: &Squares) -> Vec<u32> {
 }
 
 fn objects(bag: &Bag<u32, u32>) -> Vec<(u32, u32)> {
-    let mut objects = bag.dump().unwrap();
+    let mut objects = bag.dump();
     objects.sort_unstable();
     objects
 }
 
 /// Sends a request. It has started when this function returns.
 async fn request<T: Send + 'static>(
-    write: impl Future<Output = Result<T, InsertError>> + Send + 'static,
-) -> tokio::task::JoinHandle<Result<T, InsertError>> {
+    write: impl Future<Output = Result<T, WriteError>> + Send + 'static,
+) -> tokio::task::JoinHandle<Result<T, WriteError>> {
     let request = tokio::spawn(write);
     for _ in 0..50 {
         tokio::task::yield_now().await;
@@ -46,7 +46,7 @@ async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
     for node in &nodes {
         bags.push(node.bag::<u32, u32>("bag").await.unwrap());
     }
-    let mut requests: Vec<tokio::task::JoinHandle<Result<Acked, InsertError>>> = Vec::new();
+    let mut requests: Vec<tokio::task::JoinHandle<Result<Acked, WriteError>>> = Vec::new();
     for at in 0..3u32 {
         let table = &squares[at as usize];
         let bag = &bags[at as usize];
@@ -55,12 +55,12 @@ async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
             requests.push(tokio::spawn(table.insert(&number, &(number * number)).ack(Ack::All)));
         }
         requests.push(tokio::spawn(table.insert_many([(at, at), (at + 10, at)])));
-        requests.push(tokio::spawn(table.delete(&(at * 1_000 + 50))));
-        requests.push(tokio::spawn(table.delete_many([at * 1_000 + 51, at * 1_000 + 52, 77_777])));
+        requests.push(tokio::spawn(table.remove(&(at * 1_000 + 50))));
+        requests.push(tokio::spawn(table.remove_many([at * 1_000 + 51, at * 1_000 + 52, 77_777])));
         let many = (1..=5).map(|object| (at, object));
         requests.push(tokio::spawn(bag.insert_many(many)));
-        requests.push(tokio::spawn(bag.delete_object(&at, &2)));
-        requests.push(tokio::spawn(bag.delete_objects([(at, 3), (at, 5), (at, 9)])));
+        requests.push(tokio::spawn(bag.remove_object(&at, &2)));
+        requests.push(tokio::spawn(bag.remove_objects([(at, 3), (at, 5), (at, 9)])));
     }
     for request in requests {
         request.await.unwrap().unwrap();
@@ -82,13 +82,13 @@ async fn inserts_and_deletes_queued_during_a_pause_are_applied_in_order() {
     let table = &squares[0];
     let guard = table.pause();
     let mut requests = vec![request(table.insert(&1, &1)).await];
-    requests.push(request(table.delete(&1)).await);
-    requests.push(request(table.delete(&2)).await);
+    requests.push(request(table.remove(&1)).await);
+    requests.push(request(table.remove(&2)).await);
     for number in 2..=5 {
         requests.push(request(table.insert(&number, &number)).await);
     }
     requests.push(request(table.insert_many([(6, 6), (7, 7)])).await);
-    requests.push(request(table.delete_many([5, 4])).await);
+    requests.push(request(table.remove_many([5, 4])).await);
     assert_eq!(sorted(table), [0u32; 0]);
     drop(guard);
     for request in requests {
@@ -109,7 +109,7 @@ async fn a_request_to_a_paused_table_is_over_in_its_time_and_another_is_answered
         other.insert_many([(1, 1), (2, 2)]),
     );
     done.unwrap();
-    assert_eq!(late.unwrap_err(), InsertError::Write(WriteError::Paused));
+    assert_eq!(late.unwrap_err(), WriteError::Paused);
     assert!(begun.elapsed() >= Duration::from_millis(100));
     // The task still holds this write, so it is made after the pause, although nobody waits for it
     // yet.
@@ -129,7 +129,7 @@ async fn a_response_that_is_late_leaves_its_write_and_another_dropped_one_too() 
     let squares = squares(&nodes).await;
     let frozen = freezer.freeze().await;
     let late = squares[0].insert(&1, &1).timeout(Duration::from_millis(50)).await.unwrap_err();
-    let InsertError::Timeout(late) = late else { panic!("{late}") };
+    let WriteError::Timeout(late) = late else { panic!("{late}") };
     assert_eq!((late.missing, late.ended), (vec!["n2".to_owned()], false));
     let dropped = tokio::time::timeout(Duration::from_millis(50), squares[0].insert(&2, &2)).await;
     assert!(dropped.is_err());
@@ -169,7 +169,7 @@ async fn a_paused_write_fails_when_the_node_stops_and_the_guard_may_outlive_the_
     let waits = request(squares[0].insert(&2, &2)).await;
     nodes[0].leave().await;
     let error = waits.await.unwrap().unwrap_err();
-    assert_eq!(error, InsertError::Write(WriteError::Stopped));
+    assert_eq!(error, WriteError::Stopped);
     drop(guard);
     squares[1].insert(&3, &3).await.unwrap();
     assert_eq!(sorted(&squares[1]), [1, 3]);

@@ -21,7 +21,7 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
     write(&tables[0], "k", "before").await;
     let process = started(&nodes[0], "n2");
     let frozen = freezer.freeze().await;
-    let receipt = tables[0].put(b"k", b"pending", None).unwrap();
+    let receipt = tables[0].insert(b"k", b"pending", None).unwrap();
     let table = tables[0].clone();
     let waiter = tokio::spawn(async move { table.acknowledged(receipt, Ack::All, PATIENCE).await });
     assert!(tables[0].acknowledged_by(receipt).is_empty());
@@ -44,7 +44,7 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_it() {
     let master = start("master", &[]).await;
-    let table = master.create_table("unique", Declaration::default()).await.unwrap();
+    let table = master.raw_table_with("unique", Declaration::default()).await.unwrap();
     write(&table, "early", "1").await;
     let mut nodes = vec![master];
     for name in ["one", "two", "three"] {

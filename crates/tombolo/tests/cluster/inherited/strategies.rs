@@ -56,7 +56,7 @@ fn objects(table: &RawTable, key: &[u8]) -> Vec<String> {
 }
 
 fn add(table: &RawTable, object: &str) {
-    table.add(b"k", object.as_bytes(), None).unwrap();
+    table.insert_object(b"k", object.as_bytes(), None).unwrap();
 }
 
 async fn all_hold(tables: &[RawTable], key: &[u8], expected: &[String]) {
@@ -101,10 +101,10 @@ async fn of_versions_of_an_object_the_greater_stays_and_the_others_are_left_alon
     }
     add(&bags[0], r#"{"v":1}"#);
     let gone = object("deleted", 1, "");
-    bags[1].delete_object(b"k", gone.as_bytes()).unwrap().expect("it was there");
-    bags[0].delete_object(b"k", b"no second key").unwrap().expect("it was there");
+    bags[1].remove_object(b"k", gone.as_bytes()).unwrap().expect("it was there");
+    bags[0].remove_object(b"k", b"no second key").unwrap().expect("it was there");
     // An object is not deleted if the bag holds another version of it.
-    assert_eq!(bags[0].delete_object(b"k", object("old", 2, "").as_bytes()).unwrap(), None);
+    assert_eq!(bags[0].remove_object(b"k", object("old", 2, "").as_bytes()).unwrap(), None);
     rejoin(&nodes, &[&bags]).await;
     let mut expected: Vec<String> = [("a", 1), ("b", 2), ("c", 0), ("old", 1)]
         .map(|(id, version)| object(id, version, ""))
@@ -145,11 +145,11 @@ async fn plain_bags_are_united_without_a_word_of_conflicts() {
     for bags in &all {
         add(&bags[0], "a");
         add(&bags[0], "common");
-        bags[1].add(b"k", b"b", None).unwrap();
+        bags[1].insert_object(b"k", b"b", None).unwrap();
         add(&bags[2], "common");
-        bags[0].delete_object(b"k", b"deleted here").unwrap().unwrap();
-        bags[2].delete_object(b"k", b"deleted there").unwrap().unwrap();
-        bags[0].delete_object(b"k", b"touched").unwrap().unwrap();
+        bags[0].remove_object(b"k", b"deleted here").unwrap().unwrap();
+        bags[2].remove_object(b"k", b"deleted there").unwrap().unwrap();
+        bags[0].remove_object(b"k", b"touched").unwrap().unwrap();
     }
     later().await;
     for bags in &all {

@@ -33,12 +33,12 @@ async fn all_writers_waiting_for_a_peer_are_answered_when_the_peer_is_killed() {
     let frozen = freezer.freeze().await;
     let mut waiters = Vec::new();
     for number in 0..50u32 {
-        let receipt = shared[0].put(&number.to_be_bytes(), b"v", None).unwrap();
+        let receipt = shared[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
         waiters.push(wait(&shared[0], receipt, Ack::All, PATIENCE));
-        let receipt = other[1].put(&number.to_be_bytes(), b"v", None).unwrap();
+        let receipt = other[1].insert(&number.to_be_bytes(), b"v", None).unwrap();
         waiters.push(wait(&other[1], receipt, Ack::All, PATIENCE));
     }
-    let deleted = shared[0].delete(&7u32.to_be_bytes()).unwrap().unwrap();
+    let deleted = shared[0].remove(&7u32.to_be_bytes()).unwrap().unwrap();
     waiters.push(wait(&shared[0], deleted, Ack::All, PATIENCE));
     let enough = shared[0].acknowledged(deleted, Ack::Count(2), PATIENCE).await.unwrap();
     assert_eq!(*enough.by, ["n2"]);
@@ -62,7 +62,7 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently(
     let (_nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let short = Duration::from_millis(200);
-    let receipt = tables[0].put(b"k", b"v", None).unwrap();
+    let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     let all = wait(&tables[0], receipt, Ack::All, PATIENCE);
     let hasty = wait(&tables[0], receipt, Ack::All, short);
     let two = wait(&tables[0], receipt, Ack::Count(2), PATIENCE);
@@ -82,7 +82,7 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently(
 async fn a_writer_stops_waiting_for_a_silent_peer_once_the_peer_counts_as_gone() {
     let (nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
-    let receipt = tables[1].put(b"k", b"v", None).unwrap();
+    let receipt = tables[1].insert(b"k", b"v", None).unwrap();
     let acked = tables[1].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["n1"]);
     frozen.thaw();
@@ -118,7 +118,7 @@ async fn writers_on_a_leaving_node_learn_that_acknowledgements_are_missing() {
     let frozen = freezer.freeze().await;
     let mut waiters = Vec::new();
     for number in 0..20u32 {
-        let receipt = tables[0].put(&number.to_be_bytes(), b"v", None).unwrap();
+        let receipt = tables[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
         waiters.push(wait(&tables[0], receipt, Ack::All, Duration::from_secs(3_600)));
     }
     until("n2 has it", || tables[1].len() == 20).await;
@@ -128,8 +128,8 @@ async fn writers_on_a_leaving_node_learn_that_acknowledgements_are_missing() {
         let error = ended.unwrap().expect_err("n3 never had it");
         assert!(!error.by.contains(&"n3".to_owned()), "{error}");
     }
-    assert_eq!(tables[0].put(b"late", b"v", None), Err(WriteError::Stopped));
-    assert_eq!(tables[0].delete(b"late"), Err(WriteError::Stopped));
+    assert_eq!(tables[0].insert(b"late", b"v", None), Err(WriteError::Stopped));
+    assert_eq!(tables[0].remove(b"late"), Err(WriteError::Stopped));
     frozen.thaw();
     equal(&tables[1..]).await;
     assert_eq!(tables[2].len(), 20, "n2 passes on what the writer could not");

@@ -1,0 +1,116 @@
+//! `Default` for the types that cannot derive it, mostly because they hold a `SystemTime`.
+
+use crate::conflict::{Conflict, KeyEvent, Undecided};
+use crate::discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, Reach};
+use crate::node::{
+    CertificateStatus, DownReason, FaultStatus, LinkStatus, MemberStatus, NodeDown, Refusal,
+    Status, TableSnapshot,
+};
+use crate::table::{HeldStatus, PauseStatus, PreviewStatus, ProgressStatus, SyncStatus};
+use std::time::UNIX_EPOCH;
+use tombolo_core::{Evidence, MemberState, Outcome};
+
+/// Implements `Default`. The fields after the semicolon get the defaults of their types.
+macro_rules! default {
+    ($name:ident { $($given:ident: $value:expr),+; $($other:ident),+ }) => {
+        impl Default for $name {
+            fn default() -> $name {
+                $name { $($given: $value,)+ $($other: Default::default(),)+ }
+            }
+        }
+    };
+}
+
+default!(Status {
+    started: UNIX_EPOCH, now: UNIX_EPOCH;
+    name, cluster, cluster_names, secrets, version, address, verdict, verdict_line, ready, missing,
+    members, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
+    unavailable, joined, peer_tables, freshness, paths, downs, long_tasks, faults, snapshots,
+    memory, certificates
+});
+
+default!(LinkStatus {
+    since: UNIX_EPOCH, last_heard: UNIX_EPOCH;
+    peer, old_secret, old_cluster_name, encrypted, lag_ops, lag_bytes, round_trip, bytes_in,
+    bytes_out, ops_in, ops_out, overflows
+});
+
+default!(ProgressStatus {
+    since: UNIX_EPOCH;
+    expected, received, remaining, from
+});
+
+default!(SyncStatus {
+    at: UNIX_EPOCH;
+    peer, brought, removed, conflicts
+});
+
+default!(PreviewStatus {
+    looked: UNIX_EPOCH;
+    adds, updates, deletes, conflicts, keys
+});
+
+default!(KeyEvent {
+    written: UNIX_EPOCH;
+    dot, value_text, value, expires, outcome
+});
+
+default!(Conflict {
+    at: UNIX_EPOCH, outcome: Outcome::Undecided;
+    id, table, key, key_text, policy, kept, lost, settled
+});
+
+default!(Undecided {
+    since: UNIX_EPOCH;
+    table, key, key_text, cause, siblings
+});
+
+default!(DiscoveredStatus {
+    reach: Reach::Unknown;
+    address, resolved
+});
+
+default!(BackendStatus {
+    phase: DiscoveryPhase::StartUp;
+    name, answered, asked, error, failing_since, addresses
+});
+
+default!(MemberStatus {
+    state: MemberState::Down, since: UNIX_EPOCH, started: UNIX_EPOCH, evidence: Evidence::None;
+    name, address, linked_to, is_self
+});
+
+default!(CertificateStatus {
+    expires: UNIX_EPOCH;
+    shown_to, file, authority
+});
+
+default!(Refusal {
+    at: UNIX_EPOCH;
+    peer, reason
+});
+
+default!(NodeDown {
+    at: UNIX_EPOCH, reason: DownReason::Left;
+    node, up_for
+});
+
+default!(FaultStatus {
+    first: UNIX_EPOCH, last: UNIX_EPOCH;
+    what, table, cause, count
+});
+
+default!(TableSnapshot {
+    at: UNIX_EPOCH;
+    bytes
+});
+
+default!(PauseStatus {
+    since: UNIX_EPOCH;
+    guards
+});
+
+default!(HeldStatus {
+    since: UNIX_EPOCH;
+    peer, apart, preview
+});

@@ -1,0 +1,37 @@
+//! Reports of a node, as plain data: its [`Status`] with all parts, and its [`Conflict`]s.
+//!
+//! The crate `tombolo` fills these types, and exports this crate as `tombolo::status`. They also
+//! define the JSON of the HTTP interface, so a tool can read that without depending on a node. In
+//! JSON, a `SystemTime` is a number of milliseconds since the Unix epoch.
+//!
+//! Any release may add fields to the structs. So end a pattern with `..`, and a literal with
+//! `..Default::default()`.
+#![deny(missing_docs, missing_debug_implementations)]
+
+// Clients depend on the JSON, so its fields are renamed or reshaped only by serde attributes.
+mod conflict;
+mod defaults;
+mod discovery;
+mod freshness;
+mod json;
+mod latencies;
+mod memory;
+mod node;
+mod offset;
+mod table;
+
+pub use conflict::{Conflict, KeyEvent, Undecided};
+pub use discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reach};
+pub use freshness::{Freshness, MemberFreshness};
+pub use latencies::Latencies;
+pub use memory::MemoryStatus;
+pub use node::{
+    CertificateStatus, ClockStatus, DownReason, FaultStatus, LinkStatus, LongTask, MemberStatus,
+    NodeDown, PathStatus, PeerTables, Refusal, SnapshotStatus, Status, TableSnapshot, Verdict,
+};
+pub use offset::ClockOffset;
+pub use table::{
+    Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus, Standing,
+    SyncStatus, TableStatus,
+};
+pub use tombolo_core::{Evidence, MemberState, Outcome};

@@ -1,0 +1,33 @@
+//! A lock with a lease: one node of an island at a time does a piece of work.
+//!
+//! The guard renews the lease. If the holder dies, the lease ends, and another node gets the lock.
+//!
+//! ```text
+//! cargo run -p tombolo --example lock -- a
+//! cargo run -p tombolo --example lock -- b SEED    # in another terminal
+//! ```
+
+mod common;
+
+use std::time::Duration;
+
+#[tokio::main]
+async fn main() -> common::Result<()> {
+    let node = common::start().await?;
+    let lock = node.database("locks").await?.lock("report");
+
+    println!("type the seconds for which to hold the lock");
+    for seconds in std::io::stdin().lines() {
+        let duration = Duration::from_secs(seconds?.parse()?);
+        println!("waiting");
+        let guard = lock.acquire(Duration::from_secs(5)).await?;
+        println!("holding");
+        tokio::select! {
+            () = tokio::time::sleep(duration) => println!("finished"),
+            // The lease could not be renewed. Another node may hold the lock soon, so stop working.
+            () = guard.lost() => println!("lost"),
+        }
+        guard.release().await?;
+    }
+    Ok(())
+}

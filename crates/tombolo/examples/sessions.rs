@@ -1,0 +1,63 @@
+//! Sessions in an axum service. A user logs in at one node, and is known at all of them, also
+//! after that node has died. A lookup reads memory, and waits for nobody.
+//!
+//! ```text
+//! cargo run -p tombolo --example sessions -- a
+//! cargo run -p tombolo --example sessions -- b SEED    # in another terminal
+//! curl -d ada http://ADDRESS/sessions
+//! curl http://ADDRESS/sessions/TOKEN
+//! curl -X DELETE http://ADDRESS/sessions/TOKEN
+//! ```
+
+mod common;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tombolo::Table;
+
+#[derive(Serialize, Deserialize)]
+struct Session {
+    user: String,
+}
+
+/// The sessions by their tokens.
+type Sessions = State<Table<String, Session>>;
+type Answer = Result<String, (StatusCode, String)>;
+
+async fn log_in(sessions: Sessions, user: String) -> Answer {
+    let token = format!("{:032x}", rand::random::<u128>());
+    let hour = Duration::from_secs(3_600);
+    // Resolves when every node has the session, so the next request may go to any of them.
+    sessions.insert(&token, &Session { user }).ttl(hour).await.map_err(failed)?;
+    Ok(token)
+}
+
+async fn look_up(sessions: Sessions, Path(token): Path<String>) -> Answer {
+    let session = sessions.get(&token).map_err(failed)?;
+    session.map(|it| it.user).ok_or((StatusCode::UNAUTHORIZED, "log in first".to_owned()))
+}
+
+async fn log_out(sessions: Sessions, Path(token): Path<String>) -> Answer {
+    sessions.remove(&token).await.map_err(failed)?;
+    Ok("logged out".to_owned())
+}
+
+fn failed(error: impl ToString) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+}
+
+#[tokio::main]
+async fn main() -> common::Result<()> {
+    let node = common::start().await?;
+    let service = Router::new()
+        .route("/sessions", post(log_in))
+        .route("/sessions/{token}", get(look_up).delete(log_out))
+        .with_state(node.table("sessions").await?);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    println!("serving http://{}", listener.local_addr()?);
+    Ok(axum::serve(listener, service).await?)
+}

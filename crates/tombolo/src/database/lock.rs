@@ -1,0 +1,194 @@
+//! Locks with a lease.
+
+use super::place::{Place, after};
+use crate::model::debug_as;
+use crate::model::error::WriteError;
+use crate::model::receipt::Ack;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout_at};
+use tombolo_data::{Edit, Expect, Expiry, Order};
+
+/// Shortest and longest pause between two attempts to get a lock.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+
+/// Shortest and longest lease. Any other is moved to the nearer one.
+const LEASES: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(365 * 24 * 3_600));
+
+/// A lock with a lease; from [`Database::lock`](crate::Database::lock).
+///
+/// Within an island, one guard holds it at a time. The guard renews the lease while it lives. If
+/// its process ends, the lock is free when the lease is over. **During a split each island can give
+/// out the lock**, and a process that stands still for longer than the lease loses it. So it suits
+/// work that should not be done twice, and not work that must not.
+///
+/// Redis clients see it as a string with an expiry, as `SET key token NX PX lease` writes it.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use std::time::Duration;
+/// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+/// # async fn write_report() {}
+/// let lock = node.database("jobs").await?.lock("report");
+/// let guard = lock.acquire(Duration::from_secs(10)).await?;
+/// tokio::select! {
+///     () = write_report() => {}
+///     () = guard.lost() => println!("another node may take over"),
+/// }
+/// guard.release().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Lock {
+    pub(super) place: Place,
+}
+
+debug_as!(Lock, lock, key: lock.place.key.escape_ascii().to_string());
+
+impl Lock {
+    /// Takes the lock for `lease`, or at least 100 ms, if it is free. Choose a lease of several
+    /// seconds more than a change of the leader takes, which is up to the [silence
+    /// timeout](crate::NodeBuilder::silence_timeout).
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]. If the lock was taken all the same, it is released. So it is if the future
+    /// is dropped.
+    pub async fn try_acquire(&self, lease: Duration) -> Result<Option<LockGuard>, WriteError> {
+        static GUARDS: AtomicU64 = AtomicU64::new(0);
+        let lease = lease.clamp(LEASES.0, LEASES.1);
+        let engine = self.place.raw.engine();
+        let token = format!("{} {}", engine.me, GUARDS.fetch_add(1, Ordering::Relaxed));
+        let holder = Holder { place: self.place.clone(), token: token.into_bytes().into() };
+        let (renewed, until) = watch::channel(Instant::now() + lease);
+        let mut guard = LockGuard { holder: Some(holder.clone()), until, renewing: None };
+        let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::At(after(lease)) };
+        if !self.place.edit_if(Order::Leader, Expect::Absent, put).await? {
+            guard.holder = None;
+            return Ok(None);
+        }
+        guard.renewing = Some(engine.runtime.spawn(holder.renew(lease, renewed)).abort_handle());
+        Ok(Some(guard).filter(LockGuard::is_held))
+    }
+
+    /// Waits until the lock is free, and takes it for `lease`. Waiters have no order. Limit the
+    /// wait with `tokio::time::timeout`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Lock::try_acquire`], except that the wait goes on through a change of the leader.
+    pub async fn acquire(&self, lease: Duration) -> Result<LockGuard, WriteError> {
+        let Place { raw, key, .. } = &self.place;
+        let mut pause = PAUSES.0;
+        loop {
+            raw.check(0)?;
+            if raw.look(|at| at.string(key, |token| token.is_none()))? {
+                match self.try_acquire(lease).await {
+                    Ok(Some(guard)) => return Ok(guard),
+                    Err(error) if error.is_undone() && error != WriteError::NoLeader => {
+                        return Err(error);
+                    }
+                    Ok(None) | Err(_) => {}
+                }
+            }
+            sleep(pause).await;
+            pause = PAUSES.1.min(2 * pause);
+        }
+    }
+}
+
+/// The key of a lock, and the value by which it knows one guard.
+#[derive(Clone)]
+struct Holder {
+    place: Place,
+    token: Box<[u8]>,
+}
+
+impl Holder {
+    async fn edit(&self, edit: Edit) -> Result<bool, WriteError> {
+        self.place.edit_if(Order::Leader, Expect::Value(self.token.clone()), edit).await
+    }
+
+    /// Renews the lease until that fails for good. `until` has its end, and closes then.
+    async fn renew(mut self, lease: Duration, until: watch::Sender<Instant>) {
+        // A slow node that neither leads nor holds the lock must not delay a renewal.
+        self.place.ack = Ack::Local;
+        loop {
+            let end = *until.borrow();
+            let renewed = timeout_at(end, async {
+                sleep(end.saturating_duration_since(Instant::now() + lease * 2 / 3)).await;
+                loop {
+                    let asked = Instant::now();
+                    match self.edit(Edit::Expire(Expiry::At(after(lease)))).await {
+                        Ok(is_held) => return is_held.then_some(asked + lease),
+                        Err(WriteError::Stopped | WriteError::Withdrawn) => return None,
+                        Err(_) => sleep(PAUSES.1).await,
+                    }
+                }
+            });
+            let Ok(Some(end)) = renewed.await else { return };
+            until.send_replace(end);
+        }
+    }
+}
+
+/// A [`Lock`] that is held. Its lease is renewed after each third. Dropping the guard releases the
+/// lock in the background.
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct LockGuard {
+    /// `None` once there is nothing to release.
+    holder: Option<Holder>,
+    /// The end of the lease. The sender is dropped when the lock is lost.
+    until: watch::Receiver<Instant>,
+    renewing: Option<AbortHandle>,
+}
+
+debug_as!(LockGuard, guard, is_held: guard.is_held());
+
+impl LockGuard {
+    /// Returns true unless the lease has run out by this machine's clock, or a renewal has found
+    /// that the lock was taken away.
+    pub fn is_held(&self) -> bool {
+        self.until.has_changed().is_ok() && Instant::now() < *self.until.borrow()
+    }
+
+    /// Waits until the guard does not hold the lock any more.
+    pub async fn lost(&self) {
+        let mut until = self.until.clone();
+        loop {
+            let end = *until.borrow_and_update();
+            if !matches!(timeout_at(end, until.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    /// Releases the lock. Returns false if it was lost before.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]. The lock is then free at the end of the lease at the latest.
+    pub async fn release(mut self) -> Result<bool, WriteError> {
+        self.renewing.iter().for_each(AbortHandle::abort);
+        let Some(holder) = &self.holder else { return Ok(false) };
+        let released = holder.edit(Edit::Delete).await;
+        self.holder = None;
+        released
+    }
+}
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        self.renewing.iter().for_each(AbortHandle::abort);
+        if let Some(holder) = self.holder.take() {
+            let runtime = holder.place.raw.engine().runtime.clone();
+            // If the release fails, the lease ends by itself.
+            runtime.spawn(async move { holder.edit(Edit::Delete).await });
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Assembles the [`Status`] of a node.
+
+mod discovery;
+mod fragments;
+mod members;
+mod paths;
+pub(crate) mod readiness;
+mod verdict;
+
+use crate::clock::{moment, steady, steady_moment};
+use crate::engine::{Engine, freshness};
+use crate::mesh::link::Link;
+use crate::mesh::security;
+use crate::model::memory::remark;
+use crate::snapshot::Keeper;
+use crate::table::conflict::ledger_status;
+use members::Summary;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime};
+use tombolo_core::{
+    HeldView, Incarnation, JoinState, Known, LinkView, Millis, NodeId, Store, Table, TableView,
+};
+use tombolo_status::{
+    ClockOffset, ClockStatus, HeldStatus, LinkStatus, MemberStatus, PreviewStatus, ProgressStatus,
+    Status, TableStatus, Verdict,
+};
+
+/// Names of incarnations.
+struct Names(BTreeMap<Incarnation, String>);
+
+impl Names {
+    fn name(&self, incarnation: Incarnation) -> String {
+        // Only the newest process of a name is a member; older ones are known only by their id in
+        // `seen`.
+        let known = self.0.get(&incarnation);
+        known.cloned().unwrap_or_else(|| format!("gone-{:016x}", incarnation.0))
+    }
+}
+
+/// Gathers the status. `snapshots` is given if the node keeps any.
+pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
+    let missing = readiness::missing(engine);
+    // Read under one hold of the lock, so that members, links and tables are consistent.
+    let (known, link_views, table_views, leader, rehearsing, joined) = {
+        let node = engine.node.lock();
+        let members = node.members();
+        let all: Vec<Known> =
+            std::iter::once(members.me()).chain(members.others()).cloned().collect();
+        let leader = node.leader_name().to_owned();
+        let joined = node.join_state() == JoinState::Joined;
+        (all, node.link_views(), node.table_views(), leader, node.is_rehearsing(), joined)
+    };
+    let by_incarnation =
+        known.iter().map(|known| (known.member.id.incarnation(), known.member.id.name.clone()));
+    let names = Names(by_incarnation.collect());
+    let members: Vec<MemberStatus> =
+        known.iter().enumerate().map(|(at, known)| member(known, &names, at == 0)).collect();
+    // The lags are summed while the tables are read: a link's lag is that of all tables together.
+    let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
+    let mut table =
+        |view: &TableView| Some((view.fragment, table(engine, view, &names, &mut lags)?));
+    let tables = fragments::grouped(table_views.iter().filter_map(&mut table).collect());
+    let clocks = clocks(engine);
+    // Before it has joined, a node cannot judge a cluster that it may not be part of.
+    let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
+    let judged = stuck(engine).or(judged);
+    let (verdict, mut verdict_line) = judged.unwrap_or_else(|| joining(&engine.me.name));
+    verdict_line += &(wrong_clocks(&clocks, &engine.me.name) + &remark(&engine.memory_status()));
+    let Summary { available, unavailable, joined, peer_tables } =
+        members::of(engine, &members, &tables);
+    Status {
+        name: engine.me.name.clone(),
+        cluster: engine.local.cluster().to_owned(),
+        cluster_names: engine.local.clusters.clone(),
+        secrets: engine.local.secrets.len(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        started: started(&engine.me),
+        address: engine.local.address.clone(),
+        now: steady_moment(),
+        verdict,
+        verdict_line,
+        ready: missing.is_empty(),
+        missing,
+        links: links(engine, &link_views, &lags),
+        discovery: discovery::of(engine, &members),
+        members,
+        tables,
+        refusals: engine.refusals.all(),
+        cuts: engine.gate.cuts(),
+        rehearsing,
+        leader,
+        clocks,
+        available,
+        unavailable,
+        joined,
+        peer_tables,
+        freshness: freshness::of(engine, engine.registry.all().iter()),
+        paths: paths::of(engine),
+        downs: engine.down_history.history(),
+        long_tasks: engine.tasks.long(),
+        faults: engine.tasks.faults(),
+        snapshots: snapshots.map(Keeper::status),
+        memory: engine.memory_status(),
+        certificates: security::certificates(&engine.local),
+    }
+}
+
+/// Returns the verdict of a node on which a call hangs.
+fn stuck(engine: &Engine) -> Option<(Verdict, String)> {
+    let tables = engine.registry.all();
+    let (table, since) = tables.iter().find_map(|it| Some((&it.name, it.queue.hangs_since()?)))?;
+    let seconds = crate::clock::steady().since(since) / 1_000;
+    let me = &engine.me.name;
+    let line = format!(
+        "stuck: a call on table {table} has made no progress for {seconds} s, so {me} leads it \
+         only while no other node can; restart {me} if that lasts"
+    );
+    Some((Verdict::Stuck, line))
+}
+
+/// Returns the start time of a process, in whole milliseconds like every time of the status.
+fn started(process: &NodeId) -> SystemTime {
+    moment(Millis(process.started / 1_000))
+}
+
+fn joining(name: &str) -> (Verdict, String) {
+    (Verdict::Joining, format!("joining: {name} serves nobody until it is in a cluster"))
+}
+
+/// The clocks of this node and the linked ones, this node's first.
+fn clocks(engine: &Engine) -> Vec<ClockStatus> {
+    let node = engine.node.lock();
+    let errors = node.clock_errors().into_iter();
+    let clocks = errors.map(|(id, ahead)| ClockStatus {
+        node: id.name,
+        offset: ClockOffset::from_millis(ahead),
+        wrong: node.clock().is_wrong(ahead),
+    });
+    clocks.collect()
+}
+
+/// Returns advice about wrong clocks, as a suffix for the verdict line.
+fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
+    let wrong = clocks.iter().filter(|clock| clock.wrong);
+    let texts = wrong.map(|clock| {
+        let whose = if clock.node == me { "this machine" } else { &clock.node };
+        let ahead = clock.offset.as_secs_f64();
+        let side = if ahead > 0.0 { "ahead of" } else { "behind" };
+        let seconds = ahead.abs();
+        format!("; the clock of {whose} is {seconds:.1} s {side} the others: set it right")
+    });
+    texts.collect()
+}
+
+/// Builds the status of each link from the core's view, its lag in ops, and its connections.
+fn links(
+    engine: &Engine,
+    views: &[LinkView],
+    lags: &BTreeMap<Incarnation, u64>,
+) -> Vec<LinkStatus> {
+    let links = engine.mesh.links();
+    let links = links.iter().map(|link| {
+        // The core may not know of a connection yet that came up a moment ago.
+        let since = views.iter().find(|view| view.peer == link.peer).map(|view| view.since);
+        let lag_ops = lags.get(&link.incarnation).copied();
+        link_status(link, since.unwrap_or_else(steady), lag_ops.unwrap_or(0))
+    });
+    links.collect()
+}
+
+fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
+    let ops = link.data.tally();
+    LinkStatus {
+        peer: link.peer.name.clone(),
+        since: moment(since),
+        old_secret: link.outdated.secret,
+        old_cluster_name: link.outdated.cluster_name,
+        encrypted: link.encrypted,
+        lag_ops,
+        lag_bytes: link.data.waiting() + link.control.waiting(),
+        last_heard: moment(Millis(steady().0.saturating_sub(link.silent_millis()))),
+        round_trip: Duration::from_micros(link.counters.round_trip_micros.load(Relaxed)),
+        bytes_in: link.counters.bytes_in.load(Relaxed),
+        bytes_out: link.bytes_out(),
+        ops_in: link.counters.ops_in.load(Relaxed),
+        ops_out: ops.queued,
+        overflows: ops.overflows,
+    }
+}
+
+fn member(known: &Known, names: &Names, is_self: bool) -> MemberStatus {
+    MemberStatus {
+        name: known.member.id.name.clone(),
+        address: known.member.address.clone(),
+        started: started(&known.member.id),
+        state: known.state,
+        since: moment(known.since),
+        evidence: known.evidence,
+        linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
+        is_self,
+    }
+}
+
+fn table(
+    engine: &Engine,
+    view: &TableView,
+    names: &Names,
+    lags: &mut BTreeMap<Incarnation, u64>,
+) -> Option<TableStatus> {
+    let shared = engine.table(view.id)?;
+    let conflict = view.mismatches.first().map(|(peer, theirs)| {
+        format!("declared {} here and {theirs} on {}", view.declaration, names.name(*peer))
+    });
+    let syncs = shared.syncs.lock().values().cloned().collect();
+    let held = view.held.iter().map(|held| held_status(held, names)).collect();
+    // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
+    // for the node's lock, which comes before all table locks.
+    let paused = shared.turnstile.status();
+    Some(shared.with(|table| {
+        let written = table.last_written();
+        for (peer, contact) in table.contacts() {
+            *lags.entry(peer).or_default() += written - contact.acked().min(written);
+        }
+        TableStatus {
+            name: view.name.clone(),
+            declaration: view.declaration.clone(),
+            records: table.len(),
+            bytes: table.store().bytes(),
+            tombstones: table.tombstones(),
+            expired: table.expired(),
+            fingerprint: table.fingerprint(),
+            seen: table
+                .seen()
+                .iter()
+                .filter_map(|(origin, seq)| Some((names.0.get(&origin)?.clone(), seq)))
+                .collect(),
+            writable: view.writable,
+            complete: view.writable && view.missing.is_empty(),
+            catching_up: table.is_catching_up(),
+            missing: view.missing.iter().map(|peer| names.name(*peer)).collect(),
+            unacknowledged: written - table.acked_by_all().min(written),
+            writes: written,
+            conflict,
+            epoch: view.epoch,
+            hidden: table.hidden(),
+            siblings: table.sibling_keys(),
+            ledger: ledger_status(table),
+            progress: progress(table, |peer| names.name(peer)),
+            syncs,
+            held,
+            other_nodes: view.carried_by.iter().map(|peer| names.name(*peer)).collect(),
+            conflicts_with: view.mismatches.iter().map(|(peer, _)| names.name(*peer)).collect(),
+            paused,
+        }
+    }))
+}
+
+/// Combines the progress of a table's syncs. `None` if no sync is bringing records.
+pub(crate) fn progress<S: Store>(
+    table: &Table<S>,
+    name: impl Fn(Incarnation) -> String,
+) -> Option<ProgressStatus> {
+    let open: Vec<_> = table.progress().filter(|(_, progress)| progress.expected > 0).collect();
+    let since = open.iter().map(|(_, progress)| progress.since).min()?;
+    // Writers go on during a sync, so more records may come than were announced.
+    let expected: u64 = open.iter().map(|(_, progress)| progress.expected).sum();
+    let received: u64 =
+        open.iter().map(|(_, progress)| progress.received.min(progress.expected)).sum();
+    let took = steady().since(since);
+    let remaining = (received > 0)
+        .then(|| (took as u128 * u128::from(expected - received) / u128::from(received)) as u64)
+        .map(Duration::from_millis);
+    let from = open.iter().map(|(peer, _)| name(*peer)).collect();
+    Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
+}
+
+fn held_status(held: &HeldView, names: &Names) -> HeldStatus {
+    let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
+    HeldStatus {
+        peer: names.name(held.peer),
+        since: moment(held.since),
+        apart: held.apart,
+        preview: held.preview.as_ref().map(|(preview, looked)| PreviewStatus {
+            looked: moment(*looked),
+            adds: preview.adds,
+            updates: preview.updates,
+            deletes: preview.deletes,
+            conflicts: preview.conflicts,
+            keys: [texts(&preview.added), texts(&preview.deleted), texts(&preview.conflicting)],
+        }),
+    }
+}

@@ -1,0 +1,171 @@
+//! Readable reasons why a node is not ready.
+
+use crate::engine::Engine;
+use crate::model::memory::mebibytes;
+use crate::report;
+use std::time::{Duration, Instant};
+use tombolo_core::{TableId, Unready};
+use tombolo_status::{ProgressStatus, Reach};
+
+/// Number of reasons that are listed. A node that joins may lack thousands of tables.
+const LISTED: usize = 20;
+
+/// Time for which a refusal must last that no retry can end. Another address may still admit the
+/// node.
+const REFUSED: Duration = Duration::from_secs(2);
+
+/// Time for which any other failure must last, if the node never begins a cluster by itself.
+const FAILING: Duration = Duration::from_secs(30);
+
+/// Interval at which [`shut_out`] looks at the obstacles.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// Resolves with the reasons once the node can neither join a cluster nor begin one, and waiting
+/// has not helped.
+pub(crate) async fn shut_out(engine: &Engine) -> String {
+    let discovery = &engine.discovery;
+    let failing = discovery.begin_after.unwrap_or(FAILING).max(REFUSED);
+    let limit = |obstacle: &Unready| match obstacle {
+        Unready::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
+        Unready::Address { met: true, .. } => Some(failing),
+        Unready::Discovery => discovery.discovered().error.map(|_| failing),
+        _ => None,
+    };
+    let mut since = Instant::now();
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let obstacles = engine.node.lock().obstacles(crate::clock::steady());
+        match obstacles.iter().filter_map(limit).min() {
+            None => since = Instant::now(),
+            Some(limit) if since.elapsed() >= limit => return missing(engine).join("; "),
+            Some(_) => {}
+        }
+    }
+}
+
+/// Lists the reasons why the node does not serve clients. Empty if it is ready.
+pub(crate) fn missing(engine: &Engine) -> Vec<String> {
+    let unready = engine.node.lock().unready(crate::clock::steady());
+    let mut texts: Vec<String> = unready.iter().take(LISTED).map(|one| text(engine, one)).collect();
+    if unready.len() > LISTED {
+        texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
+    }
+    texts
+}
+
+fn text(engine: &Engine, unready: &Unready) -> String {
+    let table = |id: &TableId| engine.table(*id).map_or_else(String::new, |t| t.name.clone());
+    match unready {
+        Unready::NameTaken => {
+            format!("another living process has the name {}", engine.me.name)
+        }
+        Unready::Discovery => match engine.discovery.discovered().error {
+            Some(error) => format!("discovery has not named the other nodes yet: {error}"),
+            None => "discovery has not named the other nodes yet".to_owned(),
+        },
+        Unready::Address { address, met } => {
+            let cause = match engine.discovery.reach(address) {
+                Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
+                _ => "being dialled".to_owned(),
+            };
+            let who = if *met { "the process at " } else { "" };
+            format!("{who}{address} is not linked: {cause}")
+        }
+        Unready::Peer(peer) => format!("{} has not joined a cluster yet either", peer.name),
+        Unready::Expected { here, expected } => {
+            format!("{here} of {expected} expected nodes are there")
+        }
+        Unready::Filling(id) => match progress(engine, &table(id)) {
+            Some(progress) => {
+                let short = lack_of_memory(engine, &progress);
+                format!("table {} is filled: {}{short}", table(id), how_far(&progress))
+            }
+            None => format!("table {} is not filled yet", table(id)),
+        },
+        Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
+        Unready::Mismatch(id) => {
+            let views = engine.node.lock().views_of(&table(id));
+            // All fragments have the same declaration.
+            let view = views.first();
+            let declared = view.and_then(|view| {
+                let (peer, theirs) = view.mismatches.first()?;
+                let peer =
+                    engine.mesh.link(*peer).map_or_else(String::new, |l| l.peer.name.clone());
+                Some(format!("{} here and {theirs} on {peer}", view.declaration))
+            });
+            let declared = declared.unwrap_or_default();
+            format!("table {} is declared differently elsewhere: {declared}", table(id))
+        }
+    }
+}
+
+/// The progress of filling a table, all its fragments together.
+fn progress(engine: &Engine, name: &str) -> Option<ProgressStatus> {
+    let views = engine.node.lock().views_of(name);
+    let ids: Vec<TableId> = views.iter().map(|view| view.id).collect();
+    let fragments = engine.registry.tables(&ids);
+    let open =
+        fragments.iter().filter_map(|table| table.with(|t| report::progress(t, |_| String::new())));
+    open.reduce(report::fragments::both)
+}
+
+/// Warns if the records that are still to come will not fit into the memory.
+fn lack_of_memory(engine: &Engine, progress: &ProgressStatus) -> String {
+    match (engine.expected_memory(progress), engine.memory.limit()) {
+        (Some(needed), Some(limit)) if needed > limit => format!(
+            "; it needs about {}, and max-memory is {}: give this node more memory",
+            mebibytes(needed),
+            mebibytes(limit)
+        ),
+        _ => String::new(),
+    }
+}
+
+fn how_far(progress: &ProgressStatus) -> String {
+    let received = grouped(progress.received);
+    let expected = grouped(progress.expected);
+    let rest = match progress.remaining {
+        None => String::new(),
+        Some(rest) => {
+            let seconds = rest.as_millis().div_ceil(1_000) as u64;
+            format!(", about {} s to go", grouped(seconds))
+        }
+    };
+    format!("{received} of {expected} records{rest}")
+}
+
+/// Formats a number with a comma between groups of three digits.
+fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let first = digits.len() % 3;
+    let mut text = digits[..first].to_owned();
+    for three in digits.as_bytes()[first..].chunks(3) {
+        if !text.is_empty() {
+            text.push(',');
+        }
+        text.extend(three.iter().copied().map(char::from));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn progress_is_readable() {
+        let numbers = [0, 12, 123, 1_234, 41_200, 100_000, 1_002_003].map(grouped);
+        assert_eq!(numbers, ["0", "12", "123", "1,234", "41,200", "100,000", "1,002,003"]);
+        let progress = ProgressStatus {
+            expected: 100_000,
+            received: 41_200,
+            since: std::time::UNIX_EPOCH,
+            remaining: Some(Duration::from_millis(2_500)),
+            from: vec![],
+        };
+        assert_eq!(how_far(&progress), "41,200 of 100,000 records, about 3 s to go");
+        let progress = ProgressStatus { remaining: None, ..progress };
+        assert_eq!(how_far(&progress), "41,200 of 100,000 records");
+    }
+}

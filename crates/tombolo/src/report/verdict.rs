@@ -1,0 +1,234 @@
+//! The verdict on the cluster's state, as one word and as a summary line.
+
+use std::time::SystemTime;
+use tombolo_core::some_of;
+use tombolo_core::{Evidence, MemberState};
+use tombolo_status::{MemberStatus, TableStatus, Verdict};
+
+pub(crate) fn of(
+    members: &[MemberStatus],
+    tables: &[TableStatus],
+    now: SystemTime,
+) -> (Verdict, String) {
+    let here: Vec<&MemberStatus> =
+        members.iter().filter(|member| member.state != MemberState::Left).collect();
+    if let [one] = here[..] {
+        return (Verdict::Alone, format!("alone: {} knows no other node", one.name));
+    }
+    let split = deaf(&here).into_iter().chain(silent(&here, now));
+    // A process that has ended cannot write anywhere, so its absence is not a split.
+    let ended = here.iter().filter(|member| has_ended(member)).map(|member| {
+        let name = &member.name;
+        let ago = seconds(member, now);
+        format!("{name} is down for {ago} s: {}", reason(member.evidence))
+    });
+    let incomplete = tables.iter().filter(|table| !table.complete).map(|table| {
+        if table.paused.is_some() {
+            return format!("table {} is paused on this node", table.name);
+        }
+        format!("table {} is not yet synced with {}", table.name, table.missing.join(" and "))
+    });
+    let catching_up = tables.iter().filter(|table| table.complete && table.catching_up);
+    let catching_up = catching_up.map(|table| format!("table {} is catching up", table.name));
+    let held = tables.iter().flat_map(|table| {
+        let held = table.held.iter().filter(|held| held.apart);
+        held.map(|held| format!("table {} is kept apart from {}'s", table.name, held.peer))
+    });
+    let apart = held.chain(tables.iter().filter_map(|table| {
+        table.conflict.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
+    }));
+    // The most severe state comes first, because the first one with findings is the verdict.
+    let findings: [(Verdict, Vec<String>); 4] = [
+        (Verdict::Split, split.collect()),
+        (Verdict::Down, ended.collect()),
+        (Verdict::Converging, incomplete.chain(catching_up).collect()),
+        (Verdict::Apart, apart.collect()),
+    ];
+    if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
+        return (verdict, format!("{verdict}: {}", some_of(&found)));
+    }
+    let nodes = here.len();
+    let count = tables.len();
+    let tables = if count == 1 { "table" } else { "tables" };
+    let line =
+        format!("whole: {nodes} nodes, each linked with every other, {count} {tables} complete");
+    (Verdict::Whole, line)
+}
+
+/// Describes missing links among the members that are up: between islands, and within an island.
+fn deaf(here: &[&MemberStatus]) -> Vec<String> {
+    let up = here.iter().copied().filter(|member| member.state == MemberState::Up);
+    let islands = islands(up.collect());
+    let mut found = Vec::new();
+    for other in islands.iter().skip(1) {
+        found.push(match (&islands[0][..], &other[..]) {
+            ([one], [other]) => unlinked(one, other),
+            (ours, theirs) => format!("{} cannot hear {}", names(ours), names(theirs)),
+        });
+    }
+    // Within an island, two members may reach each other only through a third one.
+    for island in &islands {
+        for (at, one) in island.iter().enumerate() {
+            let deaf = island[at + 1..].iter().filter(|other| !hear_each_other(one, other));
+            found.extend(deaf.map(|other| unlinked(one, other)));
+        }
+    }
+    found
+}
+
+/// Groups members into islands: the connected components of the link graph.
+fn islands(mut rest: Vec<&MemberStatus>) -> Vec<Vec<&MemberStatus>> {
+    let mut islands = Vec::new();
+    while !rest.is_empty() {
+        let mut island = vec![rest.remove(0)];
+        let mut next = 0;
+        // Breadth-first search: each new member of the island may be linked with further ones.
+        while let Some(one) = island.get(next).copied() {
+            let (heard, others): (Vec<_>, Vec<_>) =
+                rest.into_iter().partition(|other| hear_each_other(one, other));
+            island.extend(heard);
+            rest = others;
+            next += 1;
+        }
+        islands.push(island);
+    }
+    islands
+}
+
+/// Returns true if both report a link with the other. A path may be broken in one direction.
+fn hear_each_other(one: &MemberStatus, other: &MemberStatus) -> bool {
+    one.linked_to.contains(&other.name) && other.linked_to.contains(&one.name)
+}
+
+fn names(members: &[&MemberStatus]) -> String {
+    some_of(&members.iter().map(|member| member.name.clone()).collect::<Vec<_>>())
+}
+
+/// Describes two members without a link, with the addresses under which they are dialled: a wrong
+/// `advertise` is a common cause.
+fn unlinked(one: &MemberStatus, other: &MemberStatus) -> String {
+    let names = format!("{} and {} cannot hear each other", one.name, other.name);
+    if one.address == other.address {
+        return format!(
+            "{names}: both advertise {}, so give each an address of its own",
+            one.address
+        );
+    }
+    format!("{names} ({}, {})", one.address, other.address)
+}
+
+/// Describes the members that are down and may be alive on the other side of a split.
+fn silent(here: &[&MemberStatus], now: SystemTime) -> Vec<String> {
+    let mut found = Vec::new();
+    for evidence in [Evidence::Silence, Evidence::Answered] {
+        let is_one = |member: &&MemberStatus| {
+            member.state == MemberState::Down && member.evidence == evidence
+        };
+        let silent: Vec<&MemberStatus> = here.iter().copied().filter(is_one).collect();
+        if let Some(first) = silent.iter().min_by_key(|member| member.since) {
+            let ago = seconds(first, now);
+            let names = names(&silent);
+            found.push(format!("nobody here has heard {names} for {ago} s: {}", reason(evidence)));
+        }
+    }
+    found
+}
+
+/// Returns true if a member is down and nothing shows that its process may be alive.
+fn has_ended(member: &MemberStatus) -> bool {
+    let alive = matches!(member.evidence, Evidence::Silence | Evidence::Answered);
+    member.state == MemberState::Down && !alive
+}
+
+fn seconds(member: &MemberStatus, now: SystemTime) -> u64 {
+    now.duration_since(member.since).unwrap_or_default().as_secs()
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn reason(evidence: Evidence) -> &'static str {
+    match evidence {
+        Evidence::None => "it was never linked with this node",
+        Evidence::Silence => "silent, and perhaps alive out of reach",
+        Evidence::Closed => "its connections were closed",
+        Evidence::Refused => "it listens at its address no more",
+        Evidence::Answered => "a process answers there, but does not link",
+        _ => unreachable!("clippy refuses evidence without an arm"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> SystemTime {
+        crate::clock::moment(tombolo_core::Millis(millis))
+    }
+
+    fn member(name: &str, state: MemberState, evidence: Evidence) -> MemberStatus {
+        let all = ["n1", "n2", "n3"].map(str::to_owned);
+        MemberStatus {
+            name: name.to_owned(),
+            address: String::new(),
+            started: at(0),
+            state,
+            since: at(1_000),
+            evidence,
+            linked_to: if state == MemberState::Up { all.to_vec() } else { Vec::new() },
+            is_self: name == "n1",
+        }
+    }
+
+    #[test]
+    fn an_ended_member_means_down_and_a_silent_member_means_split() {
+        let told = |evidence| {
+            let members = [
+                member("n1", MemberState::Up, Evidence::None),
+                member("n2", MemberState::Up, Evidence::None),
+                member("n3", MemberState::Down, evidence),
+            ];
+            of(&members, &[], at(13_000))
+        };
+        for evidence in [Evidence::None, Evidence::Closed, Evidence::Refused] {
+            let (verdict, line) = told(evidence);
+            assert_eq!(verdict, Verdict::Down);
+            assert!(line.starts_with("down: n3 is down for 12 s: "), "{line}");
+        }
+        for evidence in [Evidence::Silence, Evidence::Answered] {
+            assert_eq!(told(evidence).0, Verdict::Split);
+        }
+    }
+
+    #[test]
+    fn members_without_a_link_are_named_with_their_addresses() {
+        let told = |addresses: [&str; 2]| {
+            let members = ["n1", "n2"].into_iter().zip(addresses).map(|(name, address)| {
+                let member = member(name, MemberState::Up, Evidence::None);
+                MemberStatus { address: address.to_owned(), linked_to: Vec::new(), ..member }
+            });
+            of(&members.collect::<Vec<_>>(), &[], at(13_000)).1
+        };
+        let line = told(["10.0.0.1:7381", "10.0.0.2:7381"]);
+        assert!(line.ends_with("hear each other (10.0.0.1:7381, 10.0.0.2:7381)"), "{line}");
+        let line = told(["10.0.0.1:7381", "10.0.0.1:7381"]);
+        assert!(line.contains("both advertise 10.0.0.1:7381"), "{line}");
+    }
+
+    #[test]
+    fn islands_are_told_apart_in_one_sentence() {
+        let members = ["n1", "n2", "n3", "n4"].map(|name| {
+            let island: &[&str] = if name < "n3" { &["n1", "n2"] } else { &["n3", "n4"] };
+            let linked_to = island.iter().map(|&name| name.to_owned()).collect();
+            MemberStatus { linked_to, ..member(name, MemberState::Up, Evidence::None) }
+        });
+        assert_eq!(of(&members, &[], at(13_000)).1, "split: n1, n2 cannot hear n3, n4");
+    }
+
+    #[test]
+    fn the_line_stays_short_however_many_are_down() {
+        let mut members = vec![member("n1", MemberState::Up, Evidence::None)];
+        let pod = |number| member(&format!("pod-{number}"), MemberState::Down, Evidence::Refused);
+        members.extend((0..900).map(pod));
+        let (_, line) = of(&members, &[], at(13_000));
+        assert!(line.len() < 500 && line.ends_with(", and 895 more"), "{line}");
+    }
+}

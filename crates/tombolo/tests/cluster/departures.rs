@@ -1,0 +1,228 @@
+//! Cleaning up after a node that went down, and may return meanwhile.
+
+use crate::common::{builder, cut_apart, heal_all, start, until, whole};
+use std::sync::{Arc, OnceLock, mpsc};
+use tokio::runtime::Handle;
+use tombolo::{Consistency, Declaration, Kind, Node, OwnerDown, Policy, Table};
+
+type Sessions = Table<String, u32>;
+
+async fn open(nodes: &[Node], declaration: &Declaration) -> Vec<Sessions> {
+    let mut tables = Vec::new();
+    for node in nodes {
+        tables.push(node.table_with("sessions", declaration.clone()).await.unwrap());
+    }
+    tables
+}
+
+async fn three() -> Vec<Node> {
+    let first = start("n1", &[]).await;
+    let second = start("n2", &[&first]).await;
+    let third = start("n3", &[&first]).await;
+    let nodes = vec![first, second, third];
+    whole(&nodes).await;
+    nodes
+}
+
+fn keys(table: &Sessions) -> Vec<String> {
+    let mut keys: Vec<String> = table.keys().flatten().collect();
+    keys.sort();
+    keys
+}
+
+async fn all_have(tables: &[Sessions], wanted: &[&str]) {
+    until(&format!("all have {wanted:?}"), || tables.iter().all(|it| keys(it) == wanted)).await;
+}
+
+fn counts_as_down(node: &Node, name: &str) -> bool {
+    node.down_history().iter().any(|down| down.node == name)
+}
+
+/// Three nodes. The hook of n2, which does not lead, removes all keys that begin with `n3`.
+struct Hooked {
+    nodes: Vec<Node>,
+    tables: Vec<Sessions>,
+    /// Lets the hook remove, when it is dropped.
+    gate: mpsc::Sender<()>,
+}
+
+async fn hooked(consistency: Consistency) -> Hooked {
+    let (gate, opened) = mpsc::channel::<()>();
+    let late = Arc::new(OnceLock::<Sessions>::new());
+    let sessions = Arc::clone(&late);
+    let first = start("n1", &[]).await;
+    let second = builder("n2").join([first.status().address]).on_node_down(move |down| {
+        let _ = opened.recv();
+        let sessions = sessions.get().unwrap();
+        let theirs = keys(sessions).into_iter().filter(|key| key.starts_with(down));
+        Handle::current().block_on(async {
+            sessions.take("n3/again").await.unwrap();
+            sessions.remove_many(theirs).await.unwrap();
+        });
+    });
+    let third = start("n3", &[&first]).await;
+    let nodes = vec![first, second.start().await.unwrap(), third];
+    whole(&nodes).await;
+    let tables = open(&nodes, &Declaration { consistency, ..Declaration::default() }).await;
+    late.set(tables[1].clone()).unwrap();
+    tables[2].insert("n3/old", &1).await.unwrap();
+    tables[2].insert("n3/again", &1).await.unwrap();
+    tables[0].insert("n3/of n1", &1).await.unwrap();
+    Hooked { nodes, tables, gate }
+}
+
+/// Lets the returned n3 write, and only then lets the hook go on.
+async fn returns_first(Hooked { nodes, tables, gate }: Hooked) {
+    whole(&nodes).await;
+    tables[2].insert("n3/new", &2).await.unwrap();
+    tables[2].insert("n3/again", &2).await.unwrap();
+    until("n2 has the new records", || tables[1].get("n3/again").unwrap() == Some(2)).await;
+    drop(gate);
+    all_have(&tables, &["n3/again", "n3/new"]).await;
+    assert!(nodes[1].status().faults.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
+    for consistency in [Consistency::Eventual, Consistency::Ordered] {
+        let mut hooked = hooked(consistency).await;
+        let Hooked { nodes, tables, .. } = &mut hooked;
+        drop((nodes.pop(), tables.pop()));
+        until("n3 is down", || counts_as_down(&nodes[1], "n3")).await;
+        nodes.push(start("n3", &[&nodes[0]]).await);
+        tables.extend(open(&nodes[2..], &tables[0].raw().declaration()).await);
+        returns_first(hooked).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_hook_spares_what_a_node_wrote_after_a_healed_cut() {
+    let hooked = hooked(Consistency::Eventual).await;
+    cut_apart(&hooked.nodes[..2], &hooked.nodes[2..]);
+    until("n3 is down", || counts_as_down(&hooked.nodes[1], "n3")).await;
+    heal_all(&hooked.nodes);
+    returns_first(hooked).await;
+}
+
+/// The last writer wins in this table, and the removal is the later write.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
+    let Hooked { nodes, tables, gate } = hooked(Consistency::Eventual).await;
+    cut_apart(&nodes[..2], &nodes[2..]);
+    tables[2].insert("n3/again", &2).await.unwrap();
+    tables[2].insert("n3/old", &2).await.unwrap();
+    drop(gate);
+    all_have(&tables[..2], &[]).await;
+    heal_all(&nodes);
+    all_have(&tables, &["n3/again", "n3/old"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
+    let mut nodes = three().await;
+    let mut tables = open(&nodes, &Declaration::default()).await;
+    tables.iter().for_each(|it| it.remove_when_down(|node, key, _| key.starts_with(node)));
+    let rooms = nodes[0].bag::<String, String>("rooms").await.unwrap();
+    rooms.remove_when_down(|node, _, member| member == node);
+    for name in ["n1", "n2", "n3"] {
+        tables[0].insert(&format!("{name}/a"), &1).await.unwrap();
+        tables[2].insert(&format!("{name}/b"), &1).await.unwrap();
+        rooms.insert("hall", name).await.unwrap();
+    }
+    drop((nodes.pop(), tables.pop()));
+    all_have(&tables, &["n1/a", "n1/b", "n2/a", "n2/b"]).await;
+    until("n3 has left the hall", || rooms.len() == 2).await;
+    assert!(!rooms.contains_object("hall", "n3"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
+    let nodes = three().await;
+    let tables = open(&nodes, &Declaration::default()).await;
+    for (node, table) in nodes.iter().zip(&tables) {
+        table.remove_when_down(|node, key, _| key.starts_with(node));
+        table.insert(node.name(), &1).await.unwrap();
+    }
+    cut_apart(&nodes[..2], &nodes[2..]);
+    until("n3 is alone", || nodes[2].other_nodes().is_empty()).await;
+    all_have(&tables[..2], &["n1", "n2"]).await;
+    tables[2].insert("n3/new", &1).await.unwrap();
+    heal_all(&nodes);
+    all_have(&tables, &["n1", "n2", "n3/new"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
+    let mut nodes = three().await;
+    let hiding = Declaration {
+        kind: Kind::Bag,
+        policy: Policy::Newest,
+        owner_down: OwnerDown::Hide,
+        ..Declaration::default()
+    };
+    let mut rooms = Vec::new();
+    for node in &nodes {
+        rooms.push(node.bag_with::<String, String>("rooms", hiding.clone()).await.unwrap());
+    }
+    rooms[1].insert("hall", "ada").await.unwrap();
+    rooms[2].insert("hall", "ada").await.unwrap();
+    rooms[2].insert("hall", "grace").await.unwrap();
+    assert_eq!(rooms[0].get_all("hall").unwrap().len(), 2);
+    drop((nodes.pop(), rooms.pop()));
+    until("only ada is left", || rooms[0].get_all("hall").unwrap() == ["ada"]).await;
+    drop((nodes.pop(), rooms.pop()));
+    until("the hall is empty", || !rooms[0].contains("hall")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_equal_sides_only_one_removes() {
+    let first = start("n1", &[]).await;
+    let nodes = [start("n2", &[&first]).await, first];
+    whole(&nodes).await;
+    let tables = open(&nodes, &Declaration::default()).await;
+    for (node, table) in nodes.iter().zip(&tables) {
+        table.remove_when_down(|node, key, _| key.starts_with(node));
+        table.insert(node.name(), &1).await.unwrap();
+    }
+    cut_apart(&nodes[..1], &nodes[1..]);
+    all_have(&tables[1..], &["n1"]).await;
+    // The other side decides at about the same time.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    heal_all(&nodes);
+    all_have(&tables, &["n1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
+    let (gate, opened) = mpsc::channel::<tombolo::Database>();
+    let first = builder("n1").on_node_down(move |_| {
+        let Ok(jobs) = opened.recv() else { return };
+        let [taken, queue] = ["taken", "queue"].map(|key| jobs.list::<String>(key));
+        Handle::current().block_on(async {
+            while taken.move_front_to(&queue).await.unwrap().is_some() {}
+            queue.push_back("end").await.unwrap();
+        });
+    });
+    let first = first.start().await.unwrap();
+    let jobs = first.database("jobs").await.unwrap();
+    let work = async |job: &str| {
+        let second = start("n2", &[&first]).await;
+        second
+            .database("jobs")
+            .await
+            .unwrap()
+            .list::<String>("taken")
+            .push_back(job)
+            .await
+            .unwrap();
+        second
+    };
+    work("old").await.leave().await;
+    until("n2 is down", || counts_as_down(&first, "n2")).await;
+    let _second = work("new").await;
+    gate.send(jobs.clone()).unwrap();
+    drop(gate);
+    let all = |key| jobs.list::<String>(key).range(..).unwrap();
+    until("the hook has ended", || all("queue") == ["old", "end"]).await;
+    assert_eq!(all("taken"), ["new"]);
+}

@@ -1,0 +1,224 @@
+//! Typed tables know their encoding: they show and take JSON, and refuse other bytes.
+
+use crate::backups::{file, restored};
+use crate::common::{PATIENCE, builder, cut_apart, heal_all, start, until, whole};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use tombolo::conflict::Choice;
+use tombolo::raw::{AtomicOp, Call, Edit, Order, RawTable};
+use tombolo::{Ack, Declaration, Encoding, Kind, Node, Policy, WriteError};
+
+fn of_kind(kind: Kind) -> Declaration {
+    Declaration { kind, ..Declaration::default() }
+}
+
+/// Writes a record as a tool does.
+fn set(table: &RawTable, key: &str, value: &str) -> Result<(), WriteError> {
+    let key = table.parse_key(key)?;
+    let value = table.parse_value(&key, value)?;
+    match table.kind() {
+        Kind::Bag => table.insert_object(&key, &value, None).map(drop),
+        _ => table.insert(&key, &value, None).map(drop),
+    }
+}
+
+fn shown(table: &RawTable, key: &str) -> String {
+    table.show_value(&table.get(&table.parse_key(key).unwrap()).unwrap(), usize::MAX)
+}
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+enum Plan {
+    Free,
+    Paid(u32),
+    Team { seats: u8, name: String },
+}
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+struct Account {
+    plan: Plan,
+    share: f32,
+    balance: f64,
+    note: Option<String>,
+    id: u128,
+    digest: Vec<u8>,
+    by_year: BTreeMap<u16, i64>,
+}
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+struct Seat {
+    row: u8,
+    hall: String,
+}
+
+#[tokio::test]
+async fn values_are_shown_as_json_and_the_program_reads_what_json_wrote() {
+    let node = start("a", &[]).await;
+    let table = node.table::<String, Account>("t").await.unwrap();
+    let json = r#"{"plan":"Free","share":0.1,"balance":2,"note":null,"id":1,"digest":[1],
+        "by_year":{}}"#;
+    set(table.raw(), "ada", json).unwrap();
+    let first = table.get("ada").unwrap().unwrap();
+    assert_eq!((&first.plan, first.share, first.balance), (&Plan::Free, 0.1, 2.0));
+
+    let plan = Plan::Team { seats: 3, name: "a\n".into() };
+    let by_year = [(2024, -1)].into();
+    let ada = Account { plan, note: Some("x".into()), id: u128::MAX, by_year, ..first };
+    table.insert("ada", &ada).await.unwrap();
+    let json = r#"{"plan":{"Team":{"seats":3,"name":"a\n"}},"share":0.1,"balance":2.0,"note":"x","#
+        .to_owned()
+        + &format!(r#""id":"{}","digest":[1],"by_year":{{"2024":-1}}}}"#, u128::MAX);
+    assert_eq!(shown(table.raw(), "ada"), json);
+    set(table.raw(), r#""bob""#, &json.replace("2024", "2025")).unwrap();
+    assert_eq!(table.get("bob").unwrap(), Some(Account { by_year: [(2025, -1)].into(), ..ada }));
+
+    let refused = set(table.raw(), "ada", "Free").unwrap_err().to_string();
+    assert!(refused.contains("strings in double quotes"), "{refused}");
+    assert!(set(table.raw(), "ada", &("[".repeat(500) + &"]".repeat(500))).is_err());
+}
+
+/// Checks in both kinds of table that `old` is shown as `json[0]`, and that `json[1]` means `new`.
+async fn keys<K>(node: &Node, [old, new]: [K; 2], json: [&str; 2])
+where
+    K: Serialize + DeserializeOwned + Clone + PartialEq + Debug,
+{
+    for kind in [Kind::Set, Kind::OrderedSet] {
+        let name = format!("{kind} {}", json[0]);
+        let table = node.table_with::<K, u8>(&name, of_kind(kind)).await.unwrap();
+        table.insert(&old, &1).await.unwrap();
+        table.raw().for_each(|key, _| assert_eq!(table.raw().show_key(key), json[0]));
+        assert_eq!(shown(table.raw(), json[0]), "1", "{name}");
+        set(table.raw(), json[1], "2").unwrap();
+        assert_eq!(table.get(&new).unwrap(), Some(2), "{name}");
+        let refused = set(table.raw(), r#"{"other":1}"#, "3");
+        assert!(refused.is_err() || json[0].starts_with('"'), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn json_names_the_keys_that_the_program_looks_up() {
+    let node = start("a", &[]).await;
+    keys(&node, ["a".to_owned(), "17".to_owned()], [r#""a""#, "17"]).await;
+    keys(&node, [-3_i16, 300], ["-3", "300"]).await;
+    keys(&node, [(1_u8, 2_u8), (3, 4)], ["[1,2]", "[3, 4]"]).await;
+    keys(&node, [(5_u32, 6_u64), (3, 4)], ["[5,6]", "[3,4]"]).await;
+    keys(&node, [Some(0.5_f32), Some(0.1)], ["0.5", "0.1"]).await;
+    keys(&node, [Plan::Paid(1), Plan::Paid(2)], [r#"{"Paid":1}"#, r#"{"Paid":2}"#]).await;
+    let seats = [1, 2].map(|row| Seat { row, hall: "a".into() });
+    keys(&node, seats, [r#"{"row":1,"hall":"a"}"#, r#"{"hall":"a","row":2}"#]).await;
+}
+
+#[tokio::test]
+async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
+    let node = start("a", &[]).await;
+    let seats = node.table::<Seat, u8>("seats").await.unwrap();
+    let refused = set(seats.raw(), r#"{"row":1,"hall":"a"}"#, "1").unwrap_err().to_string();
+    assert!(refused.contains("let the program write the first key"), "{refused}");
+    let names = node.table_with::<String, u8>("names", of_kind(Kind::OrderedSet)).await.unwrap();
+    assert!(set(names.raw(), "17", "1").is_err());
+    set(names.raw(), "ada", "1").unwrap();
+    assert_eq!(names.get("ada").unwrap(), Some(1));
+}
+
+#[tokio::test]
+async fn an_object_from_json_is_the_one_that_the_program_has() {
+    let node = start("a", &[]).await;
+    let bag = node.bag::<u32, Seat>("bag").await.unwrap();
+    set(bag.raw(), "7", r#"{"row":1,"hall":"a"}"#).unwrap();
+    bag.insert(&7, &Seat { row: 1, hall: "a".into() }).await.unwrap();
+    assert_eq!(bag.raw().len(), 1);
+}
+
+#[tokio::test]
+async fn a_long_value_is_shown_in_part() {
+    let node = start("a", &[]).await;
+    let table = node.table::<u8, Vec<String>>("t").await.unwrap();
+    table.insert(&1, &vec!["a".repeat(100_000); 2]).await.unwrap();
+    let shown = table.raw().show_value(&table.raw().get(b"\x01").unwrap(), 10);
+    assert_eq!(shown, r#"["aaaaaaaaa"#);
+}
+
+#[tokio::test]
+async fn raw_writes_of_other_bytes_are_refused() {
+    let node = start("a", &[]).await;
+    let table = node.table::<String, u32>("t").await.unwrap();
+    table.insert("a", &1).await.unwrap();
+    let bag = node.bag::<String, u32>("bag").await.unwrap();
+    let raw = table.raw();
+    let key = b"\xa1a";
+    let text = Edit::Put { value: b"two"[..].into(), expiry: None.into() };
+    let nothing = |_: &mut tombolo::raw::Transaction<'_>| Ok::<_, WriteError>(());
+    let errors = [
+        raw.insert(b"ada", b"\x01", None).err(),
+        raw.insert(key, b"two", None).err(),
+        raw.batch().insert(key, b"two", None).write().err(),
+        bag.raw().insert_object(key, b"two", None).err(),
+        raw.write(&[AtomicOp::new(*key, text)], Ack::All, PATIENCE).await.err(),
+        raw.write_atomic(AtomicOp::new(*key, Edit::Add(1)), Ack::All, PATIENCE).await.err(),
+        raw.try_transaction(key, Order::Table, nothing).err(),
+        raw.transaction(key, Ack::All, PATIENCE, nothing).await.err(),
+        raw.call(Call::default(), Ack::All, PATIENCE).await.err(),
+    ];
+    assert!(errors.iter().all(|error| *error == Some(WriteError::Typed)), "{errors:?}");
+    assert!(raw.resolve(key, Choice::Value(b"two"), Ack::All, PATIENCE).await.is_err());
+    assert_eq!((table.len(), table.get("a").unwrap()), (1, Some(1)));
+}
+
+#[tokio::test]
+async fn a_table_keeps_its_encoding() {
+    let dir = tempfile::tempdir().unwrap();
+    let kept = || builder("a").snapshots(dir.path(), PATIENCE).start();
+    let node = kept().await.unwrap();
+    node.table::<u8, u8>("typed").await.unwrap();
+    node.raw_table_with("bytes", Declaration::default()).await.unwrap();
+    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    node.admin().alter("typed", newest.clone()).unwrap();
+    node.table_with::<u8, u8>("typed", newest.clone()).await.unwrap();
+    let errors = [
+        node.table::<u8, u8>("bytes").await.unwrap_err(),
+        node.raw_table_with("typed", newest).await.unwrap_err(),
+        node.database("typed").await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(error.to_string().contains("open it as it was created"), "{error}");
+    }
+    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::default() };
+    assert!(node.admin().alter("bytes", typed).is_err());
+
+    let other = start("b", &[]).await;
+    restored(&other, &file(&node, None), false).await;
+    node.leave().await;
+    for node in [kept().await.unwrap(), other] {
+        let is_typed = |name| node.raw_table(name).unwrap().is_typed();
+        assert!(is_typed("typed") && !is_typed("bytes"));
+    }
+}
+
+#[tokio::test]
+async fn conflicts_are_shown_as_json() {
+    let a = start("a", &[]).await;
+    let nodes = [start("b", &[&a]).await, a];
+    whole(&nodes).await;
+    let merge_only = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
+    let here = nodes[0].table_with::<String, u8>("t", merge_only.clone()).await.unwrap();
+    let there = nodes[1].table_with::<String, u8>("t", merge_only).await.unwrap();
+    cut_apart(&nodes[..1], &nodes[1..]);
+    here.insert("k", &1).ack(Ack::Local).await.unwrap();
+    there.insert("k", &2).ack(Ack::Local).await.unwrap();
+    heal_all(&nodes);
+    until("the key is undecided", || !here.raw().undecided(1).is_empty()).await;
+    let open = here.raw().undecided(1).remove(0);
+    let mut values = Vec::from_iter(open.siblings.into_iter().filter_map(|it| it.value_text));
+    values.sort();
+    assert_eq!((&*open.key_text, &*values.join(" ")), (r#""k""#, "1 2"));
+}
+
+#[tokio::test]
+async fn a_tool_cannot_put_a_string_among_numbers() {
+    let flags = start("a", &[]).await.table::<String, u32>("flags").await.unwrap();
+    flags.insert("signup", &25).await.unwrap();
+    let key = flags.raw().parse_key("signup").unwrap();
+    let are_taken = ["5", "\"5\"", "true"].map(|it| flags.raw().parse_value(&key, it).is_ok());
+    assert_eq!(are_taken, [true, false, false]);
+}
