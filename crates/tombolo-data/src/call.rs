@@ -27,6 +27,9 @@ const PROPOSAL: &str = "tombolo.proposal";
 /// Name of the procedure that restores saved keys.
 const RESTORE: &str = "tombolo.restore";
 
+/// Number of bytes that most calls take without their argument.
+const HEADER: usize = 64;
+
 /// A call of a procedure.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Call<'a> {
@@ -46,17 +49,30 @@ pub struct Call<'a> {
 /// A write of a proposal.
 #[derive(Serialize, Deserialize)]
 enum Proposed<'a> {
-    Put { record: &'a [u8], value: &'a [u8], expires: Option<u64>, owner: Option<u64> },
-    Renew { record: &'a [u8], expires: Option<u64> },
-    Delete { record: &'a [u8] },
-    Retract { record: &'a [u8] },
+    Put {
+        record: &'a [u8],
+        #[serde(with = "crate::bytes")]
+        value: &'a [u8],
+        expires: Option<u64>,
+        owner: Option<u64>,
+    },
+    Renew {
+        record: &'a [u8],
+        expires: Option<u64>,
+    },
+    Delete {
+        record: &'a [u8],
+    },
+    Retract {
+        record: &'a [u8],
+    },
 }
 
 impl<'a> Call<'a> {
     /// The call that executes operations in their order: all of them, or none if one fails.
     /// `argument` gets their encoding, and [`Call::results`] decodes the answer.
     pub fn of_operations(operations: &[AtomicOp], argument: &'a mut Vec<u8>) -> Call<'a> {
-        *argument = encode(&operations);
+        *argument = encode_into(&operations, 4 * HEADER);
         Call { procedure: OPERATIONS, argument, ..Call::default() }
     }
 
@@ -94,7 +110,9 @@ impl<'a> Call<'a> {
 
     /// Encodes the call as the content of a request.
     pub fn encode(&self) -> Arc<[u8]> {
-        encode(self).into_iter().chain(self.argument.iter().copied()).collect()
+        let mut bytes = encode_into(self, HEADER + self.argument.len());
+        bytes.extend_from_slice(self.argument);
+        bytes.into()
     }
 
     /// Decodes the content of a request. `None` if the bytes are no call.
@@ -131,7 +149,11 @@ impl<'a> Call<'a> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("a vector takes any size")
+    encode_into(value, 0)
+}
+
+fn encode_into(value: &impl Serialize, room: usize) -> Vec<u8> {
+    postcard::to_extend(value, Vec::with_capacity(room)).expect("a vector takes any size")
 }
 
 fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {

@@ -12,6 +12,7 @@
 //! ships.
 
 mod arrivals;
+mod bytes;
 mod call;
 mod commit;
 mod counter;

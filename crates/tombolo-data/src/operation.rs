@@ -1,5 +1,6 @@
 //! Operations as data, so that a program can send them to the leader.
 
+use crate::bytes;
 use crate::error::TransactionError;
 use crate::list::End;
 use crate::transaction::Transaction;
@@ -12,6 +13,7 @@ use std::time::SystemTime;
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AtomicOp {
     /// Key that the operation reads and changes.
+    #[serde(with = "bytes")]
     pub key: Vec<u8>,
     /// Condition on the key's value.
     pub expect: Expect,
@@ -31,7 +33,7 @@ pub enum Expect {
     /// The key must have a value.
     Present,
     /// The key must have exactly this string.
-    Value(Box<[u8]>),
+    Value(#[serde(with = "bytes")] Box<[u8]>),
 }
 
 /// The change that an operation makes to a key, and the result that it returns.
@@ -43,6 +45,7 @@ pub enum Edit {
     /// Sets the key to a string.
     Put {
         /// The new value of the key.
+        #[serde(with = "bytes")]
         value: Box<[u8]>,
         /// The expiry of the new value.
         expiry: Expiry,
@@ -52,35 +55,35 @@ pub enum Edit {
     /// Changes the expiry of whatever the key holds.
     Expire(Expiry),
     /// Appends these bytes to the string. Returns the new length.
-    Append(Box<[u8]>),
+    Append(#[serde(with = "bytes")] Box<[u8]>),
     /// Adds to a 64-bit integer. Returns the new number.
     Add(i64),
     /// Adds to a floating-point number. Returns the new number.
     AddFloat(f64),
     /// Sets a field of a hash to a value. Returns 1 if the field is new, else 0.
-    PutField(Box<[u8]>, Box<[u8]>),
+    PutField(#[serde(with = "bytes")] Box<[u8]>, #[serde(with = "bytes")] Box<[u8]>),
     /// Adds to the integer in a field of a hash. Returns the new number.
-    AddToField(Box<[u8]>, i64),
+    AddToField(#[serde(with = "bytes")] Box<[u8]>, i64),
     /// Removes a field of a hash. Returns 1 if it was there, else 0.
-    RemoveField(Box<[u8]>),
+    RemoveField(#[serde(with = "bytes")] Box<[u8]>),
     /// Adds a member to a set. Returns 1 if it is new, else 0.
-    PutMember(Box<[u8]>),
+    PutMember(#[serde(with = "bytes")] Box<[u8]>),
     /// Removes a member of a set. Returns 1 if it was there, else 0.
-    RemoveMember(Box<[u8]>),
+    RemoveMember(#[serde(with = "bytes")] Box<[u8]>),
     /// Sets the score of a member of a sorted set. Returns 1 if the member is new, else 0.
-    PutScore(Box<[u8]>, f64),
+    PutScore(#[serde(with = "bytes")] Box<[u8]>, f64),
     /// Adds to the score of a member of a sorted set. Returns the new score.
-    AddToScore(Box<[u8]>, f64),
+    AddToScore(#[serde(with = "bytes")] Box<[u8]>, f64),
     /// Removes a member of a sorted set. Returns 1 if it was there, else 0.
-    RemoveScore(Box<[u8]>),
+    RemoveScore(#[serde(with = "bytes")] Box<[u8]>),
     /// Pushes an element onto a list. Returns the new length.
-    Push(End, Box<[u8]>),
+    Push(End, #[serde(with = "bytes")] Box<[u8]>),
     /// Removes the element at one end of a list, and returns it if there was any.
     Pop(End),
     /// Does the same as `Pop(End::Left)`, and pushes the element on the right of this list.
-    MoveTo(Box<[u8]>),
+    MoveTo(#[serde(with = "bytes")] Box<[u8]>),
     /// Removes the leftmost equal element of a list. Returns 1 if there was one, else 0.
-    RemoveElement(Box<[u8]>),
+    RemoveElement(#[serde(with = "bytes")] Box<[u8]>),
 }
 
 /// The expiry of a string that an operation writes.
@@ -101,9 +104,9 @@ pub enum Expiry {
 pub enum AtomicResult {
     /// The operation was executed. Contains the result that its [`Edit`] names, or the previous
     /// string if that was asked for.
-    Done(Option<Box<[u8]>>),
+    Done(#[serde(with = "bytes::optional")] Option<Box<[u8]>>),
     /// The condition did not hold, and nothing was changed. Contains the key's string.
-    Unmet(Option<Box<[u8]>>),
+    Unmet(#[serde(with = "bytes::optional")] Option<Box<[u8]>>),
 }
 
 impl From<Option<SystemTime>> for Expiry {
