@@ -40,7 +40,7 @@ pub use capture::{Capture, Captured, Grain, Overrun};
 pub use collections::{Collection, Collections};
 pub use heap::{
     Compaction, CountedSystem, allocated_by_thread, allocated_elsewhere, allocated_records,
-    set_room, trim_elsewhere,
+    set_room, trim_elsewhere, unallocated,
 };
 pub use kept::Kept;
 pub use reader::{Ordered, Reader, Spot};

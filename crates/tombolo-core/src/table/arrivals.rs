@@ -29,7 +29,10 @@ impl<S: Store> Table<S> {
     #[inline]
     pub fn take_in(&mut self, from: Incarnation, op: &OpRef<'_>) -> Arrival {
         let ops = core::slice::from_ref(op);
-        self.divert(from, ops).unwrap_or_else(|| self.apply(from, op))
+        self.divert(from, ops).unwrap_or_else(|| {
+            self.make_room_for(1);
+            self.apply(from, op)
+        })
     }
 
     /// Takes in a batch of the linked peer `from`: its ops, in the order of their dots (rule 3).
@@ -38,6 +41,7 @@ impl<S: Store> Table<S> {
         if let Some(arrival) = self.divert(from, ops) {
             return arrival;
         }
+        self.make_room_for(ops.len());
         self.content.replica_mut().begin();
         let arrival = ops.iter().fold(Arrival::InOrder, |_, op| self.apply(from, op));
         self.content.replica_mut().commit();

@@ -13,7 +13,20 @@ impl<S: Store> Table<S> {
     /// Frees the events of at most [`Limits::step`](super::Limits::step) records that clear markers
     /// have removed. Sends nothing: every node does so by itself. Returns false if there was none.
     pub fn free_cleared(&mut self) -> bool {
-        !self.paused && (0..self.limits.step).take_while(|_| self.content.free_next()).count() > 0
+        !self.paused && self.free(self.limits.step)
+    }
+
+    /// Frees more cleared records than `ops` ops of a peer can have added. Ops cannot be refused,
+    /// so a node that is too busy for its upkeep would otherwise fill up.
+    #[inline]
+    pub(super) fn make_room_for(&mut self, ops: usize) {
+        if !self.content.replica().clear_markers().is_empty() {
+            self.free(2 * ops);
+        }
+    }
+
+    fn free(&mut self, most: usize) -> bool {
+        (0..most).take_while(|_| self.content.free_next()).count() > 0
     }
 
     /// Drops the clear markers that are stable, and those beyond

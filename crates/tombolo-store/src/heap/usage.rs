@@ -42,6 +42,14 @@ pub fn allocated_elsewhere() -> usize {
     usize::try_from(sum.cast_signed()).unwrap_or(0)
 }
 
+/// Returns the number of bytes that the process has in memory beyond all that is allocated: gaps in
+/// the heaps, and stacks. 0 unless [`CountedSystem`] is the allocator. Costs a few system calls.
+pub fn unallocated() -> usize {
+    let elsewhere = allocated_elsewhere();
+    let resident = (elsewhere > 0).then(super::pages::anonymous).flatten();
+    resident.unwrap_or(0).saturating_sub(elsewhere + allocated_records())
+}
+
 /// Returns the number of bytes that this thread has allocated through [`CountedSystem`], less those
 /// that it has freed. Only the wrapping difference of two readings has a meaning.
 pub fn allocated_by_thread() -> usize {

@@ -175,3 +175,36 @@ fn a_commit_whose_last_stamps_pass_the_deadline_revives_no_collection() {
     database.write(Millis(DEADLINE.0 - 1), many).unwrap();
     assert!(!database.has_keys_after_the_deadline());
 }
+
+/// Hands each op to a peer's table.
+struct Peer(Database);
+
+impl Outbox for Peer {
+    fn add(&mut self, op: &OpRef<'_>) {
+        self.0.table.take_in(Incarnation(2), op);
+    }
+
+    fn send(&mut self, _: u64, _: bool) {}
+}
+
+#[test]
+fn a_node_that_never_gets_to_its_upkeep_does_not_fill_up_with_deleted_collections() {
+    const MEMBERS: usize = 1_000;
+    let declaration = Declaration::database(Consistency::Eventual);
+    let mut peer = Peer(Database::new(&declaration));
+    peer.0.table.attach(Incarnation(2));
+    peer.0.table.on_attach(Incarnation(2), 0);
+    let mut own = Database::new(&declaration);
+    let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+    own.table = Table::new(Incarnation(2), store, Limits::default(), &declaration, Epochs::default());
+    own.reader = reader;
+    for round in 0..20 {
+        let mut writer = Writer { outbox: &mut peer, ..own.at(START) };
+        let mut transaction = writer.begin();
+        transaction.delete(b"set").unwrap();
+        let mut set = transaction.set_mut(b"set").unwrap();
+        (0..MEMBERS).for_each(|at| _ = set.insert(format!("{round} {at}").as_bytes()).unwrap());
+        writer.commit(transaction.finish(), Order::Table).unwrap();
+    }
+    assert!((MEMBERS..3 * MEMBERS).contains(&peer.0.table.len()), "{}", peer.0.table.len());
+}

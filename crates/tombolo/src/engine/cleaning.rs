@@ -1,6 +1,7 @@
 //! Upkeep of collections: the rules of `tombolo-data` free what readers do not see any more.
 
 use crate::engine::Engine;
+use crate::engine::rounds::Turn;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         engine.lists.collected.filled().await;
         tokio::time::sleep(ROUND).await;
         let mut busy = VecDeque::from(engine.registry.tables(&engine.lists.collected.take()));
+        let mut turn = Turn::new(Duration::ZERO);
         while let Some(table) = busy.pop_front() {
             let step = table.clean();
             for key in &step.conflicts {
@@ -34,7 +36,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
             if step.has_more {
                 busy.push_back(table);
             }
-            tokio::task::yield_now().await;
+            turn.pass().await;
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::clock::{after_epoch, now, steady, wall};
 use crate::engine::Engine;
-use crate::engine::rounds::{self, give_way};
+use crate::engine::rounds::{self, Turn, give_way};
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
@@ -157,7 +157,7 @@ pub(crate) async fn run_syncs(engine: Arc<Engine>) {
 /// Interval between the starts of two rounds of upkeep.
 const UPKEEP: Duration = Duration::from_millis(100);
 
-/// Time for which the upkeep task works on tables before it yields.
+/// Least time for which the upkeep task works on tables before it yields.
 const TURN: Duration = Duration::from_micros(500);
 
 /// Number of rounds of upkeep in which each table at rest is looked at once.
@@ -181,15 +181,12 @@ pub(crate) async fn run_upkeep(engine: Arc<Engine>) {
         }
         let in_turn = resting.drain(resting.len().saturating_sub(share)..);
         let mut busy: VecDeque<_> = unkept.into_iter().chain(in_turn).collect();
-        let mut turn = Instant::now();
+        let mut turn = Turn::new(TURN);
         while let Some(table) = busy.pop_front() {
             if table.upkeep(may_sweep) {
                 busy.push_back(table);
             }
-            if turn.elapsed() >= TURN {
-                give_way().await;
-                turn = Instant::now();
-            }
+            turn.pass().await;
         }
     }
 }

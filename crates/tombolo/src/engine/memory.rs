@@ -1,11 +1,12 @@
 //! Monitoring of the node's memory: warnings, eviction, compaction, and stopping a joining node
 //! that has too little.
 
-use crate::engine::{Engine, rounds};
+use crate::engine::Engine;
+use crate::engine::rounds::{self, Turn};
 use crate::model::error::StopReason;
 use crate::model::memory::{warning, warning_while_joining};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
 use tombolo_core::JoinState;
 use tombolo_status::{MemoryStatus, ProgressStatus};
@@ -33,7 +34,7 @@ const SLACK: u64 = 2 << 20;
 /// Time for which uses of keys are collected for one report.
 const REPORT: Duration = Duration::from_millis(20);
 
-/// Time for which a compaction works before it yields.
+/// Least time for which a compaction works before it yields.
 const TURN: Duration = Duration::from_micros(200);
 
 /// The memory estimate is given only after one in this many expected records has arrived.
@@ -93,16 +94,15 @@ pub(crate) async fn report_uses(engine: Arc<Engine>) {
 /// Moves records whenever the heap has too many gaps, until the node ends.
 pub(crate) async fn compact(engine: Arc<Engine>) {
     let mut round = 0;
-    let mut turn = Instant::now();
+    let mut turn = Turn::new(TURN);
     loop {
         let mut compaction = Compaction::next(&mut round).await;
         for table in engine.registry.all() {
             let mut next = Some(0);
             while let Some(from) = next {
                 next = table.peek(|machine| machine.store_mut().compact(from, &mut compaction));
-                if turn.elapsed() >= TURN && !compaction.is_behind() {
-                    rounds::give_way().await;
-                    turn = Instant::now();
+                if !compaction.is_behind() {
+                    turn.pass().await;
                 }
             }
         }

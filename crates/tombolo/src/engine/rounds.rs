@@ -26,6 +26,31 @@ async fn multiple_of(period: Duration) {
     tokio::time::sleep_until((start + period * periods as u32).into()).await;
 }
 
+/// Longest turn of a background task.
+const LONGEST_TURN: Duration = Duration::from_millis(10);
+
+/// The turn of a task that frees memory. It lasts as long as the task has waited for it, so that
+/// busy clients, who make its work, cannot starve it.
+pub(crate) struct Turn {
+    least: Duration,
+    ends: Instant,
+}
+
+impl Turn {
+    pub(crate) fn new(least: Duration) -> Turn {
+        Turn { least, ends: Instant::now() + least }
+    }
+
+    /// Gives way if the turn is over, and begins the next.
+    pub(crate) async fn pass(&mut self) {
+        let ended = Instant::now();
+        if ended >= self.ends {
+            give_way().await;
+            self.ends = Instant::now() + ended.elapsed().clamp(self.least, LONGEST_TURN);
+        }
+    }
+}
+
 /// Yields to the other tasks of this thread, and to other threads that wait for its processor.
 /// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
 /// may take 10 ms.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use tombolo_core::MAX_RECORD;
 use tombolo_data::Pressure;
-use tombolo_store::{allocated_elsewhere, allocated_records};
+use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
 
 /// Bytes that clients may always hold, however low the limit is.
 const LEAST_FOR_CLIENTS: usize = 8 << 20;
@@ -39,6 +39,8 @@ pub(crate) struct Memory {
     limit: AtomicU64,
     /// Bytes allocated for anything but records and clients, as of the last measurement.
     rest: AtomicU64,
+    /// Resident bytes that are not allocated, as of the last measurement.
+    gaps: AtomicUsize,
     /// Number of records that were evicted.
     evicted: AtomicU64,
     /// All accounts, by their addresses.
@@ -77,6 +79,7 @@ impl Memory {
         // little data is the lesser evil: the sum of all memory is limited all the same.
         let buffers = self.peak.swap(claimed, Relaxed).max(claimed) + queued;
         self.rest.store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
+        self.gaps.store(self.limit().map_or(0, |_| unallocated()), Relaxed);
         self.enforce();
     }
 
@@ -148,7 +151,9 @@ impl Memory {
     /// Returns the bytes that clients may hold now.
     fn budget(&self) -> usize {
         let reserved = self.reserved_for_clients();
-        let others = allocated_records() + allocated_elsewhere().saturating_sub(self.held());
+        // The system counts gaps too. A few are normal, and the default limit leaves room for them.
+        let gaps = self.gaps.load(Relaxed).saturating_sub(reserved / 2);
+        let others = allocated_records() + allocated_elsewhere().saturating_sub(self.held()) + gaps;
         (self.limit.load(Relaxed) as usize).saturating_sub(others).saturating_add(reserved)
     }
 
