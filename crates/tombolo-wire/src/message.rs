@@ -310,7 +310,7 @@ impl Follows {
         let table = match frame {
             [PING | TAKEN, ..] => return Follows::Nothing,
             [PONG | BUSY | ASK_CLOCK | CLOCK, ..] => return Follows::Ops,
-            [ACK | ATOMIC, rest @ ..] => read_table(&mut Reader::new("table", rest)).ok(),
+            [ACK | ATOMIC | SYNC, rest @ ..] => read_table(&mut Reader::new("table", rest)).ok(),
             // The first op comes after the count and its own length.
             [BATCH, rest @ ..] => rest.get(8 + 4..).and_then(of_op),
             op => of_op(op),

@@ -41,7 +41,6 @@ impl<S: Store> Table<S> {
         if let Some(arrival) = self.divert(from, ops) {
             return arrival;
         }
-        self.make_room_for(ops.len());
         self.content.replica_mut().begin();
         let arrival = ops.iter().fold(Arrival::InOrder, |_, op| self.apply(from, op));
         self.content.replica_mut().commit();

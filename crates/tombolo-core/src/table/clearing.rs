@@ -17,12 +17,11 @@ impl<S: Store> Table<S> {
     }
 
     /// Frees more cleared records than `ops` ops of a peer can have added. Ops cannot be refused,
-    /// so a node that is too busy for its upkeep would otherwise fill up.
+    /// so a node that is too busy for its upkeep would otherwise fill up. [`Table::take_in`] calls
+    /// this itself. Before a batch the driver does, in short steps until it returns false.
     #[inline]
-    pub(super) fn make_room_for(&mut self, ops: usize) {
-        if !self.content.replica().clear_markers().is_empty() {
-            self.free(2 * ops);
-        }
+    pub fn make_room_for(&mut self, ops: usize) -> bool {
+        !self.content.replica().clear_markers().is_empty() && !self.paused && self.free(2 * ops)
     }
 
     fn free(&mut self, most: usize) -> bool {

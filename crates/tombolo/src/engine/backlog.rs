@@ -14,7 +14,7 @@ use tombolo_core::TableId;
 use tombolo_wire::{Follows, is_batch};
 
 /// Size of a batch from which it may take long to apply.
-const LARGE: usize = 256 << 10;
+const LARGE: usize = 32 << 10;
 
 /// Number of bytes from which no further frame is set aside. The whole lane waits then.
 const MOST: usize = 16 << 20;

@@ -237,6 +237,11 @@ impl Engine {
         name: &str,
         declaration: Declaration,
     ) -> Result<Arc<SharedTable>, DeclareError> {
+        // The node machine may wait for a large transaction, and most tables are open already.
+        let is_same = |table: &Arc<SharedTable>| *table.declaration() == declaration;
+        if let Some(table) = self.registry.named(name).filter(is_same) {
+            return Ok(table);
+        }
         let mut node = self.node.lock();
         let (id, effects) = node.create(steady(), name, declaration)?;
         self.carry_out(&node, effects);
