@@ -18,6 +18,7 @@ mod latencies;
 mod memory;
 mod node;
 mod offset;
+mod strict;
 mod table;
 
 pub use conflict::{Conflict, KeyEvent, Undecided};
@@ -30,6 +31,7 @@ pub use node::{
     NodeDown, PathStatus, PeerTables, Refusal, SnapshotStatus, Status, TableSnapshot, Verdict,
 };
 pub use offset::ClockOffset;
+pub use strict::{StrictMember, StrictStatus};
 pub use table::{
     Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus, Standing,
     SyncStatus, TableStatus,

@@ -76,6 +76,8 @@ pub struct Status {
     pub peer_tables: Vec<PeerTables>,
     /// Age of the newest data that this node has from each member.
     pub freshness: Freshness,
+    /// The Raft group of the strict tables. `None` while the cluster has had no such table.
+    pub strict: Option<crate::StrictStatus>,
     /// Peers that are slow or whose links keep breaking, each with the reason.
     pub paths: Vec<PathStatus>,
     /// Newest entries of the down history, oldest first.

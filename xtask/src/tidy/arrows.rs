@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: [(&str, &[&str]); 17] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
@@ -16,6 +16,7 @@ const ARROWS: [(&str, &[&str]); 16] = [
     ("tombolo-redis", &["tombolo-core", "tombolo-data"]),
     ("tombolo-discovery", &[]),
     ("tombolo-status", &["tombolo-core", "tombolo-data"]),
+    ("tombolo-raft", &["tombolo-status"]),
     ("tombolo-tls", &["tombolo-status"]),
     (
         "tombolo",
@@ -26,6 +27,7 @@ const ARROWS: [(&str, &[&str]); 16] = [
             "tombolo-store",
             "tombolo-status",
             "tombolo-discovery",
+            "tombolo-raft",
             "tombolo-tls",
         ],
     ),
@@ -57,7 +59,9 @@ const FOR_TESTS: [&str; 2] = ["tombolo-sim", "tombolo-store"];
 /// Checks the manifests among `files`.
 pub fn check(files: &[File]) -> Result<Vec<Violation>> {
     let mut manifests = Vec::new();
-    for file in files.iter().filter(|file| file.path.ends_with("/Cargo.toml")) {
+    // The packages below soak/ are no part of the workspace.
+    let ours = files.iter().filter(|file| !file.path.starts_with("soak/"));
+    for file in ours.filter(|file| file.path.ends_with("/Cargo.toml")) {
         let table: Table = file.text.parse().with_context(|| format!("in {}", file.path))?;
         if let Some(name) = table.get("package").and_then(|package| package.get("name")?.as_str()) {
             manifests.push((file, name.to_owned(), table));

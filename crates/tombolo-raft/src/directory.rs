@@ -1,0 +1,126 @@
+//! The directory of the group on one node: a file `identity`, and a directory for its seat.
+
+use crate::rules::Charter;
+use crate::types::Seat;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The beginning of an identity, with the version of its format.
+const MAGIC: &[u8] = b"tombolo identity 1\n";
+
+pub(crate) struct Directory(pub(crate) PathBuf);
+
+impl Directory {
+    /// Reads the seat and the group of this node. `None` if it has never been bound to one.
+    pub(crate) fn identity(&self) -> io::Result<Option<(Seat, Charter)>> {
+        let bytes = match fs::read(self.0.join("identity")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                // `create` leaves `identity.tmp`, so that a crash before `bind` is no loss.
+                let is_lost = self.0.exists()
+                    && !self.0.join("identity.tmp").exists()
+                    && paths(&self.0)?.iter().any(|path| path.join("log").exists());
+                let missing = || io::Error::other("the file `identity` is missing");
+                return if is_lost { Err(missing()) } else { Ok(None) };
+            }
+            bytes => bytes?,
+        };
+        let checked = bytes.split_last_chunk().filter(|(body, sum)| **sum == checksum(body));
+        let identity =
+            checked.and_then(|(body, _)| postcard::from_bytes(body.strip_prefix(MAGIC)?).ok());
+        identity.map(Some).ok_or_else(|| io::Error::other("the file `identity` is damaged"))
+    }
+
+    /// Binds this node to a group, with a seat whose files are complete. The files of the previous
+    /// seat stay, for an operator who misses writes after a recovery. Older ones are removed.
+    pub(crate) fn bind(&self, seat: Seat, charter: &Charter) -> io::Result<()> {
+        let previous = self.identity()?.map(|(seat, _)| self.of(seat));
+        let mut bytes =
+            postcard::to_extend(&(seat, charter), MAGIC.to_vec()).map_err(io::Error::other)?;
+        bytes.extend(checksum(&bytes));
+        let temporary = self.0.join("identity.tmp");
+        create_private(&temporary)?.write_all(&bytes)?;
+        rename_durably(&temporary, &self.0.join("identity"))?;
+        let Some(previous) = previous else { return Ok(()) };
+        let is_older =
+            |path: &PathBuf| path.is_dir() && *path != previous && *path != self.of(seat);
+        paths(&self.0)?.into_iter().filter(is_older).try_for_each(fs::remove_dir_all)
+    }
+
+    /// Returns the directory of a seat.
+    pub(crate) fn of(&self, seat: Seat) -> PathBuf {
+        self.0.join(format!("{seat:016x}"))
+    }
+
+    /// Creates the directory of a new seat.
+    pub(crate) fn create(&self, seat: Seat) -> io::Result<PathBuf> {
+        let dir = self.of(seat);
+        let mut builder = fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder.recursive(true).create(&dir)?;
+        create_private(&self.0.join("identity.tmp"))?;
+        dir.ancestors().skip(1).take(2).try_for_each(|above| File::open(above)?.sync_all())?;
+        Ok(dir)
+    }
+
+    /// Returns the directory of a seat, without the snapshots that a crash has left unfinished.
+    pub(crate) fn open(&self, seat: Seat) -> io::Result<PathBuf> {
+        let dir = self.of(seat);
+        let is_unfinished = |path: &PathBuf| {
+            path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"snapshot-"))
+        };
+        paths(&dir)?.into_iter().filter(is_unfinished).try_for_each(fs::remove_file)?;
+        Ok(dir)
+    }
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 8] {
+    xxh3_64(bytes).to_le_bytes()
+}
+
+fn paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Creates a file that only its owner can read.
+pub(crate) fn create_private(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.read(true).write(true).create(true).truncate(true).open(path)
+}
+
+/// Gives a file its name. A power cut leaves the whole file under it, or the one that was there.
+pub(crate) fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
+    File::open(from)?.sync_all()?;
+    fs::rename(from, to)?;
+    to.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+}
+
+/// Runs work on a thread that may block.
+pub(crate) async fn blocking<R: Send + 'static>(
+    work: impl FnOnce() -> io::Result<R> + Send + 'static,
+) -> io::Result<R> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_identity_is_a_fault_and_a_crash_before_the_first_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory(dir.path().join("strict"));
+        assert_eq!(directory.identity().unwrap(), None);
+        fs::write(directory.create(1).unwrap().join("log"), "").unwrap();
+        assert_eq!(directory.identity().unwrap(), None);
+        let charter = Charter { id: 1, recoveries: 0, founders: [].into() };
+        directory.bind(1, &charter).unwrap();
+        assert_eq!(directory.identity().unwrap(), Some((1, charter)));
+        fs::remove_file(directory.0.join("identity")).unwrap();
+        directory.identity().unwrap_err();
+    }
+}

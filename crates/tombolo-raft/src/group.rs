@@ -1,0 +1,186 @@
+//! The group as its host uses it.
+
+use crate::host::Host;
+use crate::network::{Call, Message, Network};
+use crate::replica::Replica;
+use crate::types::Command;
+use openraft::ReadPolicy;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
+use tokio::sync::{Notify, oneshot, watch};
+use tombolo_status::StrictStatus;
+
+/// Error of a node that does not lead any more. Its command may be committed all the same.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("this node does not lead the group")]
+pub struct Deposed;
+
+/// A leader that has a majority.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Leader {
+    /// Name of the node.
+    pub name: String,
+    /// If that is this node: a value that changes with its term and with each new link. Messages
+    /// may have been lost before such a change.
+    pub tenure: Option<[u64; 2]>,
+}
+
+/// The sender for the result of a recovery.
+pub(crate) type Recovery = oneshot::Sender<Result<String, String>>;
+
+/// One node's part in the group. It does nothing until [`Group::run`].
+pub struct Group {
+    pub(crate) name: String,
+    pub(crate) network: Arc<Network>,
+    pub(crate) replica: Mutex<Option<Arc<Replica>>>,
+    pub(crate) leader: watch::Sender<Option<Leader>>,
+    /// `None` until the group is needed.
+    pub(crate) status: watch::Sender<Option<StrictStatus>>,
+    /// The reason why no group will be founded, however many nodes come.
+    pub(crate) refusal: Mutex<Option<String>>,
+    /// True once this node or a peer has a use for a group.
+    pub(crate) is_needed: AtomicBool,
+    /// True if a request has waited for a group since the manager's last look.
+    pub(crate) is_wanted: AtomicBool,
+    pub(crate) recovery: Mutex<Option<Recovery>>,
+    /// The time since which a change of the leader is expected.
+    pub(crate) hurried: Mutex<Instant>,
+    /// Wakes the manager before its next tick.
+    pub(crate) roused: Notify,
+}
+
+impl Group {
+    /// Creates the part of the node `name`.
+    pub fn new(name: String, host: Arc<dyn Host>) -> Group {
+        Group {
+            name,
+            network: Arc::new(Network::new(host)),
+            replica: Mutex::default(),
+            leader: watch::Sender::default(),
+            status: watch::Sender::default(),
+            refusal: Mutex::default(),
+            is_needed: false.into(),
+            is_wanted: false.into(),
+            recovery: Mutex::default(),
+            hurried: Mutex::new(Instant::now()),
+            roused: Notify::new(),
+        }
+    }
+
+    /// Makes this node and its peers tell each other where they stand. Until then they are silent.
+    pub fn need(&self) {
+        if !self.is_needed.swap(true, Relaxed) {
+            self.roused.notify_one();
+        }
+    }
+
+    /// Has a group founded, if there is none. Call it again and again while a request waits.
+    pub fn want(&self) {
+        self.need();
+        if !self.is_wanted.swap(true, Relaxed) && self.replica().is_none() {
+            self.roused.notify_one();
+        }
+    }
+
+    /// Takes in a message that has come over the link with this number, on a thread of the runtime.
+    /// An empty one says that the node takes no part. Returns false if the bytes are no message.
+    pub fn receive(&self, from: &str, link: u64, message: &[u8]) -> bool {
+        match postcard::from_bytes(message) {
+            Err(_) if message.is_empty() => self.network.heard(from, link, None),
+            Err(_) => return false,
+            Ok(Message::Hello(hello)) => {
+                self.network.heard(from, link, Some(*hello));
+                self.is_needed.store(true, Relaxed);
+                self.roused.notify_one();
+            }
+            Ok(Message::Return(number, result)) => self.network.returned(from, number, result),
+            Ok(Message::Call(number, seat, call)) => {
+                if matches!(call, Call::Transfer(_)) {
+                    self.hurry();
+                }
+                let replica = self.replica().filter(|replica| replica.seat == seat);
+                let network = Arc::clone(&self.network);
+                let from = from.to_owned();
+                tokio::spawn(async move {
+                    let result = async { replica?.serve(call).await }.await;
+                    network.send(&from, &Message::Return(number, result));
+                });
+            }
+        }
+        true
+    }
+
+    /// Makes the manager look often for a while, because a leader is about to take over.
+    pub(crate) fn hurry(&self) {
+        *self.hurried.lock() = Instant::now();
+        self.roused.notify_one();
+    }
+
+    pub(crate) fn replica(&self) -> Option<Arc<Replica>> {
+        self.replica.lock().clone()
+    }
+
+    /// Follows the leader that this node hears from, if that has a majority.
+    pub fn leader(&self) -> watch::Receiver<Option<Leader>> {
+        self.leader.subscribe()
+    }
+
+    /// Returns the status as of a tenth of a second ago. `None` until the group is needed.
+    pub fn status(&self) -> Option<StrictStatus> {
+        self.status.borrow().clone()
+    }
+
+    /// Returns the reason, with its remedy, why the linked nodes cannot found a group although they
+    /// are enough. Waits until they have told their standing.
+    pub async fn refusal(&self) -> Option<String> {
+        self.need();
+        let mut status = self.status.subscribe();
+        // The manager publishes no status while it waits for the first hellos.
+        let _ = status.wait_for(Option::is_some).await;
+        self.refusal.lock().clone()
+    }
+
+    /// Appends a command to the log. Returns its index once this node has applied it. Without a
+    /// majority that takes until another leader is heard.
+    ///
+    /// # Errors
+    ///
+    /// [`Deposed`].
+    pub async fn propose(&self, command: Vec<u8>) -> Result<u64, Deposed> {
+        let replica = self.replica().ok_or(Deposed)?;
+        let written = replica.raft.client_write(Command(command.into())).await;
+        Ok(written.or(Err(Deposed))?.log_id.index)
+    }
+
+    /// Has a majority confirm that this node leads. Returns an index that it has applied, and that
+    /// covers all commands which were committed before the call.
+    ///
+    /// # Errors
+    ///
+    /// [`Deposed`].
+    pub async fn confirm(&self) -> Result<u64, Deposed> {
+        let replica = self.replica().ok_or(Deposed)?;
+        let was_steady = replica.is_clock_steady();
+        match replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+            Ok(read) if was_steady && replica.is_clock_steady() => Ok(read.index()),
+            // Unlike a heartbeat, an entry has no time limit and needs no clock.
+            _ => Ok(replica.raft.write_blank().await.or(Err(Deposed))?.log_id.index),
+        }
+    }
+
+    /// Makes this node the only voter of the group, with the state at the end of its log. The other
+    /// nodes take that state when they hear of it. Returns what may be lost.
+    ///
+    /// # Errors
+    ///
+    /// The reason for the refusal, with its remedy. Nothing has changed then.
+    pub async fn recover(&self) -> Result<String, String> {
+        let (sender, result) = oneshot::channel();
+        *self.recovery.lock() = Some(sender);
+        self.need();
+        self.roused.notify_one();
+        result.await.unwrap_or_else(|_| Err("another recovery has begun".to_owned()))
+    }
+}

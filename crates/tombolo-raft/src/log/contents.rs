@@ -1,0 +1,189 @@
+//! The log as it is in memory: an index of all entries, and the recent entries themselves.
+
+use crate::types::{Entry, LogId, Vote};
+use openraft::EntryPayload;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Frames begin at multiples of this size, so that no write touches a sector of an earlier one.
+pub(super) const SECTOR: u64 = 512;
+/// Weight of the written entries that stay in memory.
+pub(super) const CACHE: u64 = 4 << 20;
+
+/// Everything that the log holds besides entries.
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Marks {
+    pub(super) vote: Option<Vote>,
+    pub(super) committed: Option<LogId>,
+    pub(super) purged: Option<LogId>,
+}
+
+/// The position of an entry on disk, and its checksum.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) segment: u64,
+    pub(super) at: u64,
+    pub(super) len: u64,
+    pub(super) checksum: u64,
+}
+
+/// The changes since the last batch. A batch becomes durable as a whole or not at all.
+pub(super) struct Batch {
+    pub(super) marks: Marks,
+    /// The index after the last entry of the log. Entries from here on were truncated.
+    pub(super) end: u64,
+    pub(super) entries: Vec<Entry>,
+    /// The oldest segment that is still needed, if any is.
+    pub(super) oldest: Option<u64>,
+}
+
+/// An entry, or the way to it.
+pub(super) enum Found {
+    Cached(Entry),
+    Stored(Place),
+}
+
+impl Found {
+    pub(super) fn cached(self) -> Option<Entry> {
+        match self {
+            Found::Cached(entry) => Some(entry),
+            Found::Stored(_) => None,
+        }
+    }
+
+    pub(super) fn segment(&self) -> Option<u64> {
+        match self {
+            Found::Cached(_) => None,
+            Found::Stored(place) => Some(place.segment),
+        }
+    }
+}
+
+/// Has a place, an entry, or both.
+struct Slot {
+    id: LogId,
+    weight: u64,
+    place: Option<Place>,
+    entry: Option<Box<Entry>>,
+}
+
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) marks: Marks,
+    slots: BTreeMap<u64, Slot>,
+    /// Weight of all entries.
+    pub(super) weight: u64,
+    /// Weight of the entries in memory, written or not.
+    pub(super) cached: u64,
+    /// No entry before this index is in memory.
+    cached_from: u64,
+    /// The first index that was appended since the last batch.
+    unwritten: Option<u64>,
+}
+
+impl Contents {
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.marks.purged)
+    }
+
+    /// Appends an entry, in place of all entries from its index on.
+    pub(super) fn append(&mut self, entry: Entry) {
+        let id = entry.log_id;
+        self.truncate(id.index);
+        let weight = match &entry.payload {
+            EntryPayload::Normal(command) => SECTOR + command.0.len() as u64,
+            _ => SECTOR,
+        };
+        self.weight += weight;
+        self.cached += weight;
+        self.cached_from = self.cached_from.min(id.index);
+        self.unwritten = Some(self.unwritten.map_or(id.index, |first| first.min(id.index)));
+        self.slots.insert(id.index, Slot { id, weight, place: None, entry: Some(Box::new(entry)) });
+    }
+
+    /// Removes the entries from the index `end` on.
+    pub(super) fn truncate(&mut self, end: u64) {
+        while let Some(last) = self.slots.last_entry().filter(|last| *last.key() >= end) {
+            let slot = last.remove();
+            self.forget(&slot);
+        }
+    }
+
+    /// Removes the entries that `marks.purged` covers.
+    pub(super) fn purge(&mut self) {
+        let Some(purged) = self.marks.purged else { return };
+        while let Some(first) = self.slots.first_entry().filter(|e| *e.key() <= purged.index) {
+            let slot = first.remove();
+            self.forget(&slot);
+        }
+    }
+
+    fn forget(&mut self, slot: &Slot) {
+        self.weight -= slot.weight;
+        if slot.entry.is_some() {
+            self.cached -= slot.weight;
+        }
+    }
+
+    /// Finds the entries of `range` up to a weight of `limit`, and at least one.
+    pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<Found> {
+        let mut found = Vec::new();
+        let mut weight = 0;
+        for (_, slot) in self.slots.range(range.start..range.end.max(range.start)) {
+            weight += slot.weight;
+            if weight > limit && !found.is_empty() {
+                break;
+            }
+            found.push(match &slot.entry {
+                Some(entry) => Found::Cached(Entry::clone(entry)),
+                None => Found::Stored(slot.place.expect("only written entries leave the cache")),
+            });
+        }
+        found
+    }
+
+    /// Takes the next batch. The one before must have been reported as `written`.
+    pub(super) fn batch(&mut self) -> Batch {
+        let unwritten = self.slots.range(self.unwritten.take().unwrap_or(u64::MAX)..);
+        Batch {
+            marks: self.marks.clone(),
+            end: self.last().map_or(0, |last| last.index + 1),
+            entries: unwritten.filter_map(|(_, slot)| slot.entry.as_deref().cloned()).collect(),
+            oldest: self.slots.values().next().and_then(|slot| Some(slot.place?.segment)),
+        }
+    }
+
+    /// Notes the places of a batch's entries, and drops old entries from memory.
+    pub(super) fn written(&mut self, batch: &Batch, places: &[Place]) {
+        for (entry, place) in batch.entries.iter().zip(places) {
+            let index = entry.log_id.index;
+            // Another entry may have taken the index while the batch was being written.
+            let is_replaced = self.unwritten.is_some_and(|first| first <= index);
+            if !is_replaced && let Some(slot) = self.slots.get_mut(&index) {
+                slot.place = Some(*place);
+            }
+        }
+        for (index, slot) in self.slots.range_mut(self.cached_from..) {
+            if self.cached <= CACHE || slot.place.is_none() {
+                break;
+            }
+            if slot.entry.take().is_some() {
+                self.cached -= slot.weight;
+            }
+            self.cached_from = index + 1;
+        }
+    }
+
+    /// Applies a batch that was read from disk.
+    pub(super) fn replay(&mut self, batch: &Batch, places: &[Place]) {
+        for entry in &batch.entries {
+            self.append(entry.clone());
+        }
+        self.truncate(batch.end);
+        self.marks = batch.marks.clone();
+        self.purge();
+        self.unwritten = None;
+        self.written(batch, places);
+    }
+}

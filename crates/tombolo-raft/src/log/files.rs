@@ -1,0 +1,285 @@
+//! The log as it is on disk: a head, and segments that hold one frame for each batch.
+//!
+//! ```text
+//! log           "tombolo log 1\n", Head, u64 checksum of both
+//! log-00000000  frames, then zeros up to the size that the head names
+//! frame         u64 frame length, u64 checksum of the body, u64 checksum of the header, body
+//! body          Marks, end of the log, number of entries, the entries, zeros to a multiple of 512
+//! ```
+//!
+//! A `u64` is little-endian, the other fields are postcard, and checksums are XXH3. The head is
+//! replaced by a rename when a segment is added or deleted, and when the log is closed.
+//!
+//! A frame is written only after the one before it was flushed. So a bad frame is a torn end if
+//! nothing follows it, and damage if the head or a later frame says that it was complete.
+
+use super::contents::{Batch, Contents, Found, Place, SECTOR};
+use super::disk::{Disk, File, on};
+use crate::types::Entry;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::sync::Arc;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+const HEAD: &str = "log";
+const NEW_HEAD: &str = "log.new";
+const MAGIC: &[u8] = b"tombolo log 1\n";
+const HEADER: usize = 24;
+const MIN_SEGMENT: u64 = 64 << 10;
+/// Appends wait while a new segment is filled with zeros, so segments stay small.
+const MAX_SEGMENT: u64 = 4 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Head {
+    /// Secret part of the headers' checksums, so that no stored value can pose as a header.
+    salt: u64,
+    /// Oldest first, and never empty on disk.
+    segments: Vec<Segment>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Segment {
+    number: u64,
+    size: u64,
+    /// The end of the flushed frames. In the last segment, more may follow than the head knows.
+    used: u64,
+}
+
+/// The writing side of the files. It must not be used after an error.
+pub(super) struct Files {
+    disk: Arc<dyn Disk>,
+    head: Head,
+    /// The last segment.
+    file: Box<dyn File>,
+}
+
+impl Files {
+    pub(super) fn create(disk: Arc<dyn Disk>) -> io::Result<Files> {
+        let first = Segment { number: 0, size: MIN_SEGMENT, used: 0 };
+        let file = create_segment(&*disk, first, &[])?;
+        let head = Head { salt: rand::random(), segments: vec![first] };
+        let files = Files { disk, head, file };
+        files.write_head()?;
+        Ok(files)
+    }
+
+    /// Reads and checks all files. Nothing is changed unless all are sound.
+    pub(super) fn open(disk: Arc<dyn Disk>) -> io::Result<(Files, Contents)> {
+        let mut head = on(&*disk, HEAD, || read_head(&disk.open(HEAD)?.read(0, u64::MAX)?))?;
+        let mut contents = Contents::default();
+        for segment in &mut head.segments {
+            let name = name(segment.number);
+            segment.used = on(&*disk, &name, || {
+                let bytes = disk.open(&name)?.read(0, u64::MAX)?;
+                replay(head.salt, *segment, &bytes, &mut contents)
+            })?;
+        }
+        let last = name(head.last().number);
+        let mut file = on(&*disk, &last, || disk.open(&last))?;
+        // A process that was killed may have left its last writes in the page cache.
+        on(&*disk, &last, || file.sync().and_then(|()| disk.sync()))?;
+        let files = Files { disk, head, file };
+        files.remove_unlisted()?;
+        Ok((files, contents))
+    }
+
+    /// Makes a batch durable, and returns the places of its entries.
+    pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<Place>> {
+        let (mut frame, mut places) = encode(batch).map_err(io::Error::other)?;
+        let len = frame.len() as u64;
+        let mut segment = self.head.last();
+        let is_new = segment.used + len > segment.size;
+        if is_new {
+            let total: u64 = self.head.segments.iter().map(|segment| segment.size).sum();
+            // A large frame fills a segment of its own, and needs no zeros.
+            let size = if len > MAX_SEGMENT / 2 { len } else { total.min(MAX_SEGMENT).max(len) };
+            segment = Segment { number: segment.number + 1, size, used: 0 };
+        }
+        let checksum = xxh3_64(&frame[HEADER..]);
+        let header = header(self.head.salt, segment.number, segment.used, len, checksum);
+        frame[..HEADER].copy_from_slice(&header);
+        if is_new {
+            self.file = create_segment(&*self.disk, segment, &frame)?;
+        } else {
+            let flushed = self.file.write(segment.used, &frame).and_then(|()| self.file.sync());
+            flushed.or_else(|error| on(&*self.disk, &name(segment.number), || Err(error)))?;
+            self.head.segments.pop();
+        }
+        for place in &mut places {
+            place.segment = segment.number;
+            place.at += segment.used;
+        }
+        segment.used += len;
+        self.head.segments.push(segment);
+        if is_new {
+            self.write_head()?;
+        }
+        Ok(places)
+    }
+
+    /// Deletes the segments before `oldest`, or all but the last.
+    pub(super) fn release(&mut self, oldest: Option<u64>) -> io::Result<()> {
+        let oldest = oldest.unwrap_or(self.head.last().number);
+        if self.head.segments[0].number == oldest {
+            return Ok(());
+        }
+        self.head.segments.retain(|segment| segment.number >= oldest);
+        self.write_head()?;
+        self.remove_unlisted()
+    }
+
+    /// Replaces the head. From then on, the loss of any frame so far is noticed.
+    pub(super) fn write_head(&self) -> io::Result<()> {
+        on(&*self.disk, HEAD, || {
+            let mut bytes =
+                postcard::to_io(&self.head, MAGIC.to_vec()).map_err(io::Error::other)?;
+            bytes.extend(xxh3_64(&bytes).to_le_bytes());
+            let mut file = self.disk.create(NEW_HEAD)?;
+            file.write(0, &bytes)?;
+            file.sync()?;
+            self.disk.rename(NEW_HEAD, HEAD)?;
+            self.disk.sync()
+        })
+    }
+
+    fn remove_unlisted(&self) -> io::Result<()> {
+        let listed = self.head.segments[0].number..=self.head.last().number;
+        for name in on(&*self.disk, "", || self.disk.names())? {
+            let number = name.strip_prefix("log-").and_then(|number| number.parse().ok());
+            if number.is_some_and(|number: u64| !listed.contains(&number)) {
+                on(&*self.disk, &name, || self.disk.remove(&name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Head {
+    fn last(&self) -> Segment {
+        *self.segments.last().expect("a log has a segment")
+    }
+}
+
+/// Turns everything that was found into entries. Blocks.
+pub(super) fn fetch(disk: &dyn Disk, found: Vec<Found>) -> io::Result<Vec<Entry>> {
+    let mut open: Option<(u64, Box<dyn File>)> = None;
+    let mut read = |place: Place| {
+        let file = match &mut open {
+            Some((segment, file)) if *segment == place.segment => file,
+            other => &mut other.insert((place.segment, disk.open(&name(place.segment))?)).1,
+        };
+        let bytes = file.read(place.at, place.len)?;
+        if xxh3_64(&bytes) != place.checksum {
+            return Err(damaged(format!("the entry at byte {} has a wrong checksum", place.at)));
+        }
+        postcard::from_bytes(&bytes).map_err(damaged)
+    };
+    let entries = found.into_iter().map(|found| match found {
+        Found::Cached(entry) => Ok(entry),
+        Found::Stored(place) => on(disk, &name(place.segment), || read(place)),
+    });
+    entries.collect()
+}
+
+fn name(segment: u64) -> String {
+    format!("log-{segment:08}")
+}
+
+fn damaged(damage: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the file is damaged: {damage}"))
+}
+
+/// Writes a whole segment, so that later flushes need not change the file's size or its blocks.
+fn create_segment(disk: &dyn Disk, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
+    static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
+    let name = name(segment.number);
+    on(disk, &name, || {
+        let mut file = disk.create(&name)?;
+        file.write(0, frame)?;
+        for at in (frame.len() as u64..segment.size).step_by(ZEROS.len()) {
+            file.write(at, &ZEROS[..MIN_SEGMENT.min(segment.size - at) as usize])?;
+        }
+        file.sync()?;
+        disk.sync()?;
+        Ok(file)
+    })
+}
+
+fn read_head(bytes: &[u8]) -> io::Result<Head> {
+    let (body, _) = bytes
+        .split_last_chunk()
+        .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
+        .ok_or_else(|| damaged("it has a wrong checksum"))?;
+    let head = body.strip_prefix(MAGIC).ok_or_else(|| damaged("it has an unknown format"))?;
+    postcard::from_bytes(head).map_err(damaged)
+}
+
+/// Builds the header of a frame. It is valid only at this position of this log.
+fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEADER] {
+    let covered = [segment, at, len, checksum].map(u64::to_le_bytes);
+    let own = xxh3_64_with_seed(covered.as_flattened(), salt);
+    let words = [len, checksum, own].map(u64::to_le_bytes);
+    words.as_flattened().try_into().expect("three words")
+}
+
+/// Returns a frame with an empty header, and the places of the entries in that frame.
+fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<Place>)> {
+    let mut frame = Vec::with_capacity(4096);
+    frame.resize(HEADER, 0);
+    postcard::to_io(&(&batch.marks, batch.end, batch.entries.len()), &mut frame)?;
+    let mut places = Vec::with_capacity(batch.entries.len());
+    for entry in &batch.entries {
+        let at = frame.len();
+        postcard::to_io(entry, &mut frame)?;
+        places.push(place(0, at as u64, &frame[at..]));
+    }
+    frame.resize(frame.len().next_multiple_of(SECTOR as usize), 0);
+    Ok((frame, places))
+}
+
+/// Decodes the body of a frame that ends at the byte `frame_end` of `segment`.
+fn decode(segment: u64, frame_end: u64, body: &[u8]) -> postcard::Result<(Batch, Vec<Place>)> {
+    let ((marks, end, count), mut rest) = postcard::take_from_bytes::<(_, _, usize)>(body)?;
+    let mut batch = Batch { marks, end, entries: Vec::new(), oldest: None };
+    let mut places = Vec::new();
+    for _ in 0..count {
+        let (entry, after) = postcard::take_from_bytes(rest)?;
+        let at = frame_end - rest.len() as u64;
+        places.push(place(segment, at, &rest[..rest.len() - after.len()]));
+        batch.entries.push(entry);
+        rest = after;
+    }
+    Ok((batch, places))
+}
+
+fn place(segment: u64, at: u64, entry: &[u8]) -> Place {
+    Place { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
+}
+
+/// Applies the frames of a segment to `contents`, and returns their end.
+fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) -> io::Result<u64> {
+    if bytes.len() as u64 != segment.size {
+        return Err(damaged(format!("it has {} bytes instead of {}", bytes.len(), segment.size)));
+    }
+    let header_at = |at: u64| {
+        let found = bytes.get(at as usize..at as usize + HEADER)?;
+        let (words, _) = found.as_chunks();
+        let len = u64::from_le_bytes(words[0]);
+        let checksum = u64::from_le_bytes(words[1]);
+        (header(salt, segment.number, at, len, checksum) == found).then_some((len, checksum))
+    };
+    let mut at = 0;
+    while let Some((len, checksum)) = header_at(at)
+        && let Some(body) = bytes.get(at as usize + HEADER..(at + len) as usize)
+        && xxh3_64(body) == checksum
+    {
+        at += len;
+        let (batch, places) = decode(segment.number, at, body).map_err(damaged)?;
+        contents.replay(&batch, &places);
+    }
+    let mut later = (at + SECTOR..segment.size).step_by(SECTOR as usize);
+    if at < segment.used || later.any(|at| header_at(at).is_some()) {
+        return Err(damaged(format!("the flushed frame at byte {at} has a wrong checksum")));
+    }
+    Ok(at)
+}

@@ -1,0 +1,232 @@
+//! The storage of the Raft log: entries, the vote and the committed id.
+//!
+//! An operation changes the [`contents`] in memory at once. The [`writer`] thread takes all
+//! changes since its last flush as one batch, and adds it to the [`files`] as one frame.
+
+mod contents;
+mod disk;
+mod files;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use crate::types::{Entry, LogId, Types, Vote};
+use contents::{Contents, Found};
+use disk::{Directory, Disk};
+use files::Files;
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
+use parking_lot::MutexGuard;
+use std::ops::{Bound, Range, RangeBounds};
+use std::path::Path;
+use std::sync::Arc;
+use std::{io, mem, thread};
+use tokio_util::sync::CancellationToken;
+use writer::{Shared, State};
+
+/// Weight of the entries that one limited read returns, unless a single entry has more.
+const READ_LIMIT: u64 = 1 << 20;
+/// Weight of unwritten entries from which an append waits for the disk.
+const BACKLOG: u64 = 1 << 30;
+
+/// A handle to a log. After an error of the disk, every operation fails.
+#[derive(Clone)]
+pub(crate) struct Log(Arc<Handle>);
+
+struct Handle {
+    shared: Arc<Shared>,
+    /// `None` for a log in memory.
+    disk: Option<Arc<dyn Disk>>,
+    /// Cancelled when the thread has ended.
+    stopped: CancellationToken,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.shared.close();
+    }
+}
+
+impl Log {
+    /// Creates an empty log in an existing directory, durably. Blocks.
+    pub(crate) fn create(dir: &Path) -> io::Result<Log> {
+        let disk: Arc<dyn Disk> = Arc::new(Directory(dir.to_owned()));
+        let files = Files::create(disk.clone())?;
+        Log::new(Some(disk), Contents::default()).start(files)
+    }
+
+    /// Opens a log, without its torn end if it has one. Blocks.
+    ///
+    /// If a file is missing or damaged, the error names it, and no file is changed.
+    pub(crate) fn open(dir: &Path) -> io::Result<Log> {
+        let disk: Arc<dyn Disk> = Arc::new(Directory(dir.to_owned()));
+        let (files, contents) = Files::open(disk.clone())?;
+        Log::new(Some(disk), contents).start(files)
+    }
+
+    /// Creates a log that reports every change as flushed at once.
+    pub(crate) fn in_memory() -> Log {
+        Log::new(None, Contents::default())
+    }
+
+    /// Returns the size of the entries that are not purged. Each counts 512 bytes more than its
+    /// command, which is about the most that its frame adds on disk.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.shared.state.lock().contents.weight
+    }
+
+    /// Returns when everything is flushed or has failed, and no thread writes to the files any
+    /// more. Later operations fail.
+    pub(crate) async fn close(&self) {
+        self.0.shared.close();
+        if self.0.disk.is_some() {
+            self.0.stopped.cancelled().await;
+        }
+    }
+
+    fn new(disk: Option<Arc<dyn Disk>>, contents: Contents) -> Log {
+        let shared = Arc::new(Shared::default());
+        *shared.state.lock() = State { contents, is_frame_due: true, ..State::default() };
+        Log(Arc::new(Handle { shared, disk, stopped: CancellationToken::new() }))
+    }
+
+    fn start(self, files: Files) -> io::Result<Log> {
+        let shared = self.0.shared.clone();
+        let stopped = self.0.stopped.clone().drop_guard();
+        thread::Builder::new().name("tombolo-log".into()).spawn(move || {
+            if let Err(error) = shared.run(files) {
+                tracing::error!(%error, "cannot write the log of strict tables");
+            }
+            drop(stopped);
+        })?;
+        Ok(self)
+    }
+
+    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.0.shared.state.lock();
+        match &state.ended {
+            Some(error) => Err(writer::copy(error)),
+            None => Ok(state),
+        }
+    }
+
+    /// Makes a change, and calls `flushed` when it is durable together with all earlier ones.
+    fn change(
+        &self,
+        flushed: IOFlushed<Types>,
+        change: impl FnOnce(&mut Contents),
+    ) -> io::Result<()> {
+        let mut state = self.state()?;
+        change(&mut state.contents);
+        if self.0.disk.is_none() {
+            drop(state);
+            flushed.io_completed(Ok(()));
+            return Ok(());
+        }
+        state.waiting.push(flushed);
+        drop(state);
+        self.0.shared.wake.notify_one();
+        Ok(())
+    }
+
+    async fn change_durably(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
+        let (sender, flushed) = Types::oneshot();
+        self.change(IOFlushed::signal(sender), change)?;
+        flushed.await.map_err(io::Error::other)?
+    }
+
+    async fn read(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
+        let mut found = self.state()?.contents.find(range.clone(), limit);
+        while let Some(segment) = found.iter().find_map(Found::segment) {
+            let disk = self.0.disk.clone().expect("only a log on disk has segments");
+            let fetched = tokio::task::spawn_blocking(move || files::fetch(&*disk, found)).await?;
+            let Err(error) = fetched else { return fetched };
+            // A purge may have deleted the segment meanwhile.
+            found = self.state()?.contents.find(range.clone(), limit);
+            if found.iter().find_map(Found::segment) == Some(segment) {
+                return Err(error);
+            }
+        }
+        Ok(found.into_iter().filter_map(Found::cached).collect())
+    }
+}
+
+impl RaftLogReader<Types> for Log {
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
+    where
+        R: RangeBounds<u64> + Send,
+    {
+        let start = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(index) => index.saturating_add(1),
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => u64::MAX,
+        };
+        self.read(start..end, u64::MAX).await
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start..end, READ_LIMIT).await
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.state()?.contents.marks.vote)
+    }
+}
+
+impl RaftLogStorage<Types> for Log {
+    type LogReader = Log;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        let contents = &self.state()?.contents;
+        Ok(LogState { last_purged_log_id: contents.marks.purged, last_log_id: contents.last() })
+    }
+
+    async fn get_log_reader(&mut self) -> Log {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.change_durably(|contents| contents.marks.vote = Some(*vote)).await
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let mut state = self.state()?;
+        state.contents.marks.committed = committed;
+        if !mem::replace(&mut state.is_frame_due, true) {
+            self.0.shared.wake.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.state()?.contents.marks.committed)
+    }
+
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + Send,
+    {
+        if self.state()?.contents.cached > BACKLOG {
+            self.change_durably(|_| {}).await?;
+        }
+        self.change(flushed, |contents| entries.into_iter().for_each(|e| contents.append(e)))
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let end = last.map_or(0, |last| last.index + 1);
+        self.change_durably(|contents| contents.truncate(end)).await
+    }
+
+    // Nothing waits for the flush: after a crash, the entries are merely purged again.
+    async fn purge(&mut self, last: LogId) -> io::Result<()> {
+        self.change(IOFlushed::noop(), |contents| {
+            contents.marks.purged = contents.marks.purged.max(Some(last));
+            contents.purge();
+        })
+    }
+}

@@ -1,0 +1,275 @@
+//! The log on a faulty disk. The tests take the place of the writer thread, so a seed repeats.
+
+use super::fake::Fake;
+use super::{entry, everything};
+use crate::log::Log;
+use crate::log::contents::{Contents, Marks};
+use crate::log::disk::Disk;
+use crate::log::files::Files;
+use crate::log::writer::Round;
+use crate::types::{Entry, Types, Vote};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::testing::log_id;
+use openraft::type_config::TypeConfigExt;
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt, SeedableRng};
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+
+type Model = (Marks, Vec<Entry>);
+type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
+
+/// One run of a process, from opening the log to a crash.
+struct Run {
+    log: Log,
+    files: Files,
+    /// The log after each operation, from the last one that was reported as durable.
+    history: Vec<Model>,
+    /// Operations that wait for a flush, with their positions in the history.
+    pending: Vec<(usize, Flushed)>,
+    durable: usize,
+    /// The batch that the writer has taken and not written yet.
+    round: Option<Round>,
+}
+
+impl Run {
+    async fn new(disk: &Fake, files: Files, contents: Contents) -> Run {
+        let mut log = Log::new(Some(Arc::new(disk.clone())), contents);
+        let history = vec![everything(&mut log).await];
+        Run { log, files, history, pending: Vec::new(), durable: 0, round: None }
+    }
+
+    async fn operate(&mut self, rng: &mut StdRng, noise: &Bytes) {
+        let (mut marks, mut entries) = self.history.last().unwrap().clone();
+        let last = entries.last().map(|entry| entry.log_id).or(marks.purged);
+        let term = marks.vote.map_or(0, |vote| vote.leader_id.term);
+        let next = last.map_or(0, |last| last.index + 1);
+        let kept = rng.random_range(0..=entries.len());
+        let any = entries[..kept].last().map(|entry| entry.log_id).or(marks.purged);
+        let mut log = self.log.clone();
+        let mut flushed: Flushed = Box::pin(std::future::pending());
+        match rng.random_range(0..12) {
+            0 => {
+                let vote = *marks.vote.insert(Vote::new(term + 1, 1));
+                flushed = Box::pin(async move { log.save_vote(&vote).await });
+            }
+            1 => {
+                entries.truncate(kept);
+                flushed = Box::pin(async move { log.truncate_after(any).await });
+            }
+            2 => {
+                marks.committed = any;
+                log.save_committed(any).await.unwrap();
+            }
+            3 => {
+                let beyond = log_id::<Types>(term, 1, next + 2);
+                let purged = any.filter(|_| rng.random_bool(0.8)).unwrap_or(beyond);
+                entries.retain(|entry| entry.log_id.index > purged.index);
+                marks.purged = Some(purged);
+                log.purge(purged).await.unwrap();
+            }
+            _ => {
+                let old = entries.len();
+                for index in next..next + rng.random_range(1..4) {
+                    let most = if rng.random_bool(0.2) { noise.len() } else { 600 };
+                    let end = rng.random_range(0..most);
+                    entries.push(entry(term, index, noise.slice(end / 2..end)));
+                }
+                let (sender, receiver) = Types::oneshot();
+                log.append(entries[old..].to_vec(), IOFlushed::signal(sender)).await.unwrap();
+                flushed = Box::pin(receiver.map(Result::unwrap));
+            }
+        }
+        assert!((&mut flushed).now_or_never().is_none(), "reported before a flush");
+        self.pending.push((self.history.len(), flushed));
+        self.history.push((marks, entries));
+    }
+
+    /// Lets the writer take a batch, or write the one that it took.
+    fn advance(&mut self) -> io::Result<()> {
+        let shared = &self.log.0.shared;
+        let Some(round) = self.round.take() else {
+            self.round = Some(shared.state.lock().round());
+            return Ok(());
+        };
+        let result = shared.write(&mut self.files, round);
+        self.pending.retain_mut(|(position, flushed)| {
+            let report = flushed.now_or_never();
+            if let Some(Ok(())) = report {
+                self.durable = *position;
+            }
+            report.is_none()
+        });
+        result
+    }
+
+    async fn play(&mut self, rng: &mut StdRng, noise: &Bytes) -> io::Result<()> {
+        for _ in 0..rng.random_range(0..80) {
+            if rng.random() {
+                self.operate(rng, noise).await;
+            } else {
+                self.advance()?;
+            }
+        }
+        assert!(everything(&mut self.log).await == *self.history.last().unwrap());
+        if rng.random() { self.files.write_head() } else { Ok(()) }
+    }
+}
+
+async fn simulate(seed: u64, noise: &Bytes) {
+    let rng = &mut StdRng::seed_from_u64(seed);
+    let disk = Fake::default();
+    Files::create(Arc::new(disk.clone())).unwrap();
+    let mut possible = vec![Model::default()];
+    for _ in 0..8 {
+        if rng.random_bool(0.7) {
+            disk.0.lock().cut_power(rng);
+        }
+        let failing_step = disk.0.lock().steps + rng.random_range(1..60);
+        disk.0.lock().failing_step = failing_step;
+        let (files, contents) = match Files::open(Arc::new(disk.clone())) {
+            Ok(opened) => opened,
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => continue,
+            Err(error) => panic!("seed {seed}: {error}"),
+        };
+        let mut run = Run::new(&disk, files, contents).await;
+        assert!(possible.contains(&run.history[0]), "seed {seed}: something is lost or invented");
+        match run.play(rng, noise).await {
+            Ok(()) => assert!(disk.0.lock().steps < failing_step, "seed {seed}: error ignored"),
+            Err(_) => assert_eq!(disk.0.lock().steps, failing_step, "seed {seed}: retried"),
+        }
+        possible = run.history.split_off(run.durable);
+    }
+}
+
+#[tokio::test]
+async fn all_that_was_reported_as_flushed_survives_faults_and_nothing_is_invented() {
+    let mut noise = vec![0; 8 << 20];
+    StdRng::seed_from_u64(0).fill_bytes(&mut noise);
+    let noise = Bytes::from(noise);
+    for seed in 0..300 {
+        // A few seeds have entries that overflow the cache.
+        let len = if seed % 50 == 0 { noise.len() } else { 40_000 };
+        tokio::task::unconstrained(simulate(seed, &noise.slice(..len))).await;
+    }
+}
+
+async fn fresh(disk: &Fake) -> Run {
+    Run::new(disk, Files::create(Arc::new(disk.clone())).unwrap(), Contents::default()).await
+}
+
+#[tokio::test]
+async fn after_a_failed_write_or_flush_every_pending_and_later_operation_fails() {
+    for step in [1, 2] {
+        let disk = Fake::default();
+        let mut run = fresh(&disk).await;
+        let vote = Vote::new(1, 1);
+        let mut logs = [run.log.clone(), run.log.clone()];
+        let mut votes = logs.each_mut().map(|log| Box::pin(log.save_vote(&vote)));
+        assert!((&mut votes[0]).now_or_never().is_none());
+        run.advance().unwrap();
+        assert!((&mut votes[1]).now_or_never().is_none());
+        let failing_step = disk.0.lock().steps + step;
+        disk.0.lock().failing_step = failing_step;
+        run.advance().unwrap_err();
+        for vote in votes {
+            let error = vote.now_or_never().unwrap().unwrap_err();
+            assert!(error.to_string().contains("log-00000000"), "{error}");
+        }
+        run.log.append([], IOFlushed::noop()).await.unwrap_err();
+        run.log.save_committed(None).await.unwrap_err();
+        run.log.read_vote().await.unwrap_err();
+    }
+}
+
+/// Writes four frames of one sector each, with an entry in each of the first three.
+async fn small_log(disk: &Fake) -> Run {
+    let mut run = fresh(disk).await;
+    for index in 0..4 {
+        let entries = (index < 3).then(|| entry(1, index, vec![7; 300].into()));
+        run.log.append(entries, IOFlushed::noop()).await.unwrap();
+        run.advance().and_then(|()| run.advance()).unwrap();
+    }
+    run
+}
+
+fn assert_refused(disk: &Fake, name: &str) {
+    let steps = disk.0.lock().steps;
+    let error = Files::open(Arc::new(disk.clone())).err().expect("the damage is noticed");
+    assert!(error.to_string().starts_with(&format!("{name}: ")), "{error}");
+    assert_eq!(disk.0.lock().steps, steps, "a damaged log was changed");
+}
+
+#[tokio::test]
+async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_stop_in_it_too() {
+    let disk = Fake::default();
+    let run = small_log(&disk).await;
+    let flip_each = |name, range: std::ops::Range<usize>| {
+        for at in range {
+            disk.0.lock().bytes(name)[at] ^= 1 << (at % 8);
+            assert_refused(&disk, name);
+            disk.0.lock().bytes(name)[at] ^= 1 << (at % 8);
+        }
+    };
+    flip_each("log-00000000", 0..3 * 512);
+    run.files.write_head().unwrap();
+    flip_each("log-00000000", 3 * 512..4 * 512);
+    let len = disk.0.lock().bytes("log").len();
+    flip_each("log", 0..len);
+    Files::open(Arc::new(disk.clone())).unwrap();
+}
+
+#[tokio::test]
+async fn a_missing_or_shortened_file_is_noticed() {
+    let disk = Fake::default();
+    let mut run = small_log(&disk).await;
+    for index in 3..5 {
+        let large = entry(1, index, vec![7; 100_000].into());
+        run.log.append([large], IOFlushed::noop()).await.unwrap();
+        run.advance().and_then(|()| run.advance()).unwrap();
+    }
+    let names = disk.names().unwrap();
+    assert_eq!(names.len(), 4);
+    for name in &names {
+        disk.rename(name, "away").unwrap();
+        assert_refused(&disk, name);
+        disk.rename("away", name).unwrap();
+        let last = disk.0.lock().bytes(name).pop();
+        assert_refused(&disk, name);
+        disk.0.lock().bytes(name).extend(last);
+    }
+}
+
+#[tokio::test]
+async fn an_entry_that_is_replaced_during_its_write_does_not_come_back_from_disk() {
+    let mut run = fresh(&Fake::default()).await;
+    run.log.append([entry(1, 0, Bytes::new())], IOFlushed::noop()).await.unwrap();
+    run.advance().unwrap();
+    assert!(run.log.truncate_after(None).now_or_never().is_none());
+    let beyond_the_cache = [entry(2, 0, vec![7; 5 << 20].into())];
+    run.log.append(beyond_the_cache.clone(), IOFlushed::noop()).await.unwrap();
+    run.advance().unwrap();
+    assert!(everything(&mut run.log).await.1 == beyond_the_cache);
+}
+
+#[tokio::test]
+async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
+    for seed in 0..100 {
+        let disk = Fake::default();
+        let mut run = fresh(&disk).await;
+        let failing_step = disk.0.lock().steps + 1 + seed % 10;
+        disk.0.lock().failing_step = failing_step;
+        let in_a_new_segment = entry(1, 0, vec![7; 70_000].into());
+        run.log.append([in_a_new_segment], IOFlushed::noop()).await.unwrap();
+        // The process ends at the failing step, if it gets that far.
+        let _ = run.advance().and_then(|()| run.advance());
+        disk.0.lock().failing_step = 0;
+        let last = || Files::open(Arc::new(disk.clone())).unwrap().1.last();
+        let opened = last();
+        disk.0.lock().cut_power(&mut StdRng::seed_from_u64(seed));
+        assert_eq!(last(), opened, "seed {seed}");
+    }
+}

@@ -1,0 +1,97 @@
+//! The thread that writes: everything that waits goes out with one write and one flush.
+
+use super::contents::{Batch, Contents};
+use super::files::Files;
+use crate::types::Types;
+use openraft::storage::IOFlushed;
+use parking_lot::{Condvar, Mutex};
+use std::time::Duration;
+use std::{io, mem};
+
+/// Delay of a frame that nobody waits for.
+const IDLE: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct Shared {
+    pub(super) state: Mutex<State>,
+    pub(super) wake: Condvar,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) contents: Contents,
+    /// Callbacks of the changes that the next batch will hold.
+    pub(super) waiting: Vec<IOFlushed<Types>>,
+    /// A frame is due even if nobody waits. It saves the committed id, and proves that the frame
+    /// before it was complete, so that damage to that frame cannot pass for a torn end.
+    pub(super) is_frame_due: bool,
+    /// The reason why every operation fails: the first error, or that the log is closed.
+    pub(super) ended: Option<io::Error>,
+}
+
+/// A batch, with the callbacks that wait for it.
+pub(super) type Round = (Batch, Vec<IOFlushed<Types>>);
+
+pub(super) fn copy(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
+}
+
+impl State {
+    pub(super) fn round(&mut self) -> Round {
+        self.is_frame_due = !self.waiting.is_empty();
+        (self.contents.batch(), mem::take(&mut self.waiting))
+    }
+}
+
+impl Shared {
+    /// Writes until the log is closed or has failed.
+    pub(super) fn run(&self, mut files: Files) -> io::Result<()> {
+        while let Some(round) = self.next_round() {
+            self.write(&mut files, round)?;
+        }
+        files.write_head()
+    }
+
+    fn next_round(&self) -> Option<Round> {
+        let mut state = self.state.lock();
+        while state.waiting.is_empty() {
+            match (state.is_frame_due, state.ended.is_some()) {
+                (false, true) => return None,
+                (false, false) => self.wake.wait(&mut state),
+                (true, false) if !self.wake.wait_for(&mut state, IDLE).timed_out() => {}
+                (true, _) => break,
+            }
+        }
+        Some(state.round())
+    }
+
+    pub(super) fn write(&self, files: &mut Files, (batch, callbacks): Round) -> io::Result<()> {
+        match files.write(&batch) {
+            Ok(places) => self.state.lock().contents.written(&batch, &places),
+            Err(error) => return Err(self.fail(error, callbacks)),
+        }
+        for callback in callbacks {
+            callback.io_completed(Ok(()));
+        }
+        files.release(batch.oldest).map_err(|error| self.fail(error, Vec::new()))
+    }
+
+    /// Fails all pending and later operations. After a failed flush the kernel may have dropped
+    /// the data, and a second flush would report success for it.
+    fn fail(&self, error: io::Error, mut callbacks: Vec<IOFlushed<Types>>) -> io::Error {
+        let mut state = self.state.lock();
+        state.ended = Some(copy(&error));
+        callbacks.append(&mut state.waiting);
+        drop(state);
+        for callback in callbacks {
+            callback.io_completed(Err(copy(&error)));
+        }
+        error
+    }
+
+    /// Refuses later operations, and lets the thread end once it has written everything.
+    pub(super) fn close(&self) {
+        self.state.lock().ended.get_or_insert_with(|| io::Error::other("the log is closed"));
+        self.wake.notify_one();
+    }
+}

@@ -1,0 +1,201 @@
+//! The host's state machine, as `openraft` sees it.
+
+use crate::directory::blocking;
+use crate::host::{Capture, Host};
+use crate::snapshot::Snapshot;
+use crate::types::{Entry, LogId, Meta, Types};
+use futures_util::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
+use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
+use parking_lot::Mutex;
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Size of a command from which it is applied on a thread that may block.
+const LARGE: usize = 256 << 10;
+
+/// Bytes of the log that an entry takes beside its command, or about that.
+const OVERHEAD: u64 = 512;
+
+/// Bytes of entries that call for a snapshot, however small the state is.
+const LEAST_GROWTH: u64 = 16 << 20;
+
+/// The host, and the place of its state in the log. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Machine(Arc<Shared>);
+
+struct Shared {
+    host: Arc<dyn Host>,
+    /// The directory of the seat. `None` if the log is in memory.
+    dir: Option<PathBuf>,
+    /// The place of the host's state. Locked while the state changes, and `None` once another
+    /// machine has the host.
+    place: Mutex<Option<Meta>>,
+    /// The place of the snapshot that is kept. Locked while that is replaced.
+    kept: Mutex<Option<LogId>>,
+    /// Bytes of the entries since the last snapshot, and of that snapshot.
+    grown: AtomicU64,
+    saved: AtomicU64,
+}
+
+impl Machine {
+    /// Gives the host the state of the snapshot in `dir`, or the empty one. It blocks.
+    pub(crate) fn open(host: &Arc<dyn Host>, dir: Option<PathBuf>) -> io::Result<Machine> {
+        let found = dir.as_deref().map(Snapshot::open).transpose()?.flatten();
+        let machine = Machine(Arc::new(Shared {
+            host: Arc::clone(host),
+            dir,
+            place: Mutex::new(Some(Meta::default())),
+            kept: Mutex::default(),
+            grown: 0.into(),
+            saved: 0.into(),
+        }));
+        match found {
+            Some((snapshot, meta)) => machine.install(snapshot, meta)?,
+            None => host.install(None)?,
+        }
+        Ok(machine)
+    }
+
+    pub(crate) fn dir(&self) -> Option<&std::path::Path> {
+        self.0.dir.as_deref()
+    }
+
+    /// Returns true if the log has grown by as much as a snapshot would take.
+    pub(crate) fn is_due(&self) -> bool {
+        self.0.grown.load(Relaxed) > self.allowed_growth()
+    }
+
+    pub(crate) fn allowed_growth(&self) -> u64 {
+        self.0.saved.load(Relaxed).max(LEAST_GROWTH)
+    }
+
+    /// Ends the changes of the host's state, and returns its place. It blocks.
+    pub(crate) fn release(&self) -> Option<Meta> {
+        self.0.place.lock().take()
+    }
+
+    fn install(&self, mut snapshot: Snapshot, meta: Meta) -> io::Result<()> {
+        let mut place = self.0.place.lock();
+        let place = place.as_mut().ok_or_else(released)?;
+        self.keep(&mut snapshot, &meta)?;
+        self.0.host.install(Some(&mut snapshot.state()?.1 as &mut dyn Read))?;
+        self.0.grown.store(0, Relaxed);
+        meta.last_log_id.inspect(|id| self.0.host.applied(id.index));
+        *place = meta;
+        Ok(())
+    }
+
+    /// Keeps a snapshot, unless a later one was installed while it was written.
+    fn keep(&self, snapshot: &mut Snapshot, meta: &Meta) -> io::Result<()> {
+        let mut kept = self.0.kept.lock();
+        if meta.last_log_id >= *kept {
+            snapshot.keep()?;
+            *kept = meta.last_log_id;
+            self.0.saved.store(snapshot.state()?.0, Relaxed);
+        }
+        Ok(())
+    }
+
+    fn apply_one(&self, Entry { log_id, payload }: Entry) -> io::Result<()> {
+        let mut place = self.0.place.lock();
+        let place = place.as_mut().ok_or_else(released)?;
+        match payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Normal(command) => {
+                self.0.grown.fetch_add(OVERHEAD + command.0.len() as u64, Relaxed);
+                self.0.host.apply(&command.0)?;
+            }
+            EntryPayload::Membership(members) => {
+                place.last_membership = StoredMembership::new(Some(log_id), members);
+            }
+        }
+        place.last_log_id = Some(log_id);
+        self.0.host.applied(log_id.index);
+        Ok(())
+    }
+
+    fn place(&self) -> Meta {
+        self.0.place.lock().clone().unwrap_or_default()
+    }
+}
+
+fn released() -> io::Error {
+    io::Error::other("the replica has stopped")
+}
+
+impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = Snapshot;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
+        let place = self.place();
+        Ok((place.last_log_id, place.last_membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.next().await.transpose()? {
+            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= LARGE) {
+                let machine = self.clone();
+                blocking(move || machine.apply_one(entry)).await?;
+            } else {
+                self.apply_one(entry)?;
+                // A long log must not keep the thread from its links.
+                tokio::task::coop::consume_budget().await;
+            }
+            responder.into_iter().for_each(|responder| responder.send(()));
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        self.0.grown.store(0, Relaxed);
+        // A node without a directory never leads, so nobody would read its snapshot.
+        let capture = Mutex::new(self.dir().map(|_| self.0.host.capture()));
+        Builder { machine: self.clone(), meta: self.place(), capture }
+    }
+
+    async fn install_snapshot(&mut self, meta: &Meta, snapshot: Snapshot) -> io::Result<()> {
+        let machine = self.clone();
+        let meta = meta.clone();
+        blocking(move || machine.install(snapshot, meta)).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Snapshot>>> {
+        let Some(dir) = self.0.dir.clone() else { return Ok(None) };
+        let found = blocking(move || Snapshot::open(&dir)).await?;
+        Ok(found.map(|(snapshot, meta)| SnapshotOf::<Types, _> { meta, snapshot }))
+    }
+}
+
+/// A snapshot that has begun.
+pub(crate) struct Builder {
+    machine: Machine,
+    meta: Meta,
+    capture: Mutex<Option<Capture>>,
+}
+
+impl RaftSnapshotBuilder<Types> for Builder {
+    type SnapshotData = Snapshot;
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Snapshot>> {
+        let machine = self.machine.clone();
+        let meta = self.meta.clone();
+        let capture = self.capture.get_mut().take();
+        blocking(move || {
+            let mut snapshot = Snapshot::create(machine.dir())?;
+            if let Some(capture) = capture {
+                snapshot.fill(&meta, capture)?;
+                machine.keep(&mut snapshot, &meta)?;
+            }
+            Ok(SnapshotOf::<Types, _> { meta, snapshot })
+        })
+        .await
+    }
+}

@@ -1,0 +1,245 @@
+//! The messages between the nodes of a group, and the calls of `openraft` over them.
+
+use crate::directory::blocking;
+use crate::host::Host;
+use crate::rules::Standing;
+use crate::snapshot::Snapshot;
+use crate::types::{LogId, Seat, Types, Vote};
+use bytes::Bytes;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::SnapshotOf;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
+use tokio::sync::oneshot;
+use tombolo_status::StrictMember;
+
+/// Bytes of a snapshot in one call.
+const PIECE: u64 = 256 << 10;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Message {
+    Hello(Box<Hello>),
+    /// A call with its number, for the node that has this seat.
+    Call(u64, Seat, Call),
+    /// The result of the call with this number. `None` if the node could not take it.
+    Return(u64, Option<Return>),
+}
+
+/// The news of a node. It is sent on each new link, after a change, and by a leader all the time.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    pub(crate) standing: Standing,
+    /// The members, if the node leads and has a majority.
+    pub(crate) leads: Option<Vec<StrictMember>>,
+    pub(crate) has_leader: bool,
+    /// The last entry of the node's log, while it hears from no leader.
+    pub(crate) last_entry: Option<LogId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Call {
+    Append(AppendEntriesRequest<Types>),
+    PreVote(VoteRequest<Types>),
+    Vote(VoteRequest<Types>),
+    Transfer(TransferLeaderRequest<Types>),
+    /// A piece of the snapshot with this random number, at this offset.
+    Piece(u64, u64, Bytes),
+    /// The end of the snapshot with this number.
+    Install(u64, Vote),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Return {
+    Append(AppendEntriesResponse<Types>),
+    Vote(VoteResponse<Types>),
+    Transfer(TransferLeaderResponse<Types>),
+    Piece,
+    Install(SnapshotResponse<Types>),
+}
+
+/// A linked node that has said hello.
+pub(crate) struct Peer {
+    pub(crate) link: u64,
+    /// `None` if the node is built without strict tables.
+    pub(crate) hello: Option<Hello>,
+    pub(crate) heard: Instant,
+    /// The callers that wait for the node. They fail with its link.
+    pub(crate) callers: BTreeMap<u64, oneshot::Sender<Option<Return>>>,
+}
+
+/// The other nodes, by their names.
+pub(crate) struct Network {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) peers: Mutex<BTreeMap<String, Peer>>,
+    calls: AtomicU64,
+}
+
+impl Network {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Network {
+        // A late result for the process before this one must not pass for that of a new call.
+        Network { host, peers: Mutex::default(), calls: rand::random::<u64>().into() }
+    }
+
+    pub(crate) fn send(&self, to: &str, message: &Message) {
+        let is_bulk = match message {
+            Message::Call(_, _, Call::Append(append)) => !append.entries.is_empty(),
+            Message::Call(_, _, Call::Piece(..)) => true,
+            _ => false,
+        };
+        self.host.send(
+            to,
+            !is_bulk,
+            &postcard::to_stdvec(message).expect("a vector takes any size"),
+        );
+    }
+
+    /// Notes the hello that has come over a link.
+    pub(crate) fn heard(&self, name: &str, link: u64, hello: Option<Hello>) {
+        let mut peers = self.peers.lock();
+        if peers.get(name).is_some_and(|known| known.link > link) {
+            return;
+        }
+        let known = peers.remove(name).filter(|known| known.link == link);
+        let callers = known.map(|known| known.callers).unwrap_or_default();
+        peers.insert(name.to_owned(), Peer { link, hello, heard: Instant::now(), callers });
+    }
+
+    pub(crate) fn returned(&self, name: &str, number: u64, result: Option<Return>) {
+        let caller = self.peers.lock().get_mut(name).and_then(|peer| peer.callers.remove(&number));
+        // The caller may have given up.
+        caller.into_iter().zip([result]).for_each(|(caller, result)| _ = caller.send(result));
+    }
+
+    /// Forgets the nodes whose links have ended, and the callers that have given up.
+    pub(crate) fn keep_links(&self, links: &BTreeMap<String, u64>) {
+        // A link that is newer than `links` has a higher number.
+        let newest = links.values().copied().max().unwrap_or(0);
+        self.peers.lock().retain(|name, peer| {
+            peer.callers.retain(|_, caller| !caller.is_closed());
+            links.get(name) == Some(&peer.link) || peer.link > newest && peer.is_fresh()
+        });
+    }
+
+    async fn call(&self, seat: Seat, call: Call) -> Option<Return> {
+        let number = self.calls.fetch_add(1, Relaxed);
+        let (caller, result) = oneshot::channel();
+        let name = {
+            let mut peers = self.peers.lock();
+            let has_seat =
+                |peer: &Peer| peer.hello.as_ref().is_some_and(|it| it.standing.seat == seat);
+            let (name, peer) = peers.iter_mut().find(|(_, peer)| has_seat(peer))?;
+            peer.callers.insert(number, caller);
+            name.clone()
+        };
+        self.send(&name, &Message::Call(number, seat, call));
+        result.await.ok()?
+    }
+}
+
+impl Peer {
+    /// Returns true if the last hello is so recent that a leader would not have sent the next.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.heard.elapsed().as_millis() < 500
+    }
+}
+
+/// The calls to one seat.
+pub(crate) struct Client(Arc<Network>, Seat);
+
+pub(crate) struct Clients(pub(crate) Arc<Network>);
+
+impl RaftNetworkFactory<Types> for Clients {
+    type Network = Client;
+
+    async fn new_client(&mut self, seat: Seat, _: &String) -> Client {
+        Client(Arc::clone(&self.0), seat)
+    }
+}
+
+type Called<T> = Result<T, RPCError<Types>>;
+
+fn unreachable<T, E: From<Unreachable<Types>>>() -> Result<T, E> {
+    Err(Unreachable::new(&io::Error::from(io::ErrorKind::NotConnected)).into())
+}
+
+impl RaftNetworkV2<Types> for Client {
+    type SnapshotData = Snapshot;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        _: RPCOption,
+    ) -> Called<AppendEntriesResponse<Types>> {
+        let result = self.0.call(self.1, Call::Append(request)).await;
+        if let Some(Return::Append(it)) = result { Ok(it) } else { unreachable() }
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Called<VoteResponse<Types>> {
+        let result = self.0.call(self.1, Call::Vote(request)).await;
+        if let Some(Return::Vote(it)) = result { Ok(it) } else { unreachable() }
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Called<VoteResponse<Types>> {
+        let result = self.0.call(self.1, Call::PreVote(request)).await;
+        if let Some(Return::Vote(it)) = result { Ok(it) } else { unreachable() }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        _: RPCOption,
+    ) -> Called<TransferLeaderResponse<Types>> {
+        let result = self.0.call(self.1, Call::Transfer(request)).await;
+        if let Some(Return::Transfer(it)) = result { Ok(it) } else { unreachable() }
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: SnapshotOf<Types, Snapshot>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            result = self.send_snapshot(vote, snapshot.snapshot) => {
+                if let Some(Return::Install(it)) = result { Ok(it) } else { unreachable() }
+            }
+        }
+    }
+}
+
+impl Client {
+    async fn send_snapshot(&self, vote: Vote, mut snapshot: Snapshot) -> Option<Return> {
+        let number = rand::random();
+        let mut offset = 0;
+        loop {
+            let read = blocking(move || Ok((snapshot.piece(offset, PIECE)?, snapshot)));
+            let (piece, rest) = read.await.ok()?;
+            if piece.is_empty() {
+                return self.0.call(self.1, Call::Install(number, vote)).await;
+            }
+            self.0.call(self.1, Call::Piece(number, offset, piece.into())).await?;
+            snapshot = rest;
+            offset += PIECE;
+        }
+    }
+}

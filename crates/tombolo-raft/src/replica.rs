@@ -1,0 +1,198 @@
+//! One seat of the group while it runs: `openraft`, with its log and its state machine.
+
+use crate::directory::{Directory, blocking};
+use crate::host::Host;
+use crate::log::Log;
+use crate::machine::Machine;
+use crate::network::{Call, Clients, Network, Return};
+use crate::rules::Charter;
+use crate::snapshot::Snapshot;
+use crate::types::{LogId, Meta, Metrics, Seat, Types, Vote};
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use openraft::storage::RaftLogStorage;
+use openraft::type_config::alias::SnapshotOf;
+use openraft::{
+    Config, EntryPayload, Membership, Raft, RaftLogReader, SnapshotPolicy, StoredMembership,
+    TokioInstant,
+};
+use parking_lot::Mutex;
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+pub(crate) struct Replica {
+    pub(crate) seat: Seat,
+    pub(crate) raft: Raft<Types, Machine>,
+    pub(crate) log: Log,
+    pub(crate) machine: Machine,
+    /// The snapshot that is arriving, with its number.
+    arriving: Mutex<Option<(u64, Snapshot)>>,
+    /// The error of the disk that a snapshot has met on its arrival.
+    failed: OnceLock<String>,
+    /// The highest reading of the monotonic clock.
+    latest: Mutex<TokioInstant>,
+}
+
+/// Times are in milliseconds. A follower waits for the longer timeout and then for a random one, so
+/// a silent leader is replaced within about 1.4 s.
+fn config() -> Config {
+    Config {
+        heartbeat_interval: 150,
+        election_timeout_min: 400,
+        election_timeout_max: 600,
+        // A leader that is heard, and hears nobody, falls silent so that the others elect another.
+        quorum_loss_probe_interval: Some(1_200),
+        enable_pre_vote: Some(true),
+        // A leader that has restarted must be elected again.
+        enable_leader_restore: Some(false),
+        // A follower whose files were put back from a copy would otherwise never catch up.
+        allow_log_reversion: Some(true),
+        // The followers flush while the leader does.
+        broadcast_submitted_on_append: Some(true),
+        backoff: "50ms ...200ms".to_owned(),
+        // The manager compacts the log, by its bytes.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX / 2,
+        ..Config::default()
+    }
+}
+
+impl Replica {
+    /// Starts a seat from its files in `directory`, or with an empty log in memory.
+    pub(crate) async fn start(
+        network: &Arc<Network>,
+        directory: Option<Arc<Directory>>,
+        seat: Seat,
+    ) -> io::Result<Replica> {
+        let host = Arc::clone(&network.host);
+        let (log, machine) = blocking(move || {
+            let dir = directory.map(|directory| directory.open(seat)).transpose()?;
+            let log = dir.as_deref().map_or_else(|| Ok(Log::in_memory()), Log::open)?;
+            Ok((log, Machine::open(&host, dir)?))
+        })
+        .await?;
+        let config = Arc::new(config().validate().expect("the times are in order"));
+        let clients = Clients(Arc::clone(network));
+        let raft = Raft::new(seat, config, clients, log.clone(), machine.clone()).await;
+        let raft = raft.map_err(io::Error::other)?;
+        Ok(Replica {
+            seat,
+            raft,
+            log,
+            machine,
+            arriving: Mutex::default(),
+            failed: OnceLock::new(),
+            latest: Mutex::new(TokioInstant::now()),
+        })
+    }
+
+    pub(crate) fn metrics(&self) -> Metrics {
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Returns false while the monotonic clock is behind an earlier reading, as on a faulty virtual
+    /// machine. `openraft` would take an old acknowledgement for a new one then.
+    pub(crate) fn is_clock_steady(&self) -> bool {
+        let acked = self.raft.metrics().borrow_watched().last_quorum_acked;
+        let mut latest = self.latest.lock();
+        let now = TokioInstant::now();
+        *latest = acked.map_or(now, |at| now.max(*at)).max(*latest);
+        *latest == now
+    }
+
+    /// Returns the error that has ended the replica's use, if there is one.
+    pub(crate) fn fault(&self) -> Option<String> {
+        let running = self.raft.metrics().borrow_watched().running_state.clone();
+        running.err().map(|error| error.to_string()).or_else(|| self.failed.get().cloned())
+    }
+
+    /// Stops the replica. Returns the place of the host's state, which stays as it is.
+    pub(crate) async fn stop(&self) -> Option<Meta> {
+        // An error means that it has stopped before.
+        let _ = self.raft.shutdown().await;
+        self.log.close().await;
+        let machine = self.machine.clone();
+        blocking(move || Ok(machine.release())).await.ok()?
+    }
+
+    /// Executes the call of another node.
+    pub(crate) async fn serve(&self, call: Call) -> Option<Return> {
+        let raft = &self.raft;
+        Some(match call {
+            Call::Append(request) => Return::Append(raft.append_entries(request).await.ok()?),
+            Call::PreVote(request) => Return::Vote(raft.pre_vote(request).await.ok()?),
+            Call::Vote(request) => Return::Vote(raft.vote(request).await.ok()?),
+            Call::Transfer(it) => Return::Transfer(raft.handle_transfer_leader(it).await.ok()?),
+            Call::Piece(number, offset, piece) => {
+                let begun = if offset == 0 { None } else { Some(self.take_arriving(number)?) };
+                let machine = self.machine.clone();
+                let written = blocking(move || {
+                    let mut snapshot = begun.map_or_else(|| Snapshot::create(machine.dir()), Ok)?;
+                    snapshot.append(&piece).map(|()| snapshot)
+                });
+                let written = written.await.map_err(|error| self.failed.set(error.to_string()));
+                *self.arriving.lock() = Some((number, written.ok()?));
+                Return::Piece
+            }
+            Call::Install(number, vote) => {
+                let mut snapshot = self.take_arriving(number)?;
+                let checked = blocking(move || {
+                    Ok(SnapshotOf::<Types, _> { meta: snapshot.check()?, snapshot })
+                });
+                Return::Install(raft.install_full_snapshot(vote, checked.await.ok()?).await.ok()?)
+            }
+        })
+    }
+
+    fn take_arriving(&self, number: u64) -> Option<Snapshot> {
+        self.arriving.lock().take_if(|(known, _)| *known == number).map(|(_, snapshot)| snapshot)
+    }
+
+    /// Stops the replica, and applies the rest of its log: a leader may have acknowledged that.
+    pub(crate) async fn stop_at_the_end(&self, host: &dyn Host) -> io::Result<()> {
+        let place = self.stop().await.and_then(|place| place.last_log_id);
+        let dir = self.machine.dir().expect("only a voter recovers").to_owned();
+        let mut log = blocking(move || Log::open(&dir)).await?;
+        let end = log.get_log_state().await?.last_log_id.map_or(0, |last| last.index + 1);
+        for index in place.map_or(0, |place| place.index + 1)..end {
+            for entry in log.try_get_log_entries(index..=index).await? {
+                if let EntryPayload::Normal(command) = entry.payload {
+                    host.apply(&command.0)?;
+                }
+            }
+        }
+        log.close().await;
+        Ok(())
+    }
+}
+
+/// Creates the files of a new seat, and binds the node to it. With a `host`, the seat is the only
+/// voter of its group, whose log begins with the host's state.
+pub(crate) async fn create_seat(
+    directory: Arc<Directory>,
+    seat: Seat,
+    charter: Charter,
+    host: Option<&dyn Host>,
+) -> io::Result<()> {
+    let within = Arc::clone(&directory);
+    let mut log = blocking(move || Log::create(&within.create(seat)?)).await?;
+    let vote = Vote::new(1, seat);
+    let last_log_id = Some(LogId::new(vote.leader_id, 1));
+    if host.is_some() {
+        log.save_vote(&vote).await?;
+    }
+    log.close().await;
+    let capture = host.map(Host::capture);
+    blocking(move || {
+        if let Some(capture) = capture {
+            let members = Membership::new(vec![[seat].into()], charter.founders.clone());
+            let members = members.map_err(io::Error::other)?;
+            let last_membership = StoredMembership::new(last_log_id, members);
+            let mut snapshot = Snapshot::create(Some(&directory.of(seat)))?;
+            snapshot.fill(&Meta { last_log_id, last_membership }, capture)?;
+            snapshot.keep()?;
+        }
+        directory.bind(seat, &charter)
+    })
+    .await
+}

@@ -1,0 +1,159 @@
+//! Snapshots: the host's state, followed by its place in the log and a checksum of both.
+
+use crate::directory::{create_private, rename_durably};
+use crate::types::Meta;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use xxhash_rust::xxh3::Xxh3;
+
+/// Bytes at the end of a snapshot: the length of the state, and the checksum of all before.
+const TRAILER: u64 = 16;
+
+/// A file, or memory in its place.
+trait Medium: Read + Write + Seek + Send + Sync {}
+
+impl<T: Read + Write + Seek + Send + Sync> Medium for T {}
+
+/// The bytes of a snapshot.
+pub(crate) struct Snapshot {
+    bytes: Box<dyn Medium>,
+    /// The path of a file that is removed with this value, unless it is kept.
+    temporary: Option<PathBuf>,
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        // Half a snapshot is useless, and would keep its space on a disk that may be full.
+        self.temporary.iter().for_each(|path| _ = std::fs::remove_file(path));
+    }
+}
+
+/// Hashes and counts what is written through it.
+struct Hashing<W>(W, Xxh3, u64);
+
+impl<W: Write> Write for Hashing<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.0.write(bytes)?;
+        self.1.update(&bytes[..count]);
+        self.2 += count as u64;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+impl Snapshot {
+    /// Begins an empty snapshot: in `dir`, or in memory.
+    pub(crate) fn create(dir: Option<&Path>) -> io::Result<Snapshot> {
+        let temporary =
+            dir.map(|dir| dir.join(format!("snapshot-{:x}.tmp", rand::random::<u64>())));
+        let bytes: Box<dyn Medium> = match &temporary {
+            Some(path) => Box::new(create_private(path)?),
+            None => Box::new(Cursor::new(Vec::new())),
+        };
+        Ok(Snapshot { bytes, temporary })
+    }
+
+    /// Opens the snapshot that is kept in `dir`, if there is one, and checks all of it.
+    pub(crate) fn open(dir: &Path) -> io::Result<Option<(Snapshot, Meta)>> {
+        let mut snapshot = match File::open(dir.join("snapshot")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => Snapshot { bytes: Box::new(file?), temporary: None },
+        };
+        let meta = snapshot.check()?;
+        Ok(Some((snapshot, meta)))
+    }
+
+    /// Fills an empty snapshot. Returns the length of the state in bytes.
+    pub(crate) fn fill(
+        &mut self,
+        meta: &Meta,
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let mut out = Hashing(BufWriter::new(&mut self.bytes), Xxh3::new(), 0);
+        state(&mut out)?;
+        let length = out.2;
+        out.write_all(&postcard::to_stdvec(meta).map_err(io::Error::other)?)?;
+        out.write_all(&length.to_le_bytes())?;
+        out.write_all(&out.1.digest().to_le_bytes())?;
+        out.flush().map(|()| length)
+    }
+
+    /// Appends a piece of another node's snapshot.
+    pub(crate) fn append(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.bytes.write_all(piece)
+    }
+
+    /// Reads at most `most` bytes from `offset` on.
+    pub(crate) fn piece(&mut self, offset: u64, most: u64) -> io::Result<Vec<u8>> {
+        let mut piece = Vec::new();
+        self.bytes.seek(SeekFrom::Start(offset))?;
+        (&mut self.bytes).take(most).read_to_end(&mut piece)?;
+        Ok(piece)
+    }
+
+    /// Returns the length of the state, the offset of the trailer, and the checksum.
+    fn trailer(&mut self) -> io::Result<(u64, u64, u64)> {
+        let end = self.bytes.seek(SeekFrom::End(0))?.checked_sub(TRAILER).ok_or_else(damaged)?;
+        let trailer = self.piece(end, TRAILER)?;
+        let ([length, checksum], []) = trailer.as_chunks() else { return Err(damaged()) };
+        Ok((u64::from_le_bytes(*length), end, u64::from_le_bytes(*checksum)))
+    }
+
+    /// Verifies the checksum, and returns the snapshot's place in the log.
+    pub(crate) fn check(&mut self) -> io::Result<Meta> {
+        let (length, end, checksum) = self.trailer()?;
+        let mut hashed = Hashing(io::sink(), Xxh3::new(), 0);
+        self.bytes.rewind()?;
+        io::copy(&mut (&mut self.bytes).take(end + TRAILER / 2), &mut hashed)?;
+        if hashed.1.digest() != checksum {
+            return Err(damaged());
+        }
+        postcard::from_bytes(&self.piece(length, end.saturating_sub(length))?).or(Err(damaged()))
+    }
+
+    /// Returns the length of the host's state, and its bytes.
+    pub(crate) fn state(&mut self) -> io::Result<(u64, impl Read)> {
+        let (length, ..) = self.trailer()?;
+        self.bytes.rewind()?;
+        Ok((length, BufReader::new((&mut self.bytes).take(length))))
+    }
+
+    /// Makes this the snapshot of its directory, if it has one.
+    pub(crate) fn keep(&mut self) -> io::Result<()> {
+        let Some(path) = &self.temporary else { return Ok(()) };
+        rename_durably(path, &path.with_file_name("snapshot"))
+    }
+}
+
+fn damaged() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the snapshot is damaged")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_changed_or_missing_byte_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut snapshot = Snapshot::create(Some(dir.path())).unwrap();
+        snapshot.fill(&Meta::default(), |out| out.write_all(b"state")).unwrap();
+        snapshot.keep().unwrap();
+        let (mut read, _) = Snapshot::open(dir.path()).unwrap().unwrap();
+        assert_eq!(io::read_to_string(read.state().unwrap().1).unwrap(), "state");
+        let path = dir.path().join("snapshot");
+        let whole = std::fs::read(&path).unwrap();
+        for at in 0..whole.len() {
+            let mut changed = whole.clone();
+            changed[at] ^= 1;
+            for bytes in [&changed, &whole[..at]] {
+                std::fs::write(&path, bytes).unwrap();
+                assert!(Snapshot::open(dir.path()).is_err(), "{at}");
+            }
+        }
+    }
+}

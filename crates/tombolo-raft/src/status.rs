@@ -1,0 +1,65 @@
+//! The texts by which a node explains the state of its group.
+
+use crate::rules::Standing;
+use std::path::Path;
+use tombolo_status::StrictMember;
+
+/// Explains why a node that belongs to a group hears from no leader.
+pub(crate) fn without_leader(members: &[StrictMember]) -> String {
+    let voters = members.iter().filter(|member| member.votes);
+    let missing: Vec<&str> = voters.clone().filter(|it| !it.up).map(|it| &*it.name).collect();
+    let voters = voters.count();
+    let remedy = "If a majority is lost for good, run `tombolo recover`";
+    if voters == 0 {
+        format!("the group has no leader that has taken this node in. {remedy}")
+    } else if 2 * missing.len() >= voters {
+        format!(
+            "this node reaches {} of {voters} voters, which is no majority; start or connect {}. \
+             {remedy}",
+            voters - missing.len(),
+            missing.join(", ")
+        )
+    } else {
+        "the voters are electing a leader, or this node has no link to it; try again".to_owned()
+    }
+}
+
+/// The alarm of a node that cannot use its files.
+pub(crate) fn fault(dir: &Path, error: &str) -> String {
+    let dir = dir.display();
+    format!(
+        "this node does not vote, because it cannot use {dir}: {error}. If the disk is full, make \
+         room and restart the node. If the files are damaged and the other voters have a majority, \
+         stop the node, remove {dir}, and start it again"
+    )
+}
+
+/// The alarm about a linked node that has a fault, or belongs to another group.
+pub(crate) fn of_peer(name: &str, theirs: &Standing, mine: &Standing) -> Option<String> {
+    if theirs.has_fault {
+        return Some(format!(
+            "{name} does not vote, because it cannot use its files; see its status"
+        ));
+    }
+    let (own, other) = mine.charter.as_ref().zip(theirs.charter.as_ref())?;
+    let is_recovery = own.id == other.id && own.recoveries != other.recoveries;
+    (own != other && !is_recovery).then(|| {
+        format!(
+            "{name} belongs to another group, so its strict tables are not this node's. Back up \
+             the group to give up, stop its nodes, remove `strict` from their data directories, \
+             and start them again"
+        )
+    })
+}
+
+/// The result of a recovery.
+pub(crate) fn recovered(name: &str, members: &[StrictMember]) -> String {
+    let lost = members.iter().filter(|member| member.votes && !member.up);
+    let lost: Vec<&str> = lost.map(|member| &*member.name).collect();
+    format!(
+        "{name} is now the only voter, and the other nodes take its state as they link. Writes \
+         that only {} had are lost, also acknowledged ones: locks may be free, and ids and jobs \
+         may be given out again",
+        lost.join(", ")
+    )
+}

@@ -1,0 +1,51 @@
+//! The Raft group that keeps the strict tables.
+
+use serde::{Deserialize, Serialize};
+
+/// The Raft group of the strict tables, as one node sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StrictStatus {
+    /// True once this node belongs to a group. The first request to a strict table founds it.
+    pub founded: bool,
+    /// The leader, if this node hears from one that has a majority.
+    pub leader: Option<String>,
+    /// The reason why this node refuses requests to strict tables, with the remedy. `None` while it
+    /// serves them, or could found a group for the first one.
+    pub unavailable: Option<String>,
+    /// The voters and the learners, by name.
+    pub members: Vec<StrictMember>,
+    /// Index of the last entry of the log that this node has applied.
+    pub applied: u64,
+    /// Bytes of this node's log, without its snapshot.
+    pub log_bytes: u64,
+    /// Number of times that the group was recovered from a lost majority.
+    pub recoveries: u32,
+    /// Faults that need an operator, each with its remedy: a damaged log, a full disk, a second
+    /// group.
+    pub alarms: Vec<String>,
+}
+
+impl StrictStatus {
+    /// Returns the members that vote.
+    pub fn voters(&self) -> impl Iterator<Item = &StrictMember> {
+        self.members.iter().filter(|member| member.votes)
+    }
+
+    /// Returns true if this node refuses requests to strict tables, or has an alarm.
+    pub fn has_fault(&self) -> bool {
+        self.unavailable.is_some() || !self.alarms.is_empty()
+    }
+}
+
+/// A member of the Raft group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StrictMember {
+    /// Name of the node.
+    pub name: String,
+    /// True for a voter, false for a learner.
+    pub votes: bool,
+    /// True if the member is this node, or is linked to it with the log that the group knows.
+    pub up: bool,
+    /// Number of the leader's entries that the member lacks. `None` without a leader.
+    pub lag: Option<u64>,
+}
