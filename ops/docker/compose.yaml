@@ -16,6 +16,7 @@ x-settings: &settings
   TOMBOLO_LISTEN: 0.0.0.0:7381
   TOMBOLO_RESP: 0.0.0.0:7379
   TOMBOLO_HTTP: 0.0.0.0:7380
+  TOMBOLO_DATA_DIR: /data
   # Change both before others can reach these ports.
   TOMBOLO_SECRET: ${TOMBOLO_SECRET:-only for trying out}
   TOMBOLO_PASSWORD: ${TOMBOLO_PASSWORD:-tombolo}
@@ -27,6 +28,7 @@ services:
       <<: *settings
       TOMBOLO_NAME: node-1
       TOMBOLO_ADVERTISE: node-1:7381
+    volumes: ["node-1:/data"]
     ports: ["127.0.0.1:7379:7379", "127.0.0.1:7380:7380"]
   node-2:
     <<: *node
@@ -34,6 +36,7 @@ services:
       <<: *settings
       TOMBOLO_NAME: node-2
       TOMBOLO_ADVERTISE: node-2:7381
+    volumes: ["node-2:/data"]
     ports: ["127.0.0.1:7389:7379", "127.0.0.1:7390:7380"]
   node-3:
     <<: *node
@@ -41,4 +44,10 @@ services:
       <<: *settings
       TOMBOLO_NAME: node-3
       TOMBOLO_ADVERTISE: node-3:7381
+    volumes: ["node-3:/data"]
     ports: ["127.0.0.1:7399:7379", "127.0.0.1:7400:7380"]
+
+volumes:
+  node-1:
+  node-2:
+  node-3:

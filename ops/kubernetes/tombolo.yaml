@@ -63,6 +63,8 @@ spec:
         runAsNonRoot: true
         runAsUser: 7381
         runAsGroup: 7381
+        fsGroup: 7381
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -88,10 +90,13 @@ spec:
             - {name: TOMBOLO_ADVERTISE, value: "$(TOMBOLO_NAME).tombolo-nodes:7381"}
             - {name: TOMBOLO_RESP, value: "0.0.0.0:7379"}
             - {name: TOMBOLO_HTTP, value: "0.0.0.0:7380"}
+            - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET
               valueFrom: {secretKeyRef: {name: tombolo, key: secret}}
             - name: TOMBOLO_PASSWORD
               valueFrom: {secretKeyRef: {name: tombolo, key: password}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2
@@ -111,3 +116,10 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+  # For snapshots and the log of strict tables.
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 4Gi}

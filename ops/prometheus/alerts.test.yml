@@ -263,3 +263,74 @@ tests:
             exp_annotations:
               summary: The authority of n1 for nodes expires in 1d 0h 0m 0s
               runbook: docs/alerts.md#tombolocertificateexpires
+  - name: TomboloStrictUnavailable
+    interval: 1m
+    input_series:
+      - series: 'tombolo_strict_available{job="tombolo", instance="n1"}'
+        values: '0x9'
+      - series: 'tombolo_strict_available{job="tombolo", instance="n2"}'
+        values: '1x9'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TomboloStrictUnavailable
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: "n1 has no majority for strict tables"
+              runbook: docs/alerts.md#tombolostrictunavailable
+  - name: TomboloStrictAlarm
+    interval: 1m
+    input_series:
+      - series: 'tombolo_strict_alarms{job="tombolo", instance="n1"}'
+        values: '1x9'
+      - series: 'tombolo_strict_alarms{job="tombolo", instance="n2"}'
+        values: '0x9'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: TomboloStrictAlarm
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: "The strict tables of n1 need an operator"
+              runbook: docs/alerts.md#tombolostrictalarm
+  - name: TomboloStrictVoterAway
+    interval: 1m
+    input_series:
+      - series: 'tombolo_strict_voters{job="tombolo", instance="n1"}'
+        values: '3x9'
+      - series: 'tombolo_strict_voters_up{job="tombolo", instance="n1"}'
+        values: '2x9'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: TomboloStrictVoterAway
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+            exp_annotations:
+              summary: "Voters of tombolo are away: 1"
+              runbook: docs/alerts.md#tombolostrictvoteraway
+  - name: TomboloStrictBehind
+    interval: 1m
+    input_series:
+      - series: 'tombolo_strict_lag_entries{job="tombolo", instance="n1", node="n2"}'
+        values: '5000x9'
+      - series: 'tombolo_strict_lag_entries{job="tombolo", instance="n1", node="n3"}'
+        values: '3x9'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: TomboloStrictBehind
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              node: n2
+            exp_annotations:
+              summary: "n2 lacks 5000 entries of the strict tables"
+              runbook: docs/alerts.md#tombolostrictbehind

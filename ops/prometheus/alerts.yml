@@ -124,3 +124,35 @@ groups:
         annotations:
           summary: "The {{ if $labels.authority }}authority{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#tombolocertificateexpires
+      - alert: TomboloStrictUnavailable
+        expr: tombolo_strict_available == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no majority for strict tables"
+          runbook: docs/alerts.md#tombolostrictunavailable
+      - alert: TomboloStrictAlarm
+        expr: tombolo_strict_alarms > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The strict tables of {{ $labels.instance }} need an operator"
+          runbook: docs/alerts.md#tombolostrictalarm
+      - alert: TomboloStrictVoterAway
+        expr: max by (job) (tombolo_strict_voters - tombolo_strict_voters_up) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Voters of {{ $labels.job }} are away: {{ $value }}"
+          runbook: docs/alerts.md#tombolostrictvoteraway
+      - alert: TomboloStrictBehind
+        expr: max by (job, node) (tombolo_strict_lag_entries) > 1000
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.node }} lacks {{ $value }} entries of the strict tables"
+          runbook: docs/alerts.md#tombolostrictbehind

@@ -49,8 +49,8 @@ pub enum Command {
     /// Runs one node until SIGTERM or Ctrl-C.
     // The arguments are boxed, because they are much larger than those of the other commands.
     Serve(Box<ServeArgs>),
-    /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else, 2 no
-    /// answer.
+    /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else or a
+    /// fault of strict tables, 2 no answer.
     Status(AtNode<StatusArgs>),
     /// Shows the cluster, its links and its busiest tables, live.
     Top(NodeArgs),
@@ -88,6 +88,9 @@ pub enum Command {
     Choose(AtNode<TableArgs>),
     /// Forgets a member that is down and does not come back, on all nodes.
     Forget(AtNode<ForgetArgs>),
+    /// Lets strict tables go on from one node's log, after most voters are lost for good.
+    /// Acknowledged writes may be lost.
+    Recover(AtNode<RecoverArgs>),
     /// Creates a table on all nodes.
     Create(AtNode<CreateArgs>),
     /// Alters the declaration of a table while the cluster runs. Options left out stay unchanged.
@@ -423,6 +426,14 @@ pub struct ForgetArgs {
     pub member: String,
 }
 
+/// Options of `tombolo recover`.
+#[derive(Args, Clone, Debug)]
+pub struct RecoverArgs {
+    /// Accepts the loss. Without it, the command only says what may be lost.
+    #[arg(long)]
+    pub yes: bool,
+}
+
 /// Options of `tombolo create`.
 #[derive(Args, Clone, Debug)]
 pub struct CreateArgs {
@@ -496,8 +507,9 @@ pub struct DeclaredArgs {
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]
     #[serde(rename = "ttl_ms")]
     pub ttl: Option<u64>,
-    /// Node that executes a write: eventual for the one that is asked, ordered for the leader.
-    #[arg(long, value_name = "eventual|ordered", value_parser = word::<tombolo::Consistency>)]
+    /// Node that executes a write: eventual for the one that is asked, ordered for the leader,
+    /// strict for the leader of a majority that has it on disk. Only a new table can be strict.
+    #[arg(long, value_name = "LEVEL", value_parser = word::<tombolo::Consistency>)]
     pub consistency: Option<String>,
     /// Bytes that the records may take on each node: 100MB, 2GiB, or none.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]

@@ -19,6 +19,7 @@ mod fixtures;
 pub mod forget;
 pub mod join;
 pub mod manual;
+pub mod recover;
 pub mod secret;
 pub mod serve;
 pub mod status;
@@ -73,6 +74,7 @@ fn run(cli: Cli) -> Exit {
         Command::Approve(asked) => asked.run(join::approve),
         Command::Choose(asked) => asked.run(join::choose),
         Command::Forget(asked) => asked.run(forget::run),
+        Command::Recover(asked) => asked.run(recover::run),
         Command::Create(asked) => asked.run(tables::create),
         Command::Alter(asked) => asked.run(tables::alter),
         Command::Drop(asked) => asked.run(tables::drop),

@@ -119,6 +119,11 @@ pub enum AdminError {
     /// The encoding cannot be altered, because the records would not fit it.
     #[error("the encoding of table {0:?} cannot be altered; create another and move the records")]
     Encoding(String),
+    /// A table cannot become strict, or cease to be.
+    #[error(
+        "table {0:?} cannot be altered from or to consistency=strict; copy it into a new table"
+    )]
+    Strict(String),
     /// The second key of a bag cannot be altered, because the bag's objects are stored under that
     /// key.
     #[error(

@@ -31,6 +31,9 @@ impl NodeId {
 impl Incarnation {
     /// An id that no process has. This id stands in for the asker when a snapshot is recorded.
     pub const NOBODY: Incarnation = Incarnation(0);
+
+    /// The origin of all writes of strict tables: their log.
+    pub const LOG: Incarnation = Incarnation(1 << 63);
 }
 
 impl fmt::Display for NodeId {

@@ -83,6 +83,6 @@ pub use store::{BTreeStore, Store};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, Preview, SyncProgress, SyncReport,
 };
-pub use table::{Arrival, Limits, Replayed, Sweep, Table};
+pub use table::{Arrival, Installed, Limits, Replayed, Sweep, Table};
 pub use time::{Millis, Stamp};
 pub use word::UnknownWord;

@@ -121,6 +121,11 @@ impl<'a> Call<'a> {
         Some(Call { argument, ..call })
     }
 
+    /// Returns true if the call has watched keys, which must not have come and gone.
+    pub fn watches(&self) -> bool {
+        self.condition.checked(Incarnation::LOG).is_some()
+    }
+
     /// Returns the built-in procedure that the call names, if it names one.
     pub fn built_in(&self) -> Option<&'static Procedure<'static>> {
         match self.procedure {

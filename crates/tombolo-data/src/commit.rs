@@ -1,4 +1,4 @@
-//! The one commit. No other code calls the writes of the core.
+//! The one commit. No other code calls the writes of the core, except for the entries of a log.
 
 use crate::encoding::{Lifetime, PartKey, RESERVED};
 use crate::error::TransactionError;
@@ -11,8 +11,8 @@ use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, sync::Arc};
 use tombolo_core::{
-    Change, Dot, ExclusiveWrite, Millis, OpRef, Request, RequestRef, Resolvable, Resolved, Stamp,
-    Store, TOLD_BYTES, Table, Written,
+    Change, Dot, ExclusiveWrite, Incarnation, Millis, OpRef, Request, RequestRef, Resolvable,
+    Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
 };
 
 /// Maximum number of transactions that evict for one write.
@@ -97,10 +97,11 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     pub fn start(&mut self) -> Start {
         // The time is that of the next stamp, because a lifetime hides members by their stamps.
         let stamp = self.next_stamp(self.now);
-        let writer = self.table.me();
+        // All leaders of a strict table write as one, so that a counter has one sum.
+        let writer = if self.keyspace.rules.is_strict { Incarnation::LOG } else { self.table.me() };
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
-        let seed = writer.0 ^ transactions.rotate_left(32);
+        let seed = self.table.me().0 ^ transactions.rotate_left(32);
         let few = self.table.limits().step;
         Start {
             rules,
@@ -353,10 +354,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Ok(());
         }
         let grows = |(record, value): &(&[u8], &[u8])| {
-            let is_free = PartKey::parse(record).is_some_and(|part| {
-                part.role.of().is_none() || part.is_reset(value) || part.is_sealed(value)
-            });
-            !is_free && self.table.largest_value(record).is_none_or(|held| held < value.len())
+            grows(record, value, self.table.largest_value(record))
         };
         let bytes = values.filter(grows).map(size).sum();
         if bytes == 0 || self.evict_for(bytes, is_spared) {
@@ -491,6 +489,14 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             }
         }
     }
+}
+
+/// Returns true if a value needs more memory than the one of `held` bytes that it replaces.
+pub(crate) fn grows(record: &[u8], value: &[u8], held: Option<usize>) -> bool {
+    let is_free = PartKey::parse(record).is_some_and(|part| {
+        part.role.of().is_none() || part.is_reset(value) || part.is_sealed(value)
+    });
+    !is_free && held.is_none_or(|held| held < value.len())
 }
 
 fn changes_of<'c>(

@@ -6,7 +6,7 @@ use crate::recent::Recent;
 use crate::rules::Rules;
 use crate::upkeep::Cleaner;
 use crate::writes::Writes;
-use tombolo_core::TableId;
+use tombolo_core::{Millis, TableId};
 
 /// The state that the rules of the data types keep for one table on one node. It lives under the
 /// table's lock, and none of it is replicated.
@@ -14,6 +14,8 @@ pub struct Keyspace {
     pub(crate) rules: Rules,
     /// The last number that this process has used for a sum or a place.
     pub(crate) unique: u64,
+    /// In a strict table, the time of the last entry.
+    pub(crate) time: Millis,
     /// Number of transactions so far. It seeds their random numbers.
     pub(crate) transactions: u64,
     /// The memory of the last transaction's writes, for the next one.
@@ -33,6 +35,7 @@ impl Keyspace {
         Keyspace {
             rules,
             unique: 0,
+            time: Millis(0),
             transactions: 0,
             spare: None,
             recent: Recent::default(),

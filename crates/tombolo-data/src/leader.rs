@@ -4,7 +4,7 @@ use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
 use crate::eviction::OVERHEAD;
 use crate::reads::Reads;
-use crate::rules::Order;
+use crate::rules::{Order, Rules};
 use crate::subject::Subject;
 use crate::transaction::Draft;
 use crate::upkeep::{Knowledge, Upkeep};
@@ -101,7 +101,9 @@ impl<S: Store> Writer<'_, '_, S> {
     /// this at least once a second while the table has collections, and again at once while
     /// there is more.
     pub fn upkeep(&mut self) -> Upkeep {
-        if !self.keyspace.rules.has_collections || self.table.is_paused() {
+        let Rules { has_collections, is_strict, .. } = self.keyspace.rules;
+        // A strict table is cleaned through its log.
+        if !has_collections || is_strict || self.table.is_paused() {
             return Upkeep::default();
         }
         let limits = self.table.limits();

@@ -3,11 +3,12 @@
 use crate::bytes;
 use crate::error::TransactionError;
 use crate::list::End;
+use crate::time::moment;
 use crate::transaction::Transaction;
 use crate::value::Value;
 use serde::{Deserialize, Serialize};
 use std::iter::once;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// An operation on one key: a condition, and the change to make if it holds.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -93,8 +94,10 @@ pub enum Expiry {
     Default,
     /// The new value keeps the expiry of the old one. Without an old value, the TTL applies.
     Keep,
-    /// The key keeps its expiry. Without one, it expires at this time.
-    KeepOr(#[serde(with = "crate::time::in_millis")] SystemTime),
+    /// The key keeps its expiry. Without one, [`Expiry::In`] applies.
+    KeepOr(Duration),
+    /// The value expires this long after the time of the transaction that writes it.
+    In(Duration),
     /// The value expires at this time.
     At(#[serde(with = "crate::time::in_millis")] SystemTime),
 }
@@ -175,7 +178,13 @@ impl Transaction<'_> {
         match expiry {
             Expiry::Default => None,
             Expiry::Keep => self.value(key, |value| value.expires()),
-            Expiry::KeepOr(at) => self.expires(key, Expiry::Keep).or(Some(at)),
+            Expiry::KeepOr(ttl) => {
+                self.expires(key, Expiry::Keep).or_else(|| self.expires(key, Expiry::In(ttl)))
+            }
+            Expiry::In(ttl) => {
+                let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+                Some(moment(self.start.now.plus(millis)))
+            }
             Expiry::At(at) => Some(at),
         }
     }

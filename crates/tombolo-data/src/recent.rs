@@ -34,6 +34,11 @@ impl Recent {
         self.arrivals.push_back((seq, hash));
     }
 
+    /// Forgets all arrivals. The next write follows `seq`.
+    pub(crate) fn forget(&mut self, seq: u64) {
+        *self = Recent { arrivals: VecDeque::new(), forgotten: seq };
+    }
+
     /// Returns true if it is certain that none of `keys` had an arrival after the write `seq`.
     pub(crate) fn spares<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, seq: u64) -> bool {
         let hashes: BTreeSet<u64> = keys.map(xxh3_64).collect();

@@ -10,6 +10,8 @@ pub struct Rules {
     pub has_collections: bool,
     /// True if the leader orders every write.
     pub is_ordered: bool,
+    /// True if the writes come from a log. Such a table is ordered too.
+    pub is_strict: bool,
     /// Time to live of values without an expiry of their own, in milliseconds.
     pub ttl: Option<u64>,
     /// The keys that may be deleted to make room.
@@ -23,7 +25,8 @@ impl Rules {
     pub fn of(declaration: &Declaration) -> Rules {
         Rules {
             has_collections: declaration.takes_collections(),
-            is_ordered: declaration.consistency == Consistency::Ordered,
+            is_ordered: declaration.consistency != Consistency::Eventual,
+            is_strict: declaration.is_strict(),
             ttl: declaration.ttl_millis(),
             evict: declaration.evict,
             max_bytes: declaration.max_memory.map_or(usize::MAX, |bytes| bytes as usize),

@@ -159,6 +159,15 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Makes the transaction fit for another request, under the conditions that it began with. Its
+    /// writes stay, and so do the numbers that it has used.
+    pub(crate) fn restart(&mut self, start: Start) {
+        self.start = Start { unique: self.start.unique, seed: self.start.seed, ..start };
+        self.meter = None;
+        self.earned_for.clear();
+        self.writes.iter_mut().for_each(|writes| writes.is_spared = None);
+    }
+
     /// Ends the transaction.
     #[inline]
     pub fn finish(self) -> Draft {

@@ -130,7 +130,7 @@ impl Cleaner {
         max_drift: u64,
         leads: bool,
     ) -> bool {
-        let is_time = now.0.abs_diff(self.last_round.0) >= ROUND.min(max_drift);
+        let is_time = now.0.abs_diff(self.last_round.0) >= ROUND.min(max_drift).max(1);
         if self.has_work() || !is_time && self.changed < BUSY {
             return false;
         }

@@ -183,6 +183,17 @@ impl Writes {
             .map(|place| self.records.get(*self.order.get(place).unwrap_or(&place)))
     }
 
+    /// The writes of the present attempt, in the order in which they were made.
+    pub(crate) fn of_attempt(&self) -> impl Iterator<Item = (&[u8], &Write)> {
+        let Savepoint { writes, replaced, patches, .. } = self.savepoint;
+        let mut all: Vec<usize> = (writes..self.records.len()).collect();
+        all.extend(self.replaced[replaced..].iter().map(|(at, _)| *at));
+        all.extend(self.patches[patches..].iter().map(|patch| patch.at));
+        all.sort_unstable_by_key(|at| (self.records.get(*at).1.serial, *at));
+        all.dedup();
+        all.into_iter().map(|at| self.records.get(at))
+    }
+
     /// The keys of the collections that were written to.
     pub(crate) fn collections(&self) -> impl Iterator<Item = &[u8]> {
         self.touched.iter().map(|(key, _)| key)

@@ -34,6 +34,8 @@ pub(crate) async fn open(
     evict: Evict,
     patience: Duration,
 ) -> Result<RawTable, CreateError> {
+    // A strict table never evicts.
+    let evict = if consistency == Consistency::Strict { Evict::default() } else { evict };
     let declaration = Declaration { evict, ..Declaration::database(consistency) };
     match declare(node, name, declaration, patience).await {
         // The database already exists with another declaration. Clients use it unchanged.

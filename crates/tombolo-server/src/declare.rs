@@ -1,5 +1,6 @@
 //! Declarations of tables that clients create or alter, over RESP or HTTP.
 
+use std::pin::pin;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ use crate::time::unix_millis;
 /// Longest wait for a new table whose content has to come from peers first, and for an
 /// operator's write that goes through the leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Interval at which a strict table is looked for while it is being created.
+const ASKING: Duration = Duration::from_millis(10);
 
 /// A field of a declaration that clients give as a word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -149,12 +153,17 @@ pub(crate) async fn declare(
     declaration: Declaration,
     patience: Duration,
 ) -> Result<RawTable, CreateError> {
-    match tokio::time::timeout(patience, node.raw_table_with(name, declaration)).await {
-        // The table was created when the call began. Only the wait for its content has ended.
-        Err(_) | Ok(Err(CreateError::ShutOut(_))) => {
-            node.raw_table(name).ok_or(CreateError::Stopped)
+    let mut opening = pin!(node.raw_table_with(name, declaration));
+    loop {
+        match tokio::time::timeout(patience, &mut opening).await {
+            // A strict table is created only after the node has asked its peers for their disks.
+            Err(_) if node.raw_table(name).is_none() => tokio::time::sleep(ASKING).await,
+            // Only the wait for the table's content has ended.
+            Err(_) | Ok(Err(CreateError::ShutOut(_))) => {
+                return node.raw_table(name).ok_or(CreateError::Stopped);
+            }
+            Ok(created) => return created,
         }
-        Ok(created) => created,
     }
 }
 
@@ -207,7 +216,7 @@ mod tests {
             (Field::Policy, "lww", "yield_island"),
             (Field::OwnerDown, "no", "keep or hide"),
             (Field::Merge, "Never", "auto or hold"),
-            (Field::Consistency, "strict", "eventual or ordered"),
+            (Field::Consistency, "quorum", "eventual, ordered or strict"),
             (Field::Evict, "lru", "allkeys-lru"),
         ];
         for (field, word, known) in cases {

@@ -12,7 +12,7 @@ use tombolo_redis::acl::OWN_TABLES;
 
 use crate::conflicts::ConflictsView;
 use crate::databases::{self, DEFAULT_TABLE, USERS};
-use crate::declare::DeclarationChanges;
+use crate::declare::{DeclarationChanges, PATIENCE};
 
 /// Default limit of entries in a list of conflicts.
 pub(crate) const LISTED: usize = 1_000;
@@ -46,7 +46,9 @@ impl OperationError {
     pub(crate) fn of_request(error: WriteError, timeout: Duration) -> OperationError {
         match error {
             WriteError::Refused(Refused::Memory) => OperationError::Write(WriteError::MemoryFull),
-            WriteError::Refused(_) | WriteError::NoLeader => OperationError::Leader(error, timeout),
+            WriteError::Refused(_) | WriteError::NoLeader | WriteError::NoMajority(_) => {
+                OperationError::Leader(error, timeout)
+            }
             undone if undone.is_undone() => OperationError::Write(undone),
             other => OperationError::Leader(other, timeout),
         }
@@ -106,6 +108,22 @@ pub(crate) fn check_filled(table: &RawTable) -> Result<(), OperationError> {
     )))
 }
 
+/// Waits until this node has every acknowledged write of a strict table. That takes a majority.
+pub(crate) async fn pass_barrier(table: &RawTable) -> Result<(), OperationError> {
+    table.barrier(PATIENCE).await.map_err(|error| OperationError::of_request(error, PATIENCE))
+}
+
+/// Ends the creation of a table. A strict one is on the disks of a majority afterwards.
+pub(crate) async fn confirm_creation(table: &RawTable) -> Result<(), OperationError> {
+    pass_barrier(table).await.map_err(|error| match error {
+        OperationError::Leader(WriteError::NoMajority(why), waited) => {
+            let text = format!("the table is declared, but cannot be used yet: {why}");
+            OperationError::Leader(WriteError::NoMajority(text), waited)
+        }
+        other => other,
+    })
+}
+
 /// Looks up one table, or returns all if no name is given.
 pub(crate) fn tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, OperationError> {
     name.map_or_else(|| Ok(node.raw_tables()), |name| Ok(vec![table(node, name)?]))
@@ -126,7 +144,7 @@ pub(crate) fn tables_in_conflict(
 
 /// Alters the declaration of a table. A request without any change is refused, because it is most
 /// likely a mistake.
-pub(crate) fn alter(
+pub(crate) async fn alter(
     node: &Node,
     name: &str,
     changes: DeclarationChanges,
@@ -142,11 +160,12 @@ pub(crate) fn alter(
     if declaration.encoding != table.declaration().encoding {
         return Err(AdminError::Encoding(name.to_owned()).into());
     }
+    pass_barrier(&table).await?;
     Ok(node.admin().alter(name, declaration)?)
 }
 
 /// Drops a table. The default table cannot be dropped, because clients use it without SELECT.
-pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
+pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
     if name == DEFAULT_TABLE {
         let text =
             format!("the table {name} is database 0 of Redis clients; empty it with FLUSHDB");
@@ -163,6 +182,8 @@ pub(crate) fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
         return Err(OperationError::Conflict(text));
     }
     let table = table(node, name)?;
+    // A minority must not drop a strict table in which the majority goes on.
+    pass_barrier(&table).await?;
     node.admin().drop_table(table.name())?;
     // Release the database numbers last, so that a table keeps them if the drop is refused.
     databases::release_numbers(node, name);

@@ -117,6 +117,7 @@ impl World {
             Frame::Ping { .. }
             | Frame::Pong { .. }
             | Frame::Busy
+            | Frame::Strict(_)
             | Frame::Relayed { .. }
             | Frame::Taken { .. }
             | Frame::Used { .. }

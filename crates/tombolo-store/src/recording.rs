@@ -5,7 +5,7 @@ use crate::store::ConcurrentStore;
 use std::borrow::BorrowMut;
 use std::collections::VecDeque;
 use std::fmt;
-use tombolo_core::{Chunk, ChunkKey, EntryRef, Store, SyncBody, Table};
+use tombolo_core::{Chunk, ChunkKey, EntryRef, Incarnation, Store, SyncBody, Table};
 
 /// The messages that [`Table::replay`] makes a table of, equal to the recorded table at the moment
 /// of [`Recording::begin`]. Taking them needs no access to the table.
@@ -39,6 +39,14 @@ impl Recording {
             chunk_bytes: table.limits().chunk_bytes,
             closing: Some(closing),
         }
+    }
+
+    /// Returns the recording of a table that was never written.
+    pub fn empty() -> Recording {
+        let (store, limits) = <(ConcurrentStore, _)>::default();
+        let nobody = Incarnation::NOBODY;
+        let mut table = Table::new(nobody, store, limits, &Default::default(), Default::default());
+        Recording::begin(&mut table, 0)
     }
 
     /// Returns the next entry of the table.

@@ -52,6 +52,7 @@ mod packet;
 mod parts;
 mod read;
 mod route;
+mod strict;
 mod sync;
 mod topics;
 mod write;
@@ -71,4 +72,5 @@ pub use packet::{
     LARGE_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, packet_size, split_packet,
 };
 pub use route::relayed_ops;
+pub use strict::encode_strict;
 pub use topics::{Subscribers, encode_published, encode_subscribers, encode_used};

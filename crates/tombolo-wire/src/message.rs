@@ -12,6 +12,7 @@ use crate::parts::{
 };
 use crate::read::{Read, Reader};
 use crate::route::RELAYED;
+use crate::strict::STRICT;
 use crate::sync::{read_body, write_body};
 use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers, USED};
 use crate::write::Tags;
@@ -108,6 +109,8 @@ pub enum Frame<'a> {
     },
     /// Number of subscribers on the peer.
     Subscribers(Subscribers<'a>),
+    /// A message about the strict tables, borrowed from the frame.
+    Strict(&'a [u8]),
 }
 
 /// Decodes a frame from the peer `from`, beginning with its kind. `replaces` is a buffer for the
@@ -145,6 +148,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
         TAKEN => Frame::Taken { bytes: reader.rename("taken").u64("bytes")? },
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,
+        STRICT => Frame::Strict(reader.remainder()),
         USED => topics::read_used(&mut reader)?,
         PUBLISHED => topics::read_published(&mut reader)?,
         SUBSCRIBERS => topics::read_subscribers(&mut reader)?,
@@ -308,7 +312,7 @@ impl Follows {
     pub fn of(frame: &[u8]) -> Follows {
         let of_op = |op| Some(op_key(op)?.0);
         let table = match frame {
-            [PING | TAKEN, ..] => return Follows::Nothing,
+            [PING | TAKEN | STRICT, ..] => return Follows::Nothing,
             [PONG | BUSY | ASK_CLOCK | CLOCK, ..] => return Follows::Ops,
             [ACK | ATOMIC | SYNC, rest @ ..] => read_table(&mut Reader::new("table", rest)).ok(),
             // The first op comes after the count and its own length.

@@ -10,6 +10,7 @@ mod database;
 mod engine;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod handle;
 #[cfg(test)]
 mod insider;
 mod memory;
@@ -20,6 +21,8 @@ mod patience;
 mod report;
 mod shared;
 mod snapshot;
+#[cfg_attr(not(feature = "strict"), path = "strict/absent.rs")]
+mod strict;
 mod swim;
 mod table;
 mod topics;

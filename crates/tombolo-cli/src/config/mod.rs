@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use tombolo::{Consistency, Evict};
+
 use crate::exit::Misuse;
 
 pub use setting::Setting;
@@ -65,9 +67,30 @@ impl Config {
         Ok(())
     }
 
+    /// Refuses strict databases that this node could never serve.
+    fn check_strict(&self, origin: &str) -> Result<(), Misuse> {
+        if self.consistency != Consistency::Strict {
+            return Ok(());
+        }
+        // A node without a directory can serve strict tables only as a learner of other nodes.
+        if self.data_dir.is_none() && self.join.is_empty() && self.discovery.is_empty() {
+            return Err(Misuse(format!(
+                "{origin}: strict databases keep every write on disk. Add --data-dir DIR"
+            )));
+        }
+        if self.maxmemory_policy.is_some_and(|evict| evict != Evict::default()) {
+            return Err(Misuse(format!(
+                "{origin}: strict databases do not evict. Leave out --maxmemory-policy, and give \
+                 the cache a table of its own with `tombolo create TABLE --evict POLICY`"
+            )));
+        }
+        Ok(())
+    }
+
     /// Checks values that are valid alone, but may contradict each other.
     fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
         self.check_doors()?;
+        self.check_strict(sources.origin("consistency"))?;
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
             let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));

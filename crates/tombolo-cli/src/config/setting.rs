@@ -5,6 +5,11 @@ use clap::{Arg, ArgAction};
 /// Settings whose values may contain a password, and must not appear in messages.
 pub(super) const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
 
+/// Returns the second name of a setting, which works as a flag, a variable and a key.
+pub(super) fn alias(name: &str) -> Option<&'static str> {
+    (name == "data-dir").then_some("snapshot-dir")
+}
+
 /// Values that a setting accepts.
 pub(super) struct Value<T> {
     /// Word for the value in `--help`.
@@ -74,6 +79,7 @@ impl Setting {
         let action = if self.is_list { ArgAction::Append } else { ArgAction::Set };
         let flag = Arg::new(self.name)
             .long(self.name)
+            .visible_aliases(alias(self.name))
             .value_name(self.placeholder)
             .help(self.help())
             .action(action)

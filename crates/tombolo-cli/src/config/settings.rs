@@ -154,7 +154,8 @@ settings! {
     "max-reply" max_reply: usize = SIZE, default "256MiB";
 
     /// Consistency of the numbered databases that this node creates: ordered, where the leader
-    /// executes every write, or eventual. An existing database keeps its own.
+    /// executes every write, eventual, or strict, where a majority has every write on disk. An
+    /// existing database keeps its own.
     "consistency" consistency: Consistency = CONSISTENCY, default "ordered";
 
     /// Nodes that must have a write before its reply: all, local, or a number that includes this
@@ -194,11 +195,11 @@ settings! {
     /// Size of the conflict ledger of each table.
     "ledger-bytes" ledger_bytes: usize = SIZE, default "1MiB";
 
-    /// Directory for snapshots of the tables, which the node loads when it starts. Each node needs
-    /// its own [default: no snapshots].
-    "snapshot-dir" snapshot_dir: Option<PathBuf> = FOLDER;
+    /// Directory for the log of strict tables and the snapshots of all others, which the node loads
+    /// when it starts. Each node needs its own [default: nothing is kept].
+    "data-dir" data_dir: Option<PathBuf> = FOLDER;
 
-    /// Interval at which tables that changed are written there.
+    /// Interval at which snapshots of changed tables are written there.
     "snapshot-every" snapshot_every: Duration = DURATION, default "60s";
 
     /// Allows POST /api/v1/drills/..., which cuts and restores links.

@@ -6,7 +6,7 @@ use std::{env, fmt, process};
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use super::setting::{CONFIDENTIAL, Parse, Value, variable as variable_of};
+use super::setting::{CONFIDENTIAL, Parse, Value, alias, variable as variable_of};
 use super::{SETTINGS, Setting};
 use crate::exit::Misuse;
 
@@ -147,6 +147,8 @@ impl Sources {
         if let Some(path) = path {
             add(read_file(&path)?, &|name| in_file(name, &path));
         }
+        let of_alias = |name| alias(name).map(values).unwrap_or_default();
+        add(written(of_alias), &|name| variable_of(alias(name).unwrap_or(name)));
         add(written(values), &variable_of);
         add(flags.0.clone(), &|name| format!("--{name}"));
         Ok(Self(given))
@@ -207,7 +209,8 @@ fn written(values: impl Fn(&'static str) -> Vec<String>) -> Written {
 /// Finds a setting by its key in the file, where dashes and underscores are equivalent.
 pub(super) fn named(key: &str) -> Option<&'static str> {
     let name = key.replace('_', "-");
-    SETTINGS.iter().map(|setting| setting.name).find(|known| *known == name)
+    let mut names = SETTINGS.iter().map(|setting| setting.name);
+    names.find(|known| *known == name || alias(known) == Some(name.as_str()))
 }
 
 fn read_file(path: &Path) -> Result<Written, Misuse> {
@@ -238,7 +241,7 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, Misuse> {
         // TOML treats `cluster-name` and `cluster_name` as different keys, but they are one
         // setting.
         if values.insert(key, value).is_some() {
-            let twice = "is given twice, with a dash and with an underscore. Keep one";
+            let twice = "is given twice, in two spellings. Keep one";
             return Err(Misuse(format!("{origin} {twice}")));
         }
     }

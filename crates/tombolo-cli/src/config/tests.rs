@@ -48,6 +48,26 @@ fn flags_override_variables_and_variables_override_the_file() {
 }
 
 #[test]
+fn the_data_directory_is_also_called_snapshot_dir() {
+    let dir = |variables: &[(&str, &str)], file| {
+        config(Flags::default(), variables, file).unwrap().data_dir.unwrap()
+    };
+    assert_eq!(dir(&[], Some("snapshot_dir = 'a'")), Path::new("a"));
+    assert_eq!(dir(&[("TOMBOLO_SNAPSHOT_DIR", "b")], Some("data-dir = 'a'")), Path::new("b"));
+    let both = [("TOMBOLO_SNAPSHOT_DIR", "b"), ("TOMBOLO_DATA_DIR", "c")];
+    assert_eq!(dir(&both, None), Path::new("c"));
+}
+
+#[test]
+fn strict_databases_need_a_data_directory_somewhere_and_do_not_evict() {
+    let strict = |file| config(Flags::from([("consistency", "strict")]), &[], Some(file));
+    assert!(strict("").unwrap_err().ends_with("Add --data-dir DIR"));
+    assert!(strict("data-dir = 'a'").is_ok() && strict("join = 'a:1'").is_ok());
+    let error = strict("data-dir = 'a'\nmaxmemory-policy = 'allkeys-lru'").unwrap_err();
+    assert!(error.contains("do not evict"), "{error}");
+}
+
+#[test]
 fn secrets_are_not_printed_for_programmers() {
     let flags = Flags::from([("secret", "treasure"), ("password", "treasure")]);
     let sources = Sources::collect(None, &flags, |_| None).unwrap();
@@ -131,7 +151,7 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_LISTEN", "example.org:1", value::SOCKET.accepted),
         ("TOMBOLO_ADVERTISE", "10.0.0.1", value::HOST_PORT.accepted),
         ("TOMBOLO_JOIN", "a:1,b", value::SEEDS.accepted),
-        ("TOMBOLO_CONSISTENCY", "strict", value::CONSISTENCY.accepted),
+        ("TOMBOLO_CONSISTENCY", "quorum", value::CONSISTENCY.accepted),
         ("TOMBOLO_ACK", "0", value::ACK.accepted),
         ("TOMBOLO_ACK", "some", value::ACK.accepted),
         ("TOMBOLO_ACK_TIMEOUT", "5", value::DURATION.accepted),

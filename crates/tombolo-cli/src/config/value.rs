@@ -95,8 +95,8 @@ pub(super) const EVICTION: Value<Evict> = Value {
 };
 
 pub(super) const CONSISTENCY: Value<Consistency> = Value {
-    placeholder: "ordered|eventual",
-    accepted: "ordered or eventual",
+    placeholder: "ordered|eventual|strict",
+    accepted: "ordered, eventual or strict",
     parse: Parse::One(|text| text.parse().ok()),
 };
 

@@ -118,7 +118,7 @@ impl Cluster {
                     "{} ended by itself: {how}. Its last log lines:\n{}\nStart it again with\n  {}",
                     node.plan.name,
                     node.last_log_lines(SHOWN_LINES),
-                    node.plan.command_line()
+                    node.command_line()
                 ));
             }
         }

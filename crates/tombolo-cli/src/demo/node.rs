@@ -59,17 +59,13 @@ impl Plan {
             if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
         format!("serve --name {name} --resp {resp} --http {http} --listen {cluster}{join} --drills")
     }
-
-    /// The command that starts this node by hand.
-    pub(super) fn command_line(&self) -> String {
-        format!("{} {}", program(), self.arguments())
-    }
 }
 
 /// A node of the demo: a child process that ends together with the demo.
 pub(super) struct Node {
     pub(super) plan: Plan,
     log: PathBuf,
+    data: PathBuf,
     child: Child,
     ended: Option<ExitStatus>,
 }
@@ -77,14 +73,21 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn start(plan: Plan, folder: &Path) -> Result<Node> {
         let log = folder.join(format!("{}.log", plan.name));
-        let child =
-            spawn(&plan, &log).with_context(|| format!("cannot start the node {}", plan.name))?;
-        Ok(Node { plan, log, child, ended: None })
+        let data = folder.join(&plan.name);
+        let spawned = spawn(&plan, &log, &data);
+        let child = spawned.with_context(|| format!("cannot start the node {}", plan.name))?;
+        Ok(Node { plan, log, data, child, ended: None })
     }
 
-    /// Starts the process again after it ended.
+    /// The command that starts this node by hand.
+    pub(super) fn command_line(&self) -> String {
+        format!("{} {} --data-dir {}", program(), self.plan.arguments(), self.data.display())
+    }
+
+    /// Starts the process again after it ended, with an empty data directory.
     pub(super) fn restart(&mut self) -> Result<()> {
-        let child = spawn(&self.plan, &self.log);
+        std::fs::remove_dir_all(&self.data).context("cannot empty the data directory")?;
+        let child = spawn(&self.plan, &self.log, &self.data);
         self.child = child.with_context(|| format!("cannot start {} again", self.plan.name))?;
         self.ended = None;
         Ok(())
@@ -172,10 +175,12 @@ impl Drop for Node {
         if self.is_running() {
             self.kill();
         }
+        // Only the log is kept. A node that failed to start may have made no directory.
+        let _ = std::fs::remove_dir_all(&self.data);
     }
 }
 
-fn spawn(plan: &Plan, log: &Path) -> io::Result<Child> {
+fn spawn(plan: &Plan, log: &Path, data: &Path) -> io::Result<Child> {
     // Append, so that a restart keeps the log of the previous process.
     let log = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(std::env::current_exe()?);
@@ -187,6 +192,8 @@ fn spawn(plan: &Plan, log: &Path) -> io::Result<Child> {
     }
     command
         .args(plan.arguments().split(' '))
+        .arg("--data-dir")
+        .arg(data)
         // The node's standard input is a pipe from this process. It closes when this process ends,
         // even by SIGKILL. Other nodes do not inherit this process's end of the pipe.
         .arg("--exit-with-parent")

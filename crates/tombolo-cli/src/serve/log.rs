@@ -10,10 +10,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use tracing::Level;
 use tracing::field::Field;
 use tracing_subscriber::Layer;
 use tracing_subscriber::field::MakeExt;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -24,6 +25,8 @@ use crate::terminal::printable;
 const QUEUE: usize = 4096;
 /// Time limit for writing the last lines when the process ends.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+/// Target of the messages of the Raft library.
+const RAFT: &str = "openraft";
 
 /// Starts the log. `filter` selects the messages. With `json` each line is a JSON object.
 pub(super) fn start(filter: &Targets, json: bool) -> Queue {
@@ -49,8 +52,17 @@ pub(super) fn start(filter: &Targets, json: bool) -> Queue {
         lines.fmt_fields(debug_fn(write_field).delimited(" ")).boxed()
     };
     // Ignore the error if a logger is already installed, as in tests.
-    let _ = tracing_subscriber::registry().with(filter.clone()).with(lines).try_init();
+    let _ = tracing_subscriber::registry().with(without_raft(filter)).with(lines).try_init();
     queue
+}
+
+/// Silences the Raft library unless its debug messages are asked for. It reports each attempt to
+/// reach an absent peer as an error, while the node itself logs what needs an operator.
+fn without_raft(filter: &Targets) -> Targets {
+    if filter.would_enable(RAFT, &Level::DEBUG) {
+        return filter.clone();
+    }
+    filter.clone().with_target(RAFT, LevelFilter::OFF)
 }
 
 /// Writes a field of a line. All text passes here, so that none of a client forges a line. JSON has
@@ -142,6 +154,15 @@ mod tests {
     fn queue(length: usize) -> (Queue, Receiver<Entry>) {
         let (sender, receiver) = sync_channel(length);
         (Queue { sender, lost: Arc::default() }, receiver)
+    }
+
+    #[test]
+    fn the_raft_library_is_heard_only_at_the_level_debug() {
+        let is_heard = |filter: &str| {
+            without_raft(&filter.parse().unwrap()).would_enable("openraft::core", &Level::ERROR)
+        };
+        assert!(!is_heard("info") && !is_heard("info,tombolo=debug"));
+        assert!(is_heard("debug") && is_heard("info,openraft=debug"));
     }
 
     #[test]

@@ -181,8 +181,8 @@ async fn start(config: &Config, started_after: SystemTime) -> anyhow::Result<Nod
     if let Some(rate) = config.sync_rate {
         builder = builder.sync_rate(rate);
     }
-    if let Some(dir) = &config.snapshot_dir {
-        builder = builder.snapshots(dir, config.snapshot_every);
+    if let Some(dir) = &config.data_dir {
+        builder = builder.data_dir(dir).snapshot_every(config.snapshot_every);
     }
     if let Some(name) = &config.name {
         builder = builder.name(name);

@@ -5,7 +5,7 @@ mod render;
 mod tests;
 
 use tombolo::Status;
-use tombolo::status::Verdict;
+use tombolo::status::{StrictStatus, Verdict};
 
 use crate::args::StatusArgs;
 use crate::client::{Api, STATUS_WITHIN};
@@ -15,7 +15,7 @@ use crate::terminal::{print_json, wants_colours};
 pub use render::{held, how_far, in_order, render, verdict_line};
 
 /// Runs `tombolo status`. Exit status: 0 for a cluster that is whole or a node that is alone, 1 for
-/// any other state of the cluster, 2 if no node answers.
+/// any other state of the cluster and for a fault of strict tables, 2 if no node answers.
 pub fn run(api: &Api, args: &StatusArgs) -> Exit {
     let text = api.status_text(STATUS_WITHIN)?;
     let view = api.parsed(&text)?;
@@ -25,7 +25,7 @@ pub fn run(api: &Api, args: &StatusArgs) -> Exit {
     } else {
         render(&view, wants_colours()).print();
     }
-    Ok(status_of(is_whole(&view)))
+    Ok(status_of(is_whole(&view) && !view.strict.as_ref().is_some_and(StrictStatus::has_fault)))
 }
 
 /// True if the node can reach all members. A node without other members counts as whole.

@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{
-    LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, SyncStatus, TableStatus, Verdict,
+    LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, StrictMember, StrictStatus,
+    SyncStatus, TableStatus, Verdict,
 };
 
 use crate::terminal::{Page, Tone};
@@ -31,6 +32,9 @@ pub fn render(view: &Status, colours: bool) -> Page {
     if !view.links.is_empty() {
         page.gap().add("", &links(view).render("", colours));
     }
+    if let Some(group) = view.strict.as_ref().filter(|group| group.founded) {
+        page.gap().add("", &strict_members(group).render("", colours));
+    }
     if !view.tables.is_empty() {
         page.gap().add("", &tables(view).render("", colours));
         page.gap().add("", &declarations(view).render("", colours));
@@ -55,6 +59,7 @@ fn memory(view: &Status) -> String {
 /// The verdict and its reason in one line.
 pub fn verdict_line(view: &Status, colours: bool) -> Page {
     let tone = match view.verdict {
+        _ if view.strict.as_ref().is_some_and(StrictStatus::has_fault) => Tone::Bad,
         Verdict::Whole | Verdict::Alone => Tone::Good,
         Verdict::Joining | Verdict::Converging | Verdict::Apart => Tone::Busy,
         _ => Tone::Bad,
@@ -80,6 +85,10 @@ fn remarks(view: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     if !view.missing.is_empty() {
         lines.push(format!("not ready: {}", view.missing.join("; ")));
+    }
+    if let Some(group) = &view.strict {
+        let faults = group.unavailable.iter().chain(&group.alarms);
+        lines.extend(faults.map(|fault| format!("strict tables: {fault}")));
     }
     if !view.cuts.is_empty() {
         lines.push(format!("a drill cuts this node off from {}", view.cuts.join(", ")));
@@ -269,6 +278,20 @@ fn links(view: &Status) -> Grid<&LinkStatus> {
         .column(">OVERFLOWS", |link| grouped(link.overflows))
 }
 
+/// Members of the Raft group that keeps the strict tables.
+fn strict_members(group: &StrictStatus) -> Grid<&StrictMember> {
+    let role = |member: &StrictMember| match member.votes {
+        true if member.up && group.leader.as_ref() == Some(&member.name) => "leader",
+        true => "voter",
+        false => "learner",
+    };
+    Grid::of(&group.members)
+        .column("STRICT", |member| &member.name)
+        .column("ROLE", role)
+        .toned("STATE", |member| if member.up { ("up", Tone::Good) } else { ("away", Tone::Bad) })
+        .column(">LAG ENTRIES", |member| member.lag.map_or("-".to_owned(), grouped))
+}
+
 fn tables(view: &Status) -> Grid<&TableStatus> {
     Grid::of(in_order(view))
         .column("TABLE", |table| &table.name)
@@ -291,6 +314,7 @@ fn declarations(view: &Status) -> Grid<&TableStatus> {
             0 | 1 => table.declaration.kind.to_string(),
             count => format!("{} fragments={count}", table.declaration.kind),
         })
+        .column("CONSISTENCY", |table| table.declaration.consistency)
         .column("POLICY", |table| &table.declaration.policy)
         .column("OWNER DOWN", |table| table.declaration.owner_down)
         .column("MERGE", |table| table.declaration.merge)

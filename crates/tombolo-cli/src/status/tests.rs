@@ -2,7 +2,8 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{
     BackendStatus, DiscoveryPhase, DiscoveryStatus, Evidence, HeldStatus, LedgerStatus, LinkStatus,
-    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, SyncStatus, TableStatus,
+    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, StrictMember, SyncStatus,
+    TableStatus,
 };
 
 use super::*;
@@ -99,10 +100,34 @@ n2     12,345    1.5 MiB     0.18 ms     1 s ago     1,000             3        
 TABLE      RECORDS    SIZE  TOMBSTONES  HIDDEN  SIBLINGS  UNDECIDED  FINGERPRINT       STATE
 default  1,002,003  90 MiB           4       0         0          0  00000000000000ff  complete
 
-TABLE    KIND  POLICY            OWNER DOWN  MERGE  EVICT       TTL  EPOCH
-default  set   last_writer_wins  keep        auto   noeviction    -      0
+TABLE    KIND  CONSISTENCY  POLICY            OWNER DOWN  MERGE  EVICT       TTL  EPOCH
+default  set   eventual     last_writer_wins  keep        auto   noeviction    -      0
 ";
     assert_eq!(&*render(&view(), false), golden);
+}
+
+#[test]
+fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
+    let member = |name: &str, votes, up, lag| StrictMember { name: name.into(), votes, up, lag };
+    let strict = StrictStatus {
+        founded: true,
+        leader: Some("n1".into()),
+        members: vec![
+            member("n1", true, true, Some(0)),
+            member("n2", true, false, Some(1_200)),
+            member("n3", false, true, None),
+        ],
+        alarms: vec!["the disk is full".into()],
+        ..Default::default()
+    };
+    let text = render(&Status { strict: Some(strict), ..view() }, false);
+    let golden = "\
+STRICT  ROLE     STATE  LAG ENTRIES
+n1      leader   up               0
+n2      voter    away         1,200
+n3      learner  up               -
+";
+    assert!(text.contains(golden) && text.contains("strict tables: the disk is full"), "{text}");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn all_steps_of_the_tour_succeed() {
     let warns = output.starts_with("This build is not optimised.");
     assert_eq!(warns, env!("OPT_LEVEL") == "0", "{output}");
     for text in [
-        "all 9 steps held",
+        "all 10 steps held",
         "the write stays",
         "the later wins",
         "SIGKILL n3",
@@ -40,7 +40,10 @@ fn all_steps_of_the_tour_succeed() {
         "tombolo resolve by-hand colour --take n1:",
         "--table by-time: red again, on every node",
         "its record is hidden after",
-        "equal: 6 tables on n1, n2, n3",
+        "SET session:ada on n1, in an ordered table: OK",
+        "SET lock:payroll NX on n1 is refused: TRYAGAIN",
+        "every node has the session, and says that n3 holds the lock",
+        "equal: 7 tables on n1, n2, n3",
     ] {
         assert!(output.contains(text), "no `{text}` in\n{output}");
     }

@@ -16,3 +16,4 @@ mod snapshots;
 mod tls;
 mod transactions;
 mod typed;
+mod voters;

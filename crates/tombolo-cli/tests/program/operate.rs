@@ -204,7 +204,7 @@ fn tables_are_altered_while_the_cluster_runs() {
     wait_until("altered everywhere", || {
         run(&nodes[2], &["status"]).1.lines().any(|line| {
             let words: Vec<&str> = line.split_whitespace().collect();
-            words == ["list", "ordered_set", "newest", "hide", "auto", "noeviction", "-", "1"]
+            words.join(" ") == "list ordered_set eventual newest hide auto noeviction - 1"
         })
     });
     assert!(refused(&nodes[0], &["alter", "nothing", "--merge", "hold"]).contains("no table"));

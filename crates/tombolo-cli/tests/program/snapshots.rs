@@ -34,7 +34,7 @@ fn file(folder: &Path, ending: &str) -> Option<std::path::PathBuf> {
 fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().to_str().unwrap();
-    let arguments = ["--snapshot-dir", dir, "--snapshot-every", "20ms"];
+    let arguments = ["--data-dir", dir, "--snapshot-every", "20ms"];
     let ports = free_ports(3);
     let node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();
@@ -79,7 +79,7 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
 fn a_node_writes_a_last_snapshot_when_it_is_stopped() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("of this node");
-    let arguments = ["--snapshot-dir", dir.to_str().unwrap(), "--snapshot-every", "1h"];
+    let arguments = ["--data-dir", dir.to_str().unwrap(), "--snapshot-every", "1h"];
     let ports = free_ports(3);
     let mut node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();
@@ -102,7 +102,7 @@ fn a_node_writes_a_last_snapshot_when_it_is_stopped() {
 fn a_last_snapshot_that_fails_is_told_by_the_exit_status() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("snapshots");
-    let arguments = ["--snapshot-dir", dir.to_str().unwrap(), "--snapshot-every", "1h"];
+    let arguments = ["--data-dir", dir.to_str().unwrap(), "--snapshot-every", "1h"];
     let mut node = Node::start("solo", &arguments);
     node.wait_until_ready();
     assert_eq!(std::fs::metadata(&dir).unwrap().mode() & 0o777, 0o700);
@@ -223,7 +223,7 @@ fn snapshots_and_backups_of_a_node_under_transfers_hold_whole_transactions() {
     let folder = tempfile::tempdir().unwrap();
     let [dir, backup] = ["snapshots", "backup"].map(|name| folder.path().join(name));
     let [dir, backup] = [&dir, &backup].map(|path| path.to_str().unwrap());
-    let arguments = ["--snapshot-dir", dir, "--snapshot-every", "20ms"];
+    let arguments = ["--data-dir", dir, "--snapshot-every", "20ms"];
     let ports = free_ports(3);
     let mut node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();

@@ -193,6 +193,13 @@ impl Origins {
         }
     }
 
+    /// Forgets which dots of `origin` are dead. Only a strict table may: see rule 17.
+    pub fn rewind(&mut self, origin: Incarnation) {
+        let known = self.unsettle(origin);
+        known.seen = 0;
+        self.removed_ahead -= core::mem::take(&mut known.removed_ahead).len();
+    }
+
     /// Advances `seen` for `origin`. Removed-ahead dots that are now covered are forgotten, because
     /// a covered dot that is not live is dead anyway.
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {

@@ -110,8 +110,8 @@ pub enum Merge {
     Hold,
 }
 
-/// The order of a table's writes. With either choice reads are local, every island of a split goes
-/// on writing, and the islands merge by the policy.
+/// The order of a table's writes. Unless it is strict, every island of a split goes on writing,
+/// and the islands merge by the policy.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Consistency {
     /// The node that is asked executes a write. Only atomic operations go to the island's leader.
@@ -120,6 +120,9 @@ pub enum Consistency {
     /// The island's leader executes every write, so that the writes have one serial order while the
     /// cluster is whole.
     Ordered,
+    /// The writes are linearizable, and on the disks of a majority. In a split the majority goes
+    /// on, and the other nodes refuse. Needs data directories, and the crate's feature `strict`.
+    Strict,
 }
 
 /// The eviction policy: selects the records to delete when a node's memory is full. The names are
@@ -210,6 +213,12 @@ pub enum DeclarationError {
     /// A table with fragments cannot be ordered: each fragment would have an order of its own.
     #[error("a table with consistency=ordered has one order, and so one fragment; leave one out")]
     FragmentsOrdered,
+    /// A strict table has one order and no conflicts, and loses no record.
+    #[error(
+        "consistency=strict does not go with {0}: such a table has one order and no conflicts, \
+         and loses no record; leave {0} out"
+    )]
+    Strict(&'static str),
     /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,
@@ -248,10 +257,28 @@ impl Declaration {
             && self.encoding == Encoding::Bytes
             // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
             // seen.
-            && self.policy == Policy::Newest
+            && (self.policy == Policy::Newest || self.is_strict())
             && self.owner_down == OwnerDown::Keep
             && self.fragments < 2
             && self.ttl_millis().is_none()
+    }
+
+    /// Returns true for `consistency=strict`.
+    pub fn is_strict(&self) -> bool {
+        self.consistency == Consistency::Strict
+    }
+
+    /// Returns the first setting that a strict table cannot have.
+    fn unfit_for_log(&self) -> Option<&'static str> {
+        let settings = [
+            (self.kind == Kind::Bag, "kind=bag"),
+            (!matches!(self.policy, Policy::LastWriterWins | Policy::Newest), "this policy"),
+            (self.owner_down == OwnerDown::Hide, "owner_down=hide"),
+            (self.merge == Merge::Hold, "merge=hold"),
+            (self.fragments > 1, "fragments"),
+            (self.evict != Evict::NoEviction, "evict"),
+        ];
+        settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
     }
 
     /// Maximum number of fragments of one table.
@@ -259,6 +286,9 @@ impl Declaration {
 
     /// Checks that the declaration is valid.
     pub fn check(&self) -> Result<(), DeclarationError> {
+        if let Some(setting) = self.unfit_for_log().filter(|_| self.is_strict()) {
+            return Err(DeclarationError::Strict(setting));
+        }
         if self.owner_down == OwnerDown::Hide {
             match self.policy {
                 Policy::LastWriterWins => return Err(DeclarationError::LastWriterWinsHides),
@@ -305,9 +335,10 @@ impl Declaration {
     }
 
     /// True if this declaration can be altered to `other`: kind, encoding, fragments and second key
-    /// stay the same.
+    /// stay the same, and both are strict or neither.
     pub fn can_become(&self, other: &Declaration) -> bool {
         self.kind == other.kind
+            && self.is_strict() == other.is_strict()
             && self.encoding == other.encoding
             && self.fragments == other.fragments
             && self.policy.per() == other.policy.per()
@@ -359,7 +390,8 @@ words!(OwnerDown, "choice for owner_down",
     OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
 words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Hold => "hold");
 words!(Consistency, "consistency",
-    Consistency::Eventual => "eventual", Consistency::Ordered => "ordered");
+    Consistency::Eventual => "eventual", Consistency::Ordered => "ordered",
+    Consistency::Strict => "strict");
 words!(Evict, "eviction policy",
     Evict::NoEviction => "noeviction", Evict::AllKeysLru => "allkeys-lru",
     Evict::AllKeysLfu => "allkeys-lfu", Evict::AllKeysRandom => "allkeys-random",

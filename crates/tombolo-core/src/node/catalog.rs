@@ -79,6 +79,9 @@ impl Declared {
         if ours.encoding != wanted.encoding {
             return Err(AdminError::Encoding(table));
         }
+        if ours.is_strict() != wanted.is_strict() {
+            return Err(AdminError::Strict(table));
+        }
         if ours.fragments != wanted.fragments {
             let ours = ours.fragments;
             return Err(AdminError::Fragments { table, ours, wanted: wanted.fragments });

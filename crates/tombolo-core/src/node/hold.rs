@@ -177,7 +177,11 @@ impl<T: Tables> Holding<'_, T> {
     /// Handles a linked peer that also has the table: starts replicating with the peer, or holds it
     /// apart.
     pub(super) fn meet(&mut self, peer: Incarnation, id: TableId) {
-        if self.cx.catalog[id].declaration.holds() || self.holds.is_rehearsal {
+        if self.cx.catalog[id].declaration.is_strict() {
+            // The nodes share only the declaration. The records come from the log (rule 17).
+            self.replication.add_peer(peer, id);
+            self.replication.on_synced(peer, id);
+        } else if self.cx.catalog[id].declaration.holds() || self.holds.is_rehearsal {
             self.hold(peer, id);
         } else {
             self.tell_table(id);

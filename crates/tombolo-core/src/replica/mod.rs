@@ -182,6 +182,12 @@ impl<S: Store> Replica<S> {
         self.origins.advance(origin, seq);
     }
 
+    /// Forgets the clock, and which writes of `origin` were seen. Those that are live stay.
+    pub fn rewind(&mut self, origin: Incarnation) {
+        self.clock = Default::default();
+        self.origins.rewind(origin);
+    }
+
     /// Advances `seen` of `origin` to `seq` at the end of a sync.
     pub fn claim(&mut self, origin: Incarnation, seq: u64) {
         if seq > self.origins.seen(origin) {

@@ -110,7 +110,10 @@ impl<S: Store> Table<S> {
 
     /// Sets the other members of the cluster. Only stability depends on them.
     pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
-        self.stability.set_members(others);
+        // No member can send a strict table an older write.
+        if !self.is_strict {
+            self.stability.set_members(others);
+        }
     }
 
     /// Sets the roster of the cluster, which the table only keeps for its writers.

@@ -5,12 +5,14 @@ mod atomic;
 mod clearing;
 mod conflicts;
 mod links;
+mod logged;
 mod snapshot;
 mod syncs;
 mod upkeep;
 mod view;
 
 pub use arrivals::Arrival;
+pub use logged::Installed;
 pub use snapshot::Replayed;
 pub use upkeep::Sweep;
 
@@ -83,6 +85,7 @@ pub struct Table<S> {
     responses: Responses,
     upkeep: Upkeep,
     limits: Limits,
+    is_strict: bool,
     is_open: bool,
     paused: bool,
 }
@@ -96,6 +99,7 @@ impl<S: Store> Table<S> {
         declaration: &Declaration,
         epochs: Epochs,
     ) -> Table<S> {
+        let is_strict = declaration.is_strict();
         let replica = Replica::new(me, store, declaration, epochs);
         let conflicts = Conflicts::new(limits.ledger_bytes, declaration);
         Table {
@@ -108,7 +112,9 @@ impl<S: Store> Table<S> {
             syncs: Syncs::default(),
             responses: Responses::default(),
             upkeep: Upkeep::default(),
-            limits,
+            // The time of a log is the same on all nodes.
+            limits: if is_strict { Limits { max_drift: 0, ..limits } } else { limits },
+            is_strict,
             is_open: false,
             paused: false,
         }
@@ -169,8 +175,10 @@ impl<S: Store> Table<S> {
     ///
     /// Ops that arrive during a pause are dropped, so memory stays bounded. Afterwards they form an
     /// ordinary gap, which a sync fills. The caller must hold back [`Table::write`].
+    ///
+    /// A strict table does not pause, because its log must go on.
     pub fn pause(&mut self) {
-        self.paused = true;
+        self.paused = !self.is_strict;
         // Abandon open syncs, because their final phase would remove records and advance `seen`.
         self.syncs.abandon_all();
         self.early = Early::default();

@@ -79,6 +79,11 @@ impl<S: Store> Table<S> {
             || self.is_turning()
     }
 
+    /// Returns true if a value may have expired by `time`, and has not been removed.
+    pub fn has_expired(&self, time: Millis) -> bool {
+        self.content.replica().is_sweep_due(time, 0)
+    }
+
     /// Begins a round of upkeep, and does its cheap tasks.
     fn begin_round(&mut self, now: Millis) {
         // The next three statements release state that no member needs any more.
@@ -161,6 +166,7 @@ impl<S: Store> Table<S> {
     /// clock from removing the value early for all nodes (rule 9).
     pub fn sweep(&mut self, time: Millis, which: Sweep) -> bool {
         self.set_wall(time);
+        let which = if self.is_strict { Sweep::All } else { which };
         if self.paused || which == Sweep::Nothing {
             return false;
         }

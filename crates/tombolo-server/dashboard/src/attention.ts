@@ -17,6 +17,8 @@ export function remarks(live: Live): Remark[] {
   const found: Remark[] = [];
   const say = (text: string, href?: string) => found.push(href ? { text, href } : { text });
   if (status.missing.length) say(`This node is not ready: ${status.missing.join("; ")}.`);
+  if (status.strict?.unavailable) say(`Strict tables: ${status.strict.unavailable}`);
+  for (const alarm of status.strict?.alarms ?? []) say(`Strict tables: ${alarm}`);
   if (status.cuts.length) {
     say(`A drill cuts this node off from ${some(status.cuts)}.`, "#/drills");
   }

@@ -4,7 +4,7 @@ import { remarks } from "./attention";
 import { Chart } from "./chart";
 import type { Live } from "./feed";
 import { compact, count, size, some, span, trip } from "./format";
-import type { Member } from "./model";
+import type { Member, Strict } from "./model";
 import { Action, Grid, Tag } from "./parts";
 import { Picture } from "./picture";
 
@@ -21,6 +21,12 @@ export function Cluster({ live }: { live: Live }) {
           <h2>Nodes</h2>
           <Members live={live} />
         </section>
+        {live.status.strict?.founded && (
+          <section class="nodes">
+            <h2>Strict tables</h2>
+            <StrictMembers {...live.status.strict} />
+          </section>
+        )}
       </div>
       <div>
         {found.length > 0 && (
@@ -155,4 +161,24 @@ function Members({ live: { status } }: { live: Live }) {
     { name: "Hears" },
   ];
   return <Grid label="Nodes" heads={heads} rows={rows} />;
+}
+
+function StrictMembers({ members, leader }: Strict) {
+  // A node that lost its disk is listed twice for a while, so its name is no key.
+  const rows = members.map(({ name, votes, up, lag }, at) => ({
+    key: `${at}`,
+    cells: [
+      name,
+      !votes ? "learner" : up && name === leader ? "leader" : "voter",
+      up ? <Tag tone="good">up</Tag> : <Tag tone="bad">away</Tag>,
+      lag === null ? "–" : count(lag),
+    ],
+  }));
+  const heads = [
+    { name: "Node" },
+    { name: "Role" },
+    { name: "State" },
+    { name: "Entries behind", number: true },
+  ];
+  return <Grid label="Members for strict tables" heads={heads} rows={rows} />;
 }

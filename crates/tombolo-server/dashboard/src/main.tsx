@@ -101,7 +101,9 @@ function Verdict({ live }: { live: Live }) {
     );
   }
   return (
-    <h1 class={`verdict ${TONES[status.verdict]}`}>
+    <h1
+      class={`verdict ${status.strict?.unavailable || status.strict?.alarms.length ? "bad" : TONES[status.verdict]}`}
+    >
       <strong role="status">{status.verdict}</strong> {reason(status)}
     </h1>
   );

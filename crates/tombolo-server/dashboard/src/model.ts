@@ -20,6 +20,15 @@ export interface Link {
   round_trip_micros: number;
 }
 
+/** The Raft group of the strict tables. */
+export interface Strict {
+  founded: boolean;
+  leader: string | null;
+  unavailable: string | null;
+  members: { name: string; votes: boolean; up: boolean; lag: number | null }[];
+  alarms: string[];
+}
+
 export interface Status {
   name: string;
   cluster: string;
@@ -37,6 +46,7 @@ export interface Status {
   cuts: string[];
   rehearsing: boolean;
   leader: string;
+  strict: Strict | null;
   clocks: { node: string; ahead_ms: number; wrong: boolean }[];
   paths: { peer: string; problem: string }[];
   faults: { what: string; table: string | null; cause: string; count: number }[];
@@ -63,6 +73,7 @@ export interface Table {
   name: string;
   kind: string;
   encoding: "bytes" | "typed";
+  consistency: "eventual" | "ordered" | "strict";
   policy: string;
   ttl_ms: number | null;
   fragments: number;

@@ -82,7 +82,8 @@ const needsSomebody = (table: Table) =>
   table.ledger.undecided > 0 || table.conflict !== null || table.held.some((held) => held.apart);
 
 function declared(table: Table) {
-  const parts = [table.kind, table.policy];
+  // A strict table has no conflicts that its policy could decide.
+  const parts = [table.kind, table.consistency === "strict" ? "strict" : table.policy];
   if (table.encoding === "typed") parts.push("typed");
   if (table.ttl_ms !== null) parts.push(`expires after ${span(table.ttl_ms)}`);
   if (table.fragments > 1) parts.push(`${table.fragments} fragments`);

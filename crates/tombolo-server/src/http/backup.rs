@@ -8,7 +8,7 @@ use axum::body::HttpBody;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use tombolo::backup::{RestoreError, RestoreOptions, Restored};
+use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
 
 use super::idle::Connection;
 use super::params::query_of;
@@ -28,8 +28,8 @@ pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request)
         operate::table(&state.node, name)?;
     }
     let place = state.backups.take()?;
-    let backup = state.node.backup(query.table.as_deref());
-    let backup = backup.map_err(|error| ApiError::new(StatusCode::CONFLICT, error.to_string()))?;
+    let backup = state.node.backup(query.table.as_deref()).await;
+    let backup = backup.map_err(backup_error)?;
     let (sender, body) = fallible_stream();
     // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
     // always-ready task would delay all clients. The thread ends with the connection, because the
@@ -79,6 +79,14 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
 fn progress_of(request: &Request) -> impl Fn() + use<> {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     move || connection.iter().for_each(|connection| connection.advance())
+}
+
+fn backup_error(error: BackupError) -> ApiError {
+    let code = match error {
+        BackupError::Unconfirmed { .. } => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::CONFLICT,
+    };
+    ApiError::new(code, error.to_string())
 }
 
 fn restore_error(error: RestoreError) -> ApiError {

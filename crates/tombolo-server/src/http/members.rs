@@ -1,11 +1,22 @@
-//! HTTP handler that lets an operator forget a member that will not return.
+//! HTTP handlers for members that will not return.
+
+use axum::http::StatusCode;
 
 use super::params::Call;
-use super::response::{self, Answer};
-use super::view::NameQuery;
+use super::response::{self, Answer, ApiError, bad};
+use super::view::{NameQuery, RecoverQuery, RecoveredView};
 use crate::operate::OperationError;
 
 pub(super) async fn forget(Call(caller, query): Call<NameQuery>) -> Answer {
     caller.node().admin().forget(&query.name).map_err(OperationError::from)?;
     Ok(response::field("forgotten", query.name))
+}
+
+pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
+    if !query.accept_loss {
+        return Err(bad("a recovery may lose acknowledged writes; add accept_loss=true"));
+    }
+    let outcome = caller.node().admin().recover().await;
+    let recovered = outcome.map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
+    Ok(response::ok(&RecoveredView { recovered }))
 }

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use tombolo::Status;
 use tombolo::status::{
     CertificateStatus, ClockStatus, Freshness, Latencies, LinkStatus, MemberState, MemoryStatus,
-    TableStatus, Verdict,
+    StrictStatus, TableStatus, Verdict,
 };
 
 use crate::time::millis;
@@ -33,6 +33,9 @@ pub(super) fn render(status: &Status, times: Times<'_>) -> String {
     conflicts(&mut text, &status.tables);
     clocks(&mut text, &status.clocks);
     lags(&mut text, &status.freshness);
+    if let Some(group) = &status.strict {
+        strict(&mut text, group);
+    }
     // The two histograms are not in the status: the servers count them as they work.
     let help = "Time for which the replies to writes waited for acknowledgements.";
     text.histogram("tombolo_write_acknowledged_seconds", help, times.acknowledged);
@@ -246,6 +249,32 @@ fn lags(text: &mut Text, freshness: &Freshness) {
             text.sample(name, &[("node", &member.node)], age.as_secs_f64());
         }
     }
+}
+
+fn strict(text: &mut Text, group: &StrictStatus) {
+    let help = "1 if this node serves strict tables, 0 without a majority.";
+    text.single("tombolo_strict_available", help, u8::from(group.unavailable.is_none()));
+    let help = "Faults of strict tables that need an operator.";
+    text.single("tombolo_strict_alarms", help, group.alarms.len());
+    text.single("tombolo_strict_voters", "Members that vote.", group.voters().count());
+    let up = group.voters().filter(|voter| voter.up).count();
+    text.single("tombolo_strict_voters_up", "Voters that this node reaches, itself included.", up);
+    text.family("tombolo_strict_leader", "1 for the leader, if this node hears from one.");
+    if let Some(leader) = &group.leader {
+        text.sample("tombolo_strict_leader", &[("node", leader)], 1);
+    }
+    let name = "tombolo_strict_lag_entries";
+    text.family(name, "Entries of the leader's log that a member lacks.");
+    // A node that lost its disk is listed twice for a while, but is up only once.
+    for member in group.members.iter().filter(|member| member.up) {
+        if let Some(lag) = member.lag {
+            text.sample(name, &[("node", &member.name)], lag);
+        }
+    }
+    let help = "Index of the last entry that this node has applied.";
+    text.single("tombolo_strict_applied_index", help, group.applied);
+    text.single("tombolo_strict_log_bytes", "Bytes of the log of this node.", group.log_bytes);
+    text.single("tombolo_strict_recoveries", "Recoveries from a lost majority.", group.recoveries);
 }
 
 fn seconds(at: SystemTime) -> f64 {

@@ -99,6 +99,7 @@ fn router(state: Arc<ApiState>) -> Router {
         .route("/api/v1/tables/approve", post(tables::approve))
         .route("/api/v1/tables/choose", post(tables::choose))
         .route("/api/v1/members/forget", post(members::forget))
+        .route("/api/v1/strict/recover", post(members::recover))
         .route("/api/v1/conflicts", get(conflicts::list))
         .route("/api/v1/conflicts/resolve", post(conflicts::resolve))
         .route("/api/v1/conflicts/undo", post(conflicts::undo))
@@ -163,8 +164,8 @@ async fn unknown_path(uri: Uri) -> ApiError {
         "there is no path {}. Available are / (the dashboard), /health, /ready, /metrics and, \
          below /api/v1/, status, status/live, record, records, records/set, records/delete, watch, \
          tables, tables/create, tables/alter, tables/drop, tables/approve, tables/choose, \
-         members/forget, conflicts, conflicts/resolve, conflicts/undo, converged, digest, backup, \
-         restore, drills/cut, drills/heal and drills/rehearse",
+         members/forget, strict/recover, conflicts, conflicts/resolve, conflicts/undo, converged, \
+         digest, backup, restore, drills/cut, drills/heal and drills/rehearse",
         uri.path()
     );
     ApiError::new(StatusCode::NOT_FOUND, error)
@@ -172,7 +173,8 @@ async fn unknown_path(uri: Uri) -> ApiError {
 
 async fn wrong_method(uri: Uri) -> ApiError {
     // The paths that `router` serves with POST.
-    let changing = ["drills/", "tables/", "members/", "conflicts/", "records/", "restore"];
+    let changing =
+        ["drills/", "tables/", "members/", "strict/", "conflicts/", "records/", "restore"];
     let changes = uri
         .path()
         .strip_prefix("/api/v1/")

@@ -41,6 +41,7 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
         return Err(bad(format!("limit is a number from 1 to {MOST}")));
     }
     let table = caller.filled_table(&query.table)?;
+    operate::pass_barrier(&table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
     // The search takes milliseconds, in which this thread could not serve clients.
     let searched = tokio::task::spawn_blocking(move || {
@@ -80,6 +81,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         // Check the rights before the lookup, whose result would reveal whether the key exists.
         Kind::Set | Kind::OrderedSet => caller.locate(table.name(), id)?.1,
     };
+    operate::pass_barrier(&table).await?;
     // In a bag, the key is known only after the object is found, so the rights are checked then.
     let found = table.read(&id, |record| {
         let record = record?;

@@ -22,24 +22,25 @@ pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
     declaration.check().map_err(bad)?;
     declare::check_room(caller.node(), &query.name).map_err(OperationError::from)?;
     let created = declare::declare(caller.node(), &query.name, declaration, PATIENCE).await;
-    created.map_err(|error| match error {
+    let table = created.map_err(|error| match error {
         tombolo::CreateError::Invalid(_) | tombolo::CreateError::Field(_) => bad(error),
         // All other errors depend on the cluster's state, such as a different declaration of the
         // table.
         other => ApiError::new(StatusCode::CONFLICT, other.to_string()),
     })?;
+    operate::confirm_creation(&table).await?;
     show(&caller, &query.name)
 }
 
 pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
-    operate::alter(caller.node(), &query.name, changes(&query)?)?;
+    operate::alter(caller.node(), &query.name, changes(&query)?).await?;
     show(&caller, &query.name)
 }
 
 pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {
     caller.check(Some(&query.name), None)?;
-    operate::drop(caller.node(), &query.name)?;
+    operate::drop(caller.node(), &query.name).await?;
     Ok(response::field("dropped", query.name))
 }
 

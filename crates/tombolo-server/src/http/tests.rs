@@ -5,7 +5,7 @@ use tombolo::status::{
     DiscoveryStatus, DownReason, Evidence, FaultStatus, Freshness, HeldStatus, Latencies,
     LedgerStatus, LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus,
     NodeDown, PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
-    SnapshotStatus, SyncStatus, TableSnapshot, TableStatus, Verdict,
+    SnapshotStatus, StrictMember, StrictStatus, SyncStatus, TableSnapshot, TableStatus, Verdict,
 };
 use tombolo::{Declaration, Kind, Status};
 
@@ -205,6 +205,20 @@ fn fill_discovery(status: &mut Status) {
 }
 
 /// A status in which every field has a value.
+fn strict() -> StrictStatus {
+    let member = |votes, up, lag| StrictMember { name: "n2".into(), votes, up, lag: Some(lag) };
+    StrictStatus {
+        founded: true,
+        leader: Some("n1".into()),
+        unavailable: None,
+        members: vec![member(true, false, 9), member(false, true, 2)],
+        applied: 9,
+        log_bytes: 300,
+        recoveries: 0,
+        alarms: vec!["a".into()],
+    }
+}
+
 fn full_status() -> Status {
     let mut status = status();
     status.tables[0].progress = Some(progress());
@@ -264,6 +278,7 @@ fn full_status() -> Status {
         set_aside: vec!["x".into()],
         tables: [("T".to_owned(), build!(TableSnapshot { at: at(1), bytes: 2 }))].into(),
     }));
+    status.strict = Some(strict());
     fill_discovery(&mut status);
     for member in &mut status.members {
         member.evidence = Evidence::Silence;
@@ -330,10 +345,17 @@ fn every_metric_is_documented() {
 fn metrics_carry_what_the_status_says() {
     let mut status = status();
     status.tables[0].progress = Some(progress());
+    status.strict = Some(strict());
     let text = metrics::render(&status, times(&Latencies::default()));
     for line in [
         "tombolo_uptime_seconds 9",
         "tombolo_ready 1",
+        "tombolo_strict_available 1",
+        "tombolo_strict_alarms 1",
+        "tombolo_strict_voters 1",
+        "tombolo_strict_voters_up 0",
+        "tombolo_strict_leader{node=\"n1\"} 1",
+        "tombolo_strict_lag_entries{node=\"n2\"} 2",
         "tombolo_verdict{verdict=\"whole\"} 1",
         "tombolo_verdict{verdict=\"split\"} 0",
         "tombolo_members{state=\"up\"} 2",

@@ -15,8 +15,8 @@ pub use live::{LiveTable, LiveView, Sample, UserView};
 pub use record::{RecordView, RecordsView};
 pub(super) use request::{
     ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, NameQuery, RecordQuery,
-    RecordsQuery, RehearseQuery, ResolveQuery, RestoreQuery, SetQuery, TableQuery, UndoQuery,
-    WatchQuery,
+    RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery, RestoreQuery, SetQuery, TableQuery,
+    UndoQuery, WatchQuery,
 };
 
 pub use crate::conflicts::ConflictsView;
@@ -59,4 +59,11 @@ pub struct RestoreView {
 pub struct ErrorView {
     /// The reason, and what to do about it.
     pub error: String,
+}
+
+/// Outcome of a recovery from a lost majority.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecoveredView {
+    /// Description of the recovery, and of the writes that may be lost.
+    pub recovered: String,
 }

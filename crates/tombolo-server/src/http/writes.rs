@@ -1,5 +1,7 @@
 //! Writes of single records, for people and scripts. Programs use the Redis protocol.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use tombolo::raw::{AtomicOp, Edit, Expiry, RawTable};
 use tombolo::{Ack, Kind, Receipt};
@@ -18,14 +20,16 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
     let value = required(query.value, query.value_base64, "value")?;
     let (table, key) = caller.locate(&query.table, key)?;
     let value = value.value(&table, &key)?;
-    let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
+
     let receipt = match table.kind() {
         // A bag has no single value that could be replaced.
         Kind::Bag => {
+            let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
             Some(table.insert_object(&key, &value, expires).map_err(OperationError::from)?)
         }
         Kind::Set | Kind::OrderedSet => {
-            let expiry = expires.map_or(Expiry::Default, Expiry::At);
+            let expiry =
+                query.ttl_ms.map(Duration::from_millis).map_or(Expiry::Default, Expiry::In);
             write(&table, key, Edit::Put { value: value.into(), expiry }).await?
         }
     };
@@ -43,7 +47,7 @@ pub(super) async fn delete(Call(caller, query): Call<DeleteQuery>) -> Answer {
     written(&table, receipt)
 }
 
-/// Changes a key, through the leader if the table is `ordered`.
+/// Changes a key, through the leader unless the table is `eventual`.
 async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Receipt>, ApiError> {
     let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, PATIENCE).await;
     Ok(done.map_err(|error| OperationError::of_request(error, PATIENCE))?.0.receipt)

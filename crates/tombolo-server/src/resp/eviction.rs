@@ -54,10 +54,10 @@ impl Shared {
         Ok((settings, receipt.map_err(failure::of_write)?))
     }
 
-    /// Alters a database, unless it is a bag, which cannot evict.
+    /// Alters a database, unless it is a bag or strict, and so cannot evict.
     fn give_policy(&self, table: &RawTable, evict: Evict) -> Result<(), OperationError> {
         let old = table.declaration();
-        if old.kind == Kind::Bag || old.evict == evict {
+        if old.kind == Kind::Bag || table.is_strict() || old.evict == evict {
             return Ok(());
         }
         Ok(self.node.admin().alter(table.name(), Declaration { evict, ..old })?)

@@ -39,8 +39,11 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tombolo::{CreateError, Node};
+use tokio_util::task::AbortOnDropHandle;
+use tombolo::raw::RawTable;
+use tombolo::{Consistency, CreateError, Node};
 use tombolo_redis::PROCEDURE;
 
 use self::acl::{AclFile, AclFileError};
@@ -48,6 +51,7 @@ use self::clients::order::in_order;
 use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
+use self::numbering::save_numbers;
 use self::shared::Shared;
 use crate::accept::Failures;
 use crate::databases::{DEFAULT_TABLE, open};
@@ -57,6 +61,9 @@ pub use settings::Settings;
 
 /// Time that connections have to finish their work when the server stops.
 const GRACE: Duration = Duration::from_secs(2);
+/// Interval at which a strict database 0 is tried again, if the cluster cannot have it yet.
+const OPEN_AGAIN: Duration = Duration::from_millis(200);
+
 /// Idle time after which TCP keepalive probes begin. The connection ends if they go unanswered for
 /// the same time again. Both times are as in Redis.
 const PROBE_AFTER: Duration = Duration::from_secs(300);
@@ -97,14 +104,16 @@ pub async fn run(
     });
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
-    let evict = settings.maxmemory_policy.unwrap_or_default();
-    // Do not wait for the table's first sync: clients get LOADING until it completes.
-    let table = open(&node, DEFAULT_TABLE, settings.consistency, evict, Duration::ZERO).await?;
+    let opening = open_default(&listener, &node, &settings);
+    let Some(table) = shutdown.run_until_cancelled(opening).await.transpose()? else {
+        return Ok(());
+    };
     let port = listener.local_addr().map_or(0, |address| address.port());
     let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port));
 
     let mut connections = JoinSet::new();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
+    let _saving = AbortOnDropHandle::new(tokio::spawn(save_numbers(shared.node.clone())));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut commands = 0;
@@ -136,10 +145,44 @@ pub async fn run(
     // New clients are refused from here on, while the connected ones finish.
     drop(listener);
     let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(GRACE, drained).await.is_err() {
+    if timeout(GRACE, drained).await.is_err() {
         connections.shutdown().await;
     }
     Ok(())
+}
+
+/// Opens database 0. A strict one may have to wait for more nodes with a data directory, which may
+/// be starting. Clients are told that meanwhile.
+async fn open_default(
+    listener: &TcpListener,
+    node: &Node,
+    settings: &Settings,
+) -> Result<RawTable, CreateError> {
+    let evict = settings.maxmemory_policy.unwrap_or_default();
+    let mut told = String::new();
+    loop {
+        // Do not wait for the table's first sync: clients get LOADING until it completes.
+        let why = match open(node, DEFAULT_TABLE, settings.consistency, evict, Duration::ZERO).await
+        {
+            Err(CreateError::Strict(why)) => why,
+            Ok(table) if settings.consistency == Consistency::Strict && !table.is_strict() => {
+                tracing::warn!(
+                    "--consistency strict does not apply to database 0, which exists and is not \
+                     strict; copy its keys to a new table"
+                );
+                return Ok(table);
+            }
+            opened => return opened,
+        };
+        if why != told {
+            tracing::warn!("database 0 is not there yet: {why}");
+            told = why;
+        }
+        while let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await {
+            refuse(stream, &format!("-TRYAGAIN {told}\r\n")).await;
+        }
+        tokio::time::sleep(OPEN_AGAIN).await;
+    }
 }
 
 fn admit(
@@ -161,7 +204,7 @@ fn admit(
     // Only this task admits connections, so the free slot cannot be taken before `add`.
     if shared.registry.len() >= shared.settings.max_connections && !shared.registry.make_room() {
         shared.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
-        connections.spawn(refuse(stream));
+        connections.spawn(refuse(stream, "-ERR max number of clients reached\r\n"));
         return;
     }
     let is_admitted = shared.admits(&shared.users.default_user(), None, client.address);
@@ -220,9 +263,9 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&probes)
 }
 
-async fn refuse(mut stream: TcpStream) {
+async fn refuse(mut stream: TcpStream, reply: &str) {
     // The result is ignored: a client that does not read the reason is refused all the same.
-    let _ = stream.write_all(b"-ERR max number of clients reached\r\n").await;
+    let _ = stream.write_all(reply.as_bytes()).await;
 }
 
 #[cfg(test)]

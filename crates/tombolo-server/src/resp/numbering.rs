@@ -1,6 +1,7 @@
 //! Database numbers that clients give to tables.
 
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
+use tombolo::Node;
+use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Filter, RawTable};
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
 
@@ -23,8 +24,16 @@ impl Shared {
 
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
+        let is_blank = self.node.admin().is_blank();
         self.numbers_known().await?;
         let name = self.table_name(number);
+        // The number may be that of a strict table, whose clients must not get a second copy.
+        if is_blank && self.node.raw_table(&name).is_none() {
+            return Err(Failure::other(
+                "TRYAGAIN this node has started with an empty data directory, and does not know \
+                 the databases of its cluster yet; start or connect a majority of the nodes",
+            ));
+        }
         open(&self.node, &name, self.settings.consistency, self.eviction_policy(), PATIENCE)
             .await
             .map_err(failure::of_create)
@@ -50,6 +59,14 @@ impl Shared {
         if self.node.raw_table(&usual).is_some() {
             return if usual == name { Ok(()) } else { Err(taken(&usual)) };
         }
+        let is_strict = self.node.raw_table(name).is_some_and(|table| table.is_strict());
+        let is_new = is_strict && self.table_name(database) != name;
+        if let Some(away) = is_new.then(|| self.node.status().unavailable.pop()).flatten() {
+            return Err(Failure::Other(format!(
+                "TRYAGAIN the table is there, but {away} is away, and would give its clients \
+                 another table as database {database}; start it, or run `tombolo forget {away}`"
+            )));
+        }
         let numbers = own_table(&self.node, NUMBERS).await?;
         let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
         let key = database.to_string().into_bytes();
@@ -62,7 +79,12 @@ impl Shared {
             (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
                 Err(taken(&String::from_utf8_lossy(&other)))
             }
-            _ => Ok(()),
+            _ => self.node.admin().save(NUMBERS).await.map_err(|error| {
+                Failure::Other(format!(
+                    "ERR the table has the number, but this node cannot save it: {error}; mend \
+                     its data directory, and send the command again"
+                ))
+            }),
         }
     }
 
@@ -82,5 +104,26 @@ impl Shared {
             .await
             .map_err(|_| Failure::Loading)?
             .map_err(failure::of_write)
+    }
+}
+
+/// Saves the numbers whenever they change, until the node ends. A strict table survives a power
+/// cut, and without its number clients would get an empty database in its place.
+pub(super) async fn save_numbers(node: Node) -> Option<()> {
+    let mut events = node.events();
+    let numbers = loop {
+        match node.raw_table(NUMBERS) {
+            Some(numbers) => break numbers,
+            None => drop(events.next().await?),
+        }
+    };
+    drop(events);
+    numbers.writable().await.ok()?;
+    let mut changes = numbers.watch_changes(Filter::All);
+    loop {
+        if let Err(error) = node.admin().save(NUMBERS).await {
+            tracing::warn!("the database numbers are not saved: {error}");
+        }
+        changes.next().await?;
     }
 }

@@ -9,7 +9,7 @@ use crate::support::typed::{BITS, HASHES, LISTS, MIXED, SETS, SORTED_SETS};
 use crate::support::{
     Client, Server,
     redis::{Redis, is_wanted, reply},
-    until, whole,
+    strict_trio, until, whole,
 };
 use proptest::{
     collection::vec,
@@ -247,7 +247,20 @@ fn compare_all(commands: &'static [&str]) {
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
     whole(&servers);
-    compare(&redis, &servers, commands);
+    compare(&redis, &servers, commands, 100);
+}
+
+#[test]
+fn a_strict_database_replies_as_redis_does() {
+    if !is_wanted() {
+        return;
+    }
+    let redis = Redis::start();
+    let dir = tempfile::tempdir().unwrap();
+    let servers = strict_trio(dir.path(), Settings::default());
+    for commands in [STRINGS, MIXED, HASHES, SETS, SORTED_SETS, LISTS, BITS, TRANSACTIONS] {
+        compare(&redis, &servers, commands, 2);
+    }
 }
 
 #[test]
@@ -374,9 +387,9 @@ fn every_transaction_replies_as_in_redis() {
     compare_all(TRANSACTIONS);
 }
 
-fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str]) {
+fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str], cases: u32) {
     let config = Config {
-        cases: 100,
+        cases,
         rng_seed: RngSeed::Fixed(7),
         failure_persistence: None,
         ..Config::default()

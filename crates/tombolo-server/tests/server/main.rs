@@ -25,6 +25,7 @@ mod scanning;
 mod scripting;
 mod spring;
 mod statistics;
+mod strict;
 mod support;
 mod types;
 mod waiting;

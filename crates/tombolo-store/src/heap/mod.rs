@@ -33,7 +33,9 @@ pub use arenas::set_room;
 pub use compaction::Compaction;
 pub(crate) use compaction::is_compacting;
 pub use pages::trim_elsewhere;
-pub use usage::{CountedSystem, allocated_by_thread, allocated_elsewhere, allocated_records, unallocated};
+pub use usage::{
+    CountedSystem, allocated_by_thread, allocated_elsewhere, allocated_records, unallocated,
+};
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::Deref;

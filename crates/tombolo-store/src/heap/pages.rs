@@ -95,13 +95,6 @@ pub(super) fn unmap_huge(start: *mut u8, size: usize) {
     unmap(start, size);
 }
 
-/// Returns the resident bytes of the process that no file backs. Known on Linux only.
-pub(super) fn anonymous() -> Option<usize> {
-    let counts = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let mut pages = counts.split(' ').skip(1).map(|count| count.parse::<usize>().ok());
-    Some(pages.next()??.saturating_sub(pages.next()??) * PAGE)
-}
-
 /// Returns the free pages of the system's allocator to the system. Takes about a millisecond for
 /// each 10 MB, during which other threads may have to wait for memory.
 pub fn trim_elsewhere() {

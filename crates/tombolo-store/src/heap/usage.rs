@@ -46,8 +46,15 @@ pub fn allocated_elsewhere() -> usize {
 /// the heaps, and stacks. 0 unless [`CountedSystem`] is the allocator. Costs a few system calls.
 pub fn unallocated() -> usize {
     let elsewhere = allocated_elsewhere();
-    let resident = (elsewhere > 0).then(super::pages::anonymous).flatten();
+    let resident = (elsewhere > 0).then(anonymous).flatten();
     resident.unwrap_or(0).saturating_sub(elsewhere + allocated_records())
+}
+
+/// Returns the resident bytes of the process that no file backs. Known on Linux only.
+fn anonymous() -> Option<usize> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    Some(line.split_whitespace().next()?.parse::<usize>().ok()? * 1024)
 }
 
 /// Returns the number of bytes that this thread has allocated through [`CountedSystem`], less those

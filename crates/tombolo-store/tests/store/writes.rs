@@ -21,22 +21,22 @@ impl Outbox for NoPeers {
     fn send(&mut self, _: u64, _: bool) {}
 }
 
-struct Database {
-    table: Table<ConcurrentStore>,
-    reader: Reader,
-    keyspace: Keyspace,
+pub struct Database {
+    pub table: Table<ConcurrentStore>,
+    pub reader: Reader,
+    pub keyspace: Keyspace,
     outbox: NoPeers,
 }
 
 impl Database {
-    fn new(declaration: &Declaration) -> Database {
+    pub fn new(declaration: &Declaration) -> Database {
         let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
         let limits = Limits::default();
         let table = Table::new(Incarnation(1), store, limits, declaration, Epochs::default());
         Database { table, reader, keyspace: Keyspace::new(Rules::of(declaration)), outbox: NoPeers }
     }
 
-    fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
+    pub fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
         let Database { table, reader: records, keyspace, outbox } = self;
         Writer {
             has_stalled: false,
@@ -51,7 +51,7 @@ impl Database {
         }
     }
 
-    fn write(&mut self, now: Millis, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Done {
+    pub fn write(&mut self, now: Millis, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Done {
         let mut writer = self.at(now);
         let mut transaction = writer.begin();
         run(&mut transaction)?;
@@ -196,7 +196,8 @@ fn a_node_that_never_gets_to_its_upkeep_does_not_fill_up_with_deleted_collection
     peer.0.table.on_attach(Incarnation(2), 0);
     let mut own = Database::new(&declaration);
     let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
-    own.table = Table::new(Incarnation(2), store, Limits::default(), &declaration, Epochs::default());
+    own.table =
+        Table::new(Incarnation(2), store, Limits::default(), &declaration, Epochs::default());
     own.reader = reader;
     for round in 0..20 {
         let mut writer = Writer { outbox: &mut peer, ..own.at(START) };

@@ -51,7 +51,7 @@ use tombolo_core::{Member, Millis, NodeId};
 pub const MAGIC: [u8; 4] = *b"TMBL";
 
 /// Version of the protocol between nodes.
-pub const PROTOCOL: u16 = 13;
+pub const PROTOCOL: u16 = 14;
 
 /// Largest number of secrets, and of cluster names, that a node may accept at once.
 pub const MAX_ACCEPTED: usize = 8;

@@ -45,6 +45,7 @@ pub fn decode_frames(frame: &[u8]) {
         }
         Ok(Frame::Relayed { .. }) => assert!(frame.len() >= 10),
         Ok(Frame::Busy) => assert_eq!(frame.len(), 1),
+        Ok(Frame::Strict(message)) => assert_eq!(message, &frame[1..]),
         Ok(Frame::Used { table, uses }) => {
             tombolo_wire::encode_used(&mut again, table, &uses);
             assert_eq!(&again[4..], frame);

@@ -11,7 +11,7 @@
 //! let online = node.table::<String, u32>("online").await?;
 //! online.insert("ada", &3).await?;
 //! let mut file = Vec::new();
-//! for bytes in node.backup(None)? {
+//! for bytes in node.backup(None).await? {
 //!     file.extend(bytes?);
 //! }
 //!

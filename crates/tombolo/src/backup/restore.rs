@@ -180,7 +180,8 @@ impl Restore {
     /// keys which an earlier restore wrote. Returns the other members that lack some.
     async fn confirm(&self, targets: &[Target]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
-        let parts = tables.flat_map(|table| table.parts());
+        // The writes to a strict table are on the disks of a majority already.
+        let parts = tables.filter(|table| !table.is_strict()).flat_map(|table| table.parts());
         let wanted: Vec<_> = parts.map(|part| (part, part.peek(|table| table.seen()))).collect();
         let begun = Instant::now();
         loop {

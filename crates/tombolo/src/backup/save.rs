@@ -2,6 +2,7 @@
 
 use super::format::{self, Header};
 use crate::model::debug_as;
+use crate::model::error::WriteError;
 use crate::node::Node;
 use crate::shared::SharedTable;
 use crate::shared::capture::capture_all;
@@ -34,6 +35,17 @@ pub enum BackupError {
         /// Name of the table.
         table: String,
     },
+    /// A strict table may lack acknowledged writes on this node, as it does without a majority.
+    #[error(
+        "the strict table {table:?} cannot be backed up: {error}; other tables can be backed up \
+         one by one"
+    )]
+    Unconfirmed {
+        /// Name of the table.
+        table: String,
+        /// Reason why the node cannot tell that it has every write.
+        error: Box<WriteError>,
+    },
     /// The values that writers have replaced took too much memory while they waited to be saved.
     #[error(
         "a backup was given up: table {table:?} changed faster than the backup was read; read it \
@@ -59,7 +71,6 @@ pub struct Backup {
     writer: Option<Writer>,
     /// The fragments that have keys left. They take turns, so that none piles up replaced values.
     sources: VecDeque<Source>,
-    at: Millis,
     out: Vec<u8>,
 }
 
@@ -70,19 +81,16 @@ struct Source {
     name: String,
     number: u32,
     capture: Capture,
+    /// The time of the table when the capture began.
+    at: Millis,
     /// The rest of a large collection.
     saving: Option<Saving>,
 }
 
 impl Source {
     /// Saves some keys, or a piece of a large one. Returns false at the end of the fragment.
-    fn save(
-        &mut self,
-        at: Millis,
-        writer: &mut Writer,
-        out: &mut Vec<u8>,
-    ) -> Result<bool, BackupError> {
-        let Source { name, number, capture, saving } = self;
+    fn save(&mut self, writer: &mut Writer, out: &mut Vec<u8>) -> Result<bool, BackupError> {
+        let Source { name, number, capture, at, saving } = self;
         if let Some(rest) = saving.take() {
             format::begin_piece(writer.raw(), *number);
             *saving = rest.go_on(writer.raw());
@@ -92,7 +100,7 @@ impl Source {
         for _ in 0..KEYS {
             let Some(captured) = capture.next() else { return Ok(false) };
             let captured = captured.map_err(|_| BackupError::TooSlow { table: name.clone() })?;
-            capture.show(captured, at, |key, value| {
+            capture.show(captured, *at, |key, value| {
                 format::begin_piece(writer.raw(), *number);
                 *saving = Saving::begin(key, value, writer.raw());
                 writer.settle(out);
@@ -114,7 +122,7 @@ impl Iterator for Backup {
             writer.end(&mut self.out);
             return Some(Ok(std::mem::take(&mut self.out)));
         };
-        match source.save(self.at, &mut writer, &mut self.out) {
+        match source.save(&mut writer, &mut self.out) {
             Ok(has_more) => self.sources.extend(has_more.then_some(source)),
             Err(error) => {
                 self.sources.clear();
@@ -130,14 +138,22 @@ impl Node {
     /// Begins a [backup](crate::backup) of all tables, or only of the table `only`. The cluster can
     /// be written meanwhile. The call waits until no transaction holds one of the tables.
     ///
+    /// The backup has every write to a strict table that was acknowledged before the call.
+    ///
     /// # Errors
     ///
-    /// [`BackupError::NotReady`] and [`BackupError::CatchingUp`].
-    pub fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
+    /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
+    pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
         let mut tables = self.raw_tables();
         tables.retain(|table| only.is_none_or(|only| table.name() == only));
         if let Some(table) = tables.iter().find(|table| !table.is_writable()) {
             return Err(BackupError::NotReady { table: table.name().to_owned() });
+        }
+        for table in &tables {
+            table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
+                table: table.name().to_owned(),
+                error: Box::new(error),
+            })?;
         }
         let (numbers, parts): (Vec<u32>, Vec<&SharedTable>) = numbered(&tables).unzip();
         let (captures, at) = capture_all(&parts)
@@ -146,6 +162,7 @@ impl Node {
             name: part.name.clone(),
             number,
             capture,
+            at: if tables[number as usize].is_strict() { part.now() } else { at },
             saving: None,
         };
         let sources = numbers.into_iter().zip(parts).zip(captures).map(source).collect();
@@ -162,7 +179,7 @@ impl Node {
             format::write_table(writer.raw(), table.name(), table.declaration());
             writer.settle(&mut out);
         }
-        Ok(Backup { writer: Some(writer), sources, at, out })
+        Ok(Backup { writer: Some(writer), sources, out })
     }
 }
 

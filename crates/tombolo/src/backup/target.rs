@@ -131,7 +131,7 @@ impl Target {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        Ok(())
+        table.barrier(WAIT).await.map_err(|error| self.failure(error))
     }
 
     fn compare(&self, piece: &Piece<'_>) -> Comparison {

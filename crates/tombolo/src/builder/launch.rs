@@ -7,25 +7,27 @@ use crate::callback::events::{Hook, NodeEvent, run_hook};
 use crate::clock::{now, steady, unix_micros};
 use crate::engine::discovery::{self, Search};
 use crate::engine::driver;
-use crate::engine::handle::Handle;
 use crate::engine::registry::{Host, Registry};
 use crate::engine::{Engine, Orders, Parts, accept, dial};
 use crate::engine::{cleaning, memory};
+use crate::handle::Handle;
 use crate::mesh::handshake::Local;
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::node::Node;
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
+use crate::strict;
 use std::io;
 use std::mem::take;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tombolo_core::{Limits, NodeId, Settings};
-use tombolo_discovery::{Registration, Static};
+use tombolo_discovery::{Discovery, Registration, Static};
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 
 impl NodeBuilder {
@@ -42,20 +44,17 @@ impl NodeBuilder {
         if self.is_open() {
             return Err(StartError::Open(self.listen));
         }
-        let mut backends = take(&mut self.discovery);
-        if !self.join.is_empty() {
-            backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
-        }
-        let name = self.name.take().unwrap_or_else(|| {
-            format!("{}-{}", host_name(), address.rsplit(':').next().unwrap_or_default())
-        });
+        let (backends, expected) = self.backends()?;
+        let name = self.name.take().unwrap_or_else(|| default_name(&address));
         check_name(&name)?;
         self.clusters.iter().try_for_each(|name| check_name(name))?;
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
-        let kept = self.snapshots.take();
+        let dir = self.data_dir.take();
+        let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
+        let is_blank = found.as_ref().is_some_and(Found::is_empty) && !self.begin.at_once;
         let id = next_process(name, found.as_ref(), self.started_after);
         let local = self.local(runtime, id, clusters, address).await?;
         let Local { id, address, secrets, .. } = &local;
@@ -83,8 +82,11 @@ impl NodeBuilder {
         let node = tombolo_core::Node::new(settings, host, steady());
         let throttle = self.sync_rate.map(Throttle::new);
         let detector = self.detector;
-        let parts = Parts { local, common, registry, node, throttle, detector, begin_after };
+
+        let parts =
+            Parts { local, common, registry, node, throttle, detector, begin_after, expected };
         let (engine, orders) = Engine::new(parts, runtime.clone());
+        engine.is_blank.store(is_blank && expected > 1, Relaxed);
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
             let loader = Arc::clone(keeper);
@@ -92,12 +94,24 @@ impl NodeBuilder {
             blocking(runtime, move || loader.load(&into, found)).await?;
             engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
+        let strict = strict::start(&engine, dir);
         let pulse = Pulse::start(Arc::clone(&engine.mesh), detector).map_err(StartError::Thread)?;
         spawn_hooks(&engine, self.hooks, self.down_hooks);
         spawn_tasks(&engine, listener, orders, pulse);
         discovery::spawn(&search(&engine), backends);
         let ack = (self.ack, self.ack_timeout);
-        Ok(Node { handle: Handle::new(engine, thread), ack, snapshots })
+        Ok(Node { handle: Handle::new(engine, strict, thread), ack, snapshots })
+    }
+
+    /// Returns the sources of addresses, and the least number of nodes that the settings expect.
+    fn backends(&mut self) -> Result<(Vec<Box<dyn Discovery>>, usize), StartError> {
+        let mut backends = take(&mut self.discovery);
+        if !self.join.is_empty() {
+            backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
+        }
+        // A node that looks for others is not alone.
+        let least = if backends.is_empty() { 1 } else { self.join.len().max(2) };
+        Ok((backends, self.begin.expect.unwrap_or(0).max(least)))
     }
 
     /// Prepares the identity and credentials that the node needs for handshakes.
@@ -278,8 +292,10 @@ fn distinct<T: PartialEq>(what: &'static str, values: Vec<T>) -> Result<Vec<T>, 
     Ok(distinct)
 }
 
-fn host_name() -> String {
+/// Returns the name of the machine, with the port of `address`.
+fn default_name(address: &str) -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = name.trim();
-    if name.is_empty() { "node".to_owned() } else { name.to_owned() }
+    let host = if name.is_empty() { "node" } else { name };
+    format!("{host}-{}", address.rsplit(':').next().unwrap_or_default())
 }

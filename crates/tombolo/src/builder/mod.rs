@@ -50,7 +50,8 @@ pub struct NodeBuilder {
     functions: Arc<Functions>,
     hooks: Vec<Hook<NodeEvent>>,
     down_hooks: Vec<Hook<Arc<Departure>>>,
-    snapshots: Option<(PathBuf, Duration)>,
+    data_dir: Option<PathBuf>,
+    snapshot_every: Duration,
     on_current_runtime: bool,
 }
 
@@ -100,7 +101,8 @@ impl Default for NodeBuilder {
             functions: Arc::default(),
             hooks: Vec::new(),
             down_hooks: Vec::new(),
-            snapshots: None,
+            data_dir: None,
+            snapshot_every: Duration::from_secs(60),
             on_current_runtime: false,
         }
     }
@@ -470,12 +472,13 @@ impl NodeBuilder {
         self
     }
 
-    /// Keeps snapshots of all tables in the directory `dir`.
+    /// Keeps the log of the strict tables, and snapshots of all others, in the directory `dir`.
+    /// Only a node with a data directory votes for strict tables. Default: nothing is kept.
     ///
     /// The directory belongs to this node alone, and is created if it does not exist. Each changed
-    /// table is saved at the interval `every`, and once more by [`Node::leave`]. Writers are not
-    /// stopped. If the disk fails, the node goes on, and [`Status::snapshots`](crate::Status) has
-    /// the error. Default: no snapshots.
+    /// table is saved [at intervals](NodeBuilder::snapshot_every), and once more by
+    /// [`Node::leave`]. Writers are not stopped. If the disk fails, the node goes on, and
+    /// [`Status::snapshots`](crate::Status) has the error.
     ///
     /// The node's next process starts with the content of the snapshots, and asks its peers only
     /// for the difference. If the whole cluster was stopped, only the writes after each node's last
@@ -491,12 +494,11 @@ impl NodeBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use std::time::{Duration, SystemTime};
     /// # use tombolo::Node;
     /// # let dir = tempfile::tempdir()?;
     /// let describe = || {
     ///     let node = Node::builder().name("a").listen("127.0.0.1:0".parse().unwrap());
-    ///     node.snapshots(dir.path(), Duration::from_secs(60))
+    ///     node.data_dir(dir.path())
     /// };
     /// let node = describe().start().await?;
     /// node.table::<String, u32>("online").await?.insert(&"ada".to_owned(), &3).await?;
@@ -509,8 +511,16 @@ impl NodeBuilder {
     /// # }
     /// ```
     #[must_use]
-    pub fn snapshots(mut self, dir: impl Into<PathBuf>, every: Duration) -> Self {
-        self.snapshots = Some((dir.into(), every));
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
+        self
+    }
+
+    /// Sets the interval at which changed tables are saved in the
+    /// [data directory](NodeBuilder::data_dir). Default: 60 s.
+    #[must_use]
+    pub fn snapshot_every(mut self, every: Duration) -> Self {
+        self.snapshot_every = every;
         self
     }
 

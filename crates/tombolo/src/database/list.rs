@@ -7,8 +7,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tombolo_data::{AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Order};
+
+/// Pause between two attempts of a pop that finds no majority.
+const PAUSE: Duration = Duration::from_millis(50);
 
 handle! {
     /// A list, which can serve as a queue. After a split, the elements of both sides are kept.
@@ -70,6 +73,7 @@ impl<T: DeserializeOwned> List<T> {
         T: EncodesAs<B> + Serialize,
         B: Serialize + ?Sized,
     {
+        self.place.raw.barrier(self.place.timeout).await?;
         let elements =
             self.place.raw.look(|at| at.members(&self.place.key, CollectionType::List))?;
         let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::value))?;
@@ -105,6 +109,9 @@ impl<T: DeserializeOwned> List<T> {
 
     /// Does the same as [`List::pop_front`], but waits for an element, from any node, for at most
     /// `limit`. An element wakes the caller on each node that has waited longest.
+    ///
+    /// In a strict database it also waits for a majority, and fails with
+    /// [`WriteError::NoMajority`] only after `limit`.
     #[doc(alias = "blpop")]
     pub async fn wait_pop_front(&self, limit: Duration) -> Result<Option<T>, WriteError> {
         self.wait(limit, || self.pop_front()).await
@@ -143,8 +150,13 @@ impl<T: DeserializeOwned> List<T> {
         // Watched first, so that no element is missed that comes during an attempt.
         let mut watch = self.place.raw.watch_keys([&self.place.key[..]]);
         loop {
-            if let Some(element) = attempt().await? {
-                return Ok(Some(element));
+            match attempt().await {
+                Ok(None) => {}
+                Err(WriteError::NoMajority(_)) if begun.elapsed() < limit => {
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                ended => return ended,
             }
             let left = limit.saturating_sub(begun.elapsed());
             // Only the wait has a limit: an attempt that was cut short could lose its element.

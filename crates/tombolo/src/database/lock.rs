@@ -1,6 +1,6 @@
 //! Locks with a lease.
 
-use super::place::{Place, after};
+use super::place::Place;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
-use tombolo_data::{Edit, Expect, Expiry, Order};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
 
 /// Shortest and longest pause between two attempts to get a lock.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
@@ -20,10 +20,14 @@ const LEASES: (Duration, Duration) =
 
 /// A lock with a lease; from [`Database::lock`](crate::Database::lock).
 ///
-/// Within an island, one guard holds it at a time. The guard renews the lease while it lives. If
-/// its process ends, the lock is free when the lease is over. **During a split each island can give
-/// out the lock**, and a process that stands still for longer than the lease loses it. So it suits
-/// work that should not be done twice, and not work that must not.
+/// The guard renews the lease while it lives. If its process ends, the lock is free when the lease
+/// is over. A process that stands still for longer than the lease loses the lock.
+///
+/// In a [strict](crate::Node::database_with) database only the majority gives out the lock, to one
+/// guard at a time. Its [fencing token](LockGuard::fencing_token) stops a holder that stood still.
+///
+/// In other databases **each island of a split can give out the lock**. There it suits work that
+/// should not be done twice, and not work that must not.
 ///
 /// Redis clients see it as a string with an expiry, as `SET key token NX PX lease` writes it.
 ///
@@ -66,12 +70,17 @@ impl Lock {
         let token = format!("{} {}", engine.me, GUARDS.fetch_add(1, Ordering::Relaxed));
         let holder = Holder { place: self.place.clone(), token: token.into_bytes().into() };
         let (renewed, until) = watch::channel(Instant::now() + lease);
-        let mut guard = LockGuard { holder: Some(holder.clone()), until, renewing: None };
-        let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::At(after(lease)) };
-        if !self.place.edit_if(Order::Leader, Expect::Absent, put).await? {
+        let mut guard =
+            LockGuard { holder: Some(holder.clone()), until, renewing: None, fencing_token: None };
+        let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::In(lease) };
+        let Place { raw, ack, timeout, .. } = &self.place;
+        let take = [AtomicOp { expect: Expect::Absent, ..self.place.op(put) }];
+        let (acked, results) = raw.operate(&take, Order::Leader, *ack, *timeout).await?;
+        if !matches!(results[..], [AtomicResult::Done(_)]) {
             guard.holder = None;
             return Ok(None);
         }
+        guard.fencing_token = acked.receipt.filter(|_| raw.is_strict()).map(|it| it.sequence());
         guard.renewing = Some(engine.runtime.spawn(holder.renew(lease, renewed)).abort_handle());
         Ok(Some(guard).filter(LockGuard::is_held))
     }
@@ -81,7 +90,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// As [`Lock::try_acquire`], except that the wait goes on through a change of the leader.
+    /// As [`Lock::try_acquire`], except that the wait goes on through a change of the leader,
+    /// and through a time without a majority.
     pub async fn acquire(&self, lease: Duration) -> Result<LockGuard, WriteError> {
         let Place { raw, key, .. } = &self.place;
         let mut pause = PAUSES.0;
@@ -90,9 +100,8 @@ impl Lock {
             if raw.look(|at| at.string(key, |token| token.is_none()))? {
                 match self.try_acquire(lease).await {
                     Ok(Some(guard)) => return Ok(guard),
-                    Err(error) if error.is_undone() && error != WriteError::NoLeader => {
-                        return Err(error);
-                    }
+                    Err(WriteError::NoLeader | WriteError::NoMajority(_)) => {}
+                    Err(error) if error.is_undone() => return Err(error),
                     Ok(None) | Err(_) => {}
                 }
             }
@@ -124,7 +133,7 @@ impl Holder {
                 sleep(end.saturating_duration_since(Instant::now() + lease * 2 / 3)).await;
                 loop {
                     let asked = Instant::now();
-                    match self.edit(Edit::Expire(Expiry::At(after(lease)))).await {
+                    match self.edit(Edit::Expire(Expiry::In(lease))).await {
                         Ok(is_held) => return is_held.then_some(asked + lease),
                         Err(WriteError::Stopped | WriteError::Withdrawn) => return None,
                         Err(_) => sleep(PAUSES.1).await,
@@ -146,6 +155,7 @@ pub struct LockGuard {
     /// The end of the lease. The sender is dropped when the lock is lost.
     until: watch::Receiver<Instant>,
     renewing: Option<AbortHandle>,
+    fencing_token: Option<u64>,
 }
 
 debug_as!(LockGuard, guard, is_held: guard.is_held());
@@ -155,6 +165,16 @@ impl LockGuard {
     /// that the lock was taken away.
     pub fn is_held(&self) -> bool {
         self.until.has_changed().is_ok() && Instant::now() < *self.until.borrow()
+    }
+
+    /// Returns a number that is greater than that of every earlier guard of this lock, on any node.
+    /// `None` unless the database is strict, because only there the guards have one order.
+    ///
+    /// Send it with each request to the resource that the lock protects. The resource must refuse a
+    /// number below the greatest that it has seen. That stops a holder which has lost the lock and
+    /// does not know it yet.
+    pub fn fencing_token(&self) -> Option<u64> {
+        self.fencing_token
     }
 
     /// Waits until the guard does not hold the lock any more.

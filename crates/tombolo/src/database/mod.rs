@@ -36,6 +36,9 @@ use std::time::Duration;
 /// its node had seen. A key that got two types keeps one of them: the other is in the conflict
 /// ledger.
 ///
+/// A [strict](crate::Node::database_with) database has no such merges: only the majority goes on in
+/// a split. Its reads are local too, and may be stale, unless they follow [`Database::latest`].
+///
 /// Redis clients of the same cluster see the same data: the databases 0 and 7 are called `default`
 /// and `db7` here. So that every language can read them, text and bytes are stored as they are, and
 /// all other types as JSON, in which a number is its digits.
@@ -85,6 +88,17 @@ impl Database {
     /// Returns the underlying table of bytes.
     pub fn raw(&self) -> &RawTable {
         &self.raw
+    }
+
+    /// Waits until this node has every write that was acknowledged before the call, if the database
+    /// is strict. A read that follows is then linearizable. It costs a round trip to a majority.
+    /// Other databases return at once, and their reads stay local.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::NoMajority`] after the timeout of writes, or another error of a write.
+    pub async fn latest(&self) -> Result<&Self, WriteError> {
+        self.raw.barrier(self.timeout).await.map(|()| self)
     }
 
     /// Returns the value under `key`, which Redis clients see as a string.

@@ -1,6 +1,5 @@
 //! A key of a database, as the handles of the types use it.
 
-use crate::clock::{cluster_time, millis, moment, now};
 use crate::codec::{DecodeError, plain};
 use crate::model::coding::KeyForm;
 use crate::model::error::{ReadError, WriteError};
@@ -8,7 +7,7 @@ use crate::model::receipt::Ack;
 use crate::table::RawTable;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
 };
@@ -22,11 +21,6 @@ pub(super) struct Place {
     pub(super) timeout: Duration,
     /// The time to live that a write gives the key if it has none.
     pub(super) ttl: Option<Duration>,
-}
-
-/// Returns the cluster time after `span`.
-pub(super) fn after(span: Duration) -> SystemTime {
-    moment(now().plus(millis(span)))
 }
 
 /// Returns the ranks in `bounds` that are below `len`.
@@ -59,7 +53,7 @@ impl Place {
 
     pub(super) fn remaining(&self) -> Option<Duration> {
         let expires = self.raw.look(|at| at.value(&self.key, |value| value.expires()))?;
-        Some(expires.duration_since(cluster_time()).unwrap_or_default())
+        Some(self.raw.time_until(expires))
     }
 
     pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, DecodeError> {
@@ -81,7 +75,7 @@ impl Place {
 
     /// Returns the operation that gives the key the handle's time to live, if that has one.
     pub(super) fn expiring(&self) -> Option<AtomicOp> {
-        Some(self.op(Edit::Expire(Expiry::KeepOr(after(self.ttl?)))))
+        Some(self.op(Edit::Expire(Expiry::KeepOr(self.ttl?))))
     }
 
     /// Executes operations together, and waits for acknowledgements. Returns the first result.
@@ -123,8 +117,8 @@ impl Place {
         Ok(matches!(result, AtomicResult::Done(_)))
     }
 
-    pub(super) async fn expire(&self, at: Option<SystemTime>) -> Result<bool, WriteError> {
-        self.edit_if(Order::Table, Expect::Present, Edit::Expire(at.into())).await
+    pub(super) async fn expire(&self, expiry: Expiry) -> Result<bool, WriteError> {
+        self.edit_if(Order::Table, Expect::Present, Edit::Expire(expiry)).await
     }
 
     pub(super) async fn clear(&self) -> Result<bool, WriteError> {
@@ -133,7 +127,7 @@ impl Place {
 
     /// Returns the change that writes a string in place of the key's value and expiry.
     pub(super) fn put(&self, value: Box<[u8]>) -> Edit {
-        Edit::Put { value, expiry: self.ttl.map(after).into() }
+        Edit::Put { value, expiry: self.ttl.map_or(Expiry::Default, Expiry::In) }
     }
 }
 
@@ -180,12 +174,12 @@ macro_rules! handle {
             /// Makes the key expire after `ttl`. Returns false if it holds nothing.
             #[doc(alias = "expire")]
             pub async fn touch(&self, ttl: std::time::Duration) -> Result<bool, crate::WriteError> {
-                self.place.expire(Some(super::place::after(ttl))).await
+                self.place.expire(tombolo_data::Expiry::In(ttl)).await
             }
 
             /// Removes the expiry of the key. Returns false if it holds nothing.
             pub async fn persist(&self) -> Result<bool, crate::WriteError> {
-                self.place.expire(None).await
+                self.place.expire(tombolo_data::Expiry::Default).await
             }
 
             /// Removes the key, whatever it holds. Returns false if it held nothing. Concurrent

@@ -10,9 +10,7 @@ use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::ops::RangeBounds;
 use std::time::{Duration, SystemTime};
-use tombolo_data::{
-    AtomicResult, CollectionType, Edit, End, Expiry, Member, Members, Text, Transaction,
-};
+use tombolo_data::{AtomicResult, CollectionType, Edit, End, Member, Members, Text, Transaction};
 
 impl Database {
     /// Reads and changes several keys in one step, through their handles. The leader of the island
@@ -150,8 +148,8 @@ impl<H> Within<'_, '_, H> {
     fn change<T: DeserializeOwned>(self, edit: Edit) -> Result<Option<T>, WriteError> {
         let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) =
             self.raw.apply(&self.place.op(edit))?;
-        if let Some(at) = self.expires() {
-            self.raw.apply(&self.place.op(Edit::Expire(Expiry::KeepOr(at))))?;
+        if let Some(expiring) = self.place.expiring() {
+            self.raw.apply(&expiring)?;
         }
         Ok(result.map(|bytes| self.place.decode(&bytes)).transpose()?)
     }

@@ -10,7 +10,7 @@ use crate::swim::Token;
 use crate::swim::detector::TICK;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::AcqRel;
+use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tombolo_core::{Answer, Event};
@@ -44,6 +44,7 @@ pub(crate) async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
             engine.refresh_ages();
         }
         engine.forget_name_refusal(REFUSAL_OVER);
+        engine.check_blank();
         // A reading from before a long wait for the lock would look like a jump of the clock.
         engine.handle_in(&mut engine.node.lock(), Event::Tick { wall: wall() });
         // Writers that have waited since the last tick set their timeouts only now.
@@ -250,6 +251,14 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 }
 
 impl Engine {
+    /// Notes that the node is not blank any more, once it is synced with a majority.
+    pub(crate) fn check_blank(&self) {
+        if self.is_blank.load(Relaxed) && 2 * (1 + self.mesh.links().len()) > self.expected {
+            let views = self.node.lock().table_views();
+            self.is_blank.fetch_and(views.iter().any(|view| !view.missing.is_empty()), Relaxed);
+        }
+    }
+
     /// Frees the records of dropped tables. Programs and connections may hold such tables for long.
     fn wipe_dropped(&self) {
         let dropped = self.registry.take_dropped();

@@ -1,7 +1,6 @@
 //! Responses to peers that read this node's copy of a table.
 
 use super::Engine;
-use crate::clock::now;
 use crate::mesh::link::Link;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -38,7 +37,7 @@ impl Engine {
         let page = self.table(table).map(|table| {
             let mut bytes = 0;
             let mut records = Vec::new();
-            let next = table.records.scan_while(cursor, now(), |stored, entry| {
+            let next = table.records.scan_while(cursor, table.now(), |stored, entry| {
                 // Count the struct's size too, or a part could hold a million empty records.
                 bytes += stored.len() + size_of::<DumpRecord>();
                 table.fold(stored, entry, |key, EntryRef { value, expires, .. }| {

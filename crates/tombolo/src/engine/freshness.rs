@@ -54,6 +54,12 @@ fn peers(engine: &Engine) -> Vec<Peer> {
     peers.collect()
 }
 
+/// Returns the tables that count for the freshness of the node. A strict table is never synced, so
+/// its age is not known.
+pub(crate) fn synced(engine: &Engine) -> Vec<Arc<SharedTable>> {
+    engine.registry.all().iter().filter(|table| !table.is_strict).cloned().collect()
+}
+
 /// Returns the same as [`of`], for a query by the program. The program may ask again soon, so peers
 /// are pinged more often for a while.
 pub(crate) fn watched<'t>(
@@ -74,6 +80,10 @@ pub(crate) fn of<'t>(
     let peers = peers(engine);
     let mut ages: Vec<Option<u64>> = vec![Some(0); peers.len()];
     for table in tables {
+        // The answers to pings say nothing of how far the log is applied.
+        if table.is_strict {
+            ages.fill(None);
+        }
         // Ask outside of `with`, because the lock order puts the node's lock before a table's.
         let apart = engine.node.lock().apart_from(table.id);
         table.with(|machine| {

@@ -11,7 +11,6 @@ pub(crate) mod driver;
 mod dumps;
 pub(crate) mod freshness;
 mod gate;
-pub(crate) mod handle;
 mod input;
 mod links;
 pub(crate) mod memory;
@@ -42,6 +41,7 @@ use crate::engine::registry::{Host, Registry};
 use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
+use crate::mesh::link::Link;
 use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use tombolo_status::{Latencies, Refusal};
@@ -55,8 +55,8 @@ use crate::swim::{Output, Swim, SwimError, Token};
 use crate::topics::Topics;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, watch};
@@ -67,6 +67,8 @@ use tombolo_core::{
 
 /// Maximum number of refused tables that the status lists for each peer.
 const KEPT_TABLES: usize = 32;
+
+type Receive = dyn Fn(&Link, &[u8]) -> bool + Send + Sync;
 
 /// One node: the node machine, its links, and the state of the tasks that drive them.
 pub(crate) struct Engine {
@@ -89,6 +91,12 @@ pub(crate) struct Engine {
     pub(crate) callers: Arc<Callers>,
     /// Procedure of the program, which other nodes may call.
     pub(crate) procedures: Procedures,
+    /// The receiver of the messages about strict tables. It returns false for a malformed one.
+    pub(crate) messages: OnceLock<Box<Receive>>,
+    /// Number of nodes that the settings say the cluster has, at least.
+    pub(crate) expected: usize,
+    /// See [`Admin::is_blank`](crate::Admin::is_blank).
+    pub(crate) is_blank: AtomicBool,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
     pub(crate) applied: Latencies,
     /// History of the nodes that went down, with the reasons.
@@ -135,6 +143,7 @@ pub(crate) struct Parts {
     pub(crate) throttle: Option<Throttle>,
     pub(crate) detector: Detector,
     pub(crate) begin_after: Option<Duration>,
+    pub(crate) expected: usize,
 }
 
 /// Work that an engine hands to its tasks.
@@ -165,6 +174,9 @@ impl Engine {
             swim: Mutex::new(swim),
             callers: parts.common.callers,
             procedures: Procedures::default(),
+            messages: OnceLock::new(),
+            expected: parts.expected,
+            is_blank: false.into(),
             applied: Latencies::default(),
             events: parts.common.functions.tasks.events.clone(),
             tasks: Arc::clone(&parts.common.functions.tasks),

@@ -26,7 +26,7 @@ impl NodeLock {
     }
 
     /// Locks the machine for a step that concerns one table, or none.
-    pub(super) fn lock_for(&self, table: Option<&SharedTable>) -> NodeGuard<'_> {
+    pub(crate) fn lock_for(&self, table: Option<&SharedTable>) -> NodeGuard<'_> {
         if table.is_some_and(|table| table.congestion().is_there()) {
             return self.lock();
         }

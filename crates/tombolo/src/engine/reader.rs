@@ -271,6 +271,11 @@ fn on_frame(
         Frame::Published { .. } | Frame::Subscribers(_) | Frame::Used { .. } => {}
         Frame::Ping { sent } => link.pong(sent),
         Frame::Pong { sent } => link.on_pong(sent),
+        Frame::Strict(message) => {
+            if !engine.messages.get().is_none_or(|receive| receive(link, message)) {
+                return Err(LaneError::Unreadable("a message about strict tables".to_owned()));
+            }
+        }
         Frame::Busy => excuse(engine, link),
         Frame::DumpAsk(ask) => link.dumps.on_ask(ask),
         Frame::DumpPart(part) => link.dumps.on_part(part),

@@ -4,6 +4,8 @@ use crate::shared::{Common, SharedTable};
 use papaya::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 use tombolo_core::{Incarnation, Kind, Limits, NewTable, Table, TableId, Tables};
 use tombolo_store::{ConcurrentStore, Order, Records};
 
@@ -13,6 +15,10 @@ pub(crate) struct Registry {
     by_id: HashMap<TableId, Arc<SharedTable>>,
     /// The first fragment of each table.
     by_name: HashMap<String, Arc<SharedTable>>,
+    /// Cancelled once there has been a strict table.
+    pub(crate) has_strict: CancellationToken,
+    /// Notified when a strict table is created.
+    pub(crate) made_strict: Notify,
     /// Dropped tables whose records are still to be freed.
     dropped: Mutex<Vec<Arc<SharedTable>>>,
 }
@@ -57,7 +63,7 @@ impl Tables for Host {
     type Store = ConcurrentStore;
 
     fn create(&mut self, new: NewTable<'_>) {
-        let NewTable { id, name, generation, fragment, declaration, epochs } = new;
+        let NewTable { id, fragment, declaration, epochs, .. } = new;
         let order = match declaration.kind {
             Kind::Set => Order::Hashed,
             // A bag reads the objects of one key as a range, so they must be adjacent.
@@ -65,12 +71,14 @@ impl Tables for Host {
         };
         let (store, records) = Records::open(order, self.scan_seed);
         let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
-        let common = self.common.clone();
-        let name = (name, generation, fragment);
-        let shared = SharedTable::new(id, name, declaration, table, records, common);
+        let shared = SharedTable::new(new, table, records, self.common.clone());
         self.registry.by_id.pin().insert(id, Arc::clone(&shared));
         if fragment == 0 {
             self.registry.by_name.pin().insert(shared.name.clone(), shared);
+        }
+        if declaration.is_strict() {
+            self.registry.has_strict.cancel();
+            self.registry.made_strict.notify_one();
         }
     }
 

@@ -37,6 +37,9 @@ const USUAL_MESSAGE: usize = 256;
 pub(crate) struct Link {
     pub(crate) peer: NodeId,
     pub(crate) incarnation: Incarnation,
+    /// A number that is higher for each later link of the process.
+    #[cfg(feature = "strict")]
+    pub(crate) number: u64,
     /// The process that dialled the link. It decides which of two links between the same processes
     /// stays (`Engine::link_up`).
     pub(crate) dialled_by: Incarnation,
@@ -130,6 +133,11 @@ impl Link {
         counters.heard_data.store(steady().0, Relaxed);
         let link = Link {
             incarnation: peer.incarnation(),
+            #[cfg(feature = "strict")]
+            number: {
+                static LINKS: AtomicU64 = AtomicU64::new(1);
+                LINKS.fetch_add(1, Relaxed)
+            },
             peer,
             dialled_by,
             outdated,
@@ -236,6 +244,16 @@ impl Link {
             | Message::Apart { .. }
             | Message::Atomic { .. }
             | Message::Sync { .. } => self.data.push_message(encode),
+        }
+    }
+
+    /// Queues a message about the strict tables. An `urgent` one takes the control lane, and is
+    /// flushed at once.
+    pub(crate) fn send_strict(&self, urgent: bool, parts: &[&[u8]]) {
+        let lane = if urgent { &self.control } else { &self.data };
+        lane.push_message(|out| tombolo_wire::encode_strict(out, parts));
+        if urgent {
+            self.flush_control();
         }
     }
 

@@ -89,6 +89,10 @@ pub enum WriteError {
     /// cannot reach the leader that its peers follow. Try again.
     #[error("no node led the table in time, so nothing was changed; try again")]
     NoLeader,
+    /// The table is strict, and this node has had no leader with a majority for the whole timeout.
+    /// The text has the reason and the remedy.
+    #[error("nothing was done: {0}")]
+    NoMajority(String),
     /// The leader was asked and has not answered in time, or ended. The write may have been made,
     /// once, or may yet be: read the key before trying again.
     #[error(

@@ -94,6 +94,38 @@ impl<'n> Admin<'n> {
         self.node.engine().command(|node, _| node.forget(name))
     }
 
+    /// Recovers the strict tables after a majority of their voters is lost for good. This node
+    /// becomes the only voter, with all that its log has. The other nodes take its state, and vote
+    /// again. Returns a text that says what may be lost.
+    ///
+    /// # Errors
+    ///
+    /// The reason, with its remedy: the group has a majority, a linked node has a longer log, or
+    /// this node has none on its disk. Nothing has changed then.
+    pub async fn recover(self) -> Result<String, String> {
+        self.node.handle.strict.recover().await
+    }
+
+    /// Returns true if the node has started with an empty data directory, and has not been synced
+    /// with a majority of the expected nodes since. It may have lost its disk, and then does not
+    /// know that a name belongs to a strict table.
+    pub fn is_blank(self) -> bool {
+        self.node.engine().check_blank();
+        self.node.engine().is_blank.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Writes the snapshot of a table to the data directory now, if the node has one, and the table
+    /// has changed.
+    ///
+    /// # Errors
+    ///
+    /// The error of the disk. The previous snapshot stays.
+    pub async fn save(self, table: &str) -> std::io::Result<()> {
+        let Some(keeper) = &self.node.snapshots else { return Ok(()) };
+        let table = table.to_owned();
+        keeper.save_if(self.node.engine(), move |found| found.name == table).await
+    }
+
     /// Starts or ends a drill in which every table is held apart from islands that return, whatever
     /// its declaration says. [`Status`](crate::Status) then previews each merge before it happens.
     /// The end of the drill merges the tables that are declared to merge by themselves.

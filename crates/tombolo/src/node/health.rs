@@ -43,7 +43,7 @@ pub struct NotReady {
 impl Node {
     /// Returns upper bounds on the age of this node's copies of all tables. The oldest copy counts.
     pub fn freshness(&self) -> Freshness {
-        freshness::watched(self.engine(), self.engine().registry.all().iter())
+        freshness::watched(self.engine(), freshness::synced(self.engine()).iter())
     }
 
     /// Returns the names of all members that have not said goodbye, up or down, this node included.

@@ -11,7 +11,7 @@ use crate::callback::events::EventStream;
 use crate::codec::field::Path;
 use crate::database::Database;
 use crate::engine::Engine;
-use crate::engine::handle::Handle;
+use crate::handle::Handle;
 use crate::memory::Account;
 use crate::model::debug_as;
 use crate::model::error::{StopReason, WriteError};
@@ -84,6 +84,9 @@ pub enum CreateError {
     /// [`begin_after`](crate::NodeBuilder::begin_after).
     #[error("the node cannot join its cluster: {0}")]
     ShutOut(String),
+    /// The cluster cannot have a strict table. The text has the reason and the remedy.
+    #[error("{0}")]
+    Strict(String),
     /// The node stopped before the table could be used.
     #[error("the node has stopped")]
     Stopped,
@@ -248,12 +251,35 @@ impl Node {
     ///
     /// As [`Node::table`]. The declaration only mismatches if the table takes no collections.
     pub async fn database(&self, name: &str) -> Result<Database, CreateError> {
-        let mut declaration = Declaration::database(Consistency::Ordered);
+        self.open_database(name, None).await
+    }
+
+    /// Opens a database like [`Node::database`], which must have this consistency.
+    /// [`Consistency::Strict`] needs the feature `strict`, and nodes with a data directory.
+    ///
+    /// # Errors
+    ///
+    /// As [`Node::database`]; also if the cluster has the database with another consistency.
+    pub async fn database_with(
+        &self,
+        name: &str,
+        consistency: Consistency,
+    ) -> Result<Database, CreateError> {
+        self.open_database(name, Some(consistency)).await
+    }
+
+    async fn open_database(
+        &self,
+        name: &str,
+        wanted: Option<Consistency>,
+    ) -> Result<Database, CreateError> {
+        let mut declaration = Declaration::database(wanted.unwrap_or(Consistency::Ordered));
+        let fits = |theirs: &Declaration| {
+            theirs.takes_collections() && wanted.is_none_or(|wanted| wanted == theirs.consistency)
+        };
         loop {
             match self.raw_table_with(name, declaration).await {
-                Err(CreateError::Mismatch(found))
-                    if found.table == name && found.theirs.takes_collections() =>
-                {
+                Err(CreateError::Mismatch(found)) if found.table == name && fits(&found.theirs) => {
                     declaration = found.theirs;
                 }
                 opened => return Ok(Database::new(opened?, self.ack.0, self.ack.1)),
@@ -315,6 +341,10 @@ impl Node {
             return Err(CreateError::Name(name.to_owned()));
         }
         check_fields(&declaration).map_err(CreateError::Field)?;
+        if declaration.is_strict() && self.raw_table(name).is_none() {
+            declaration.check().map_err(CreateError::Invalid)?;
+            self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)?;
+        }
         loop {
             let shared = self.engine().create(name, declaration.clone())?;
             let table = RawTable::new(shared, Arc::clone(&self.handle));
@@ -366,7 +396,7 @@ impl Node {
 
     /// Returns the present status of this node, the cluster and the tables.
     pub fn status(&self) -> Status {
-        report::of(self.engine(), self.snapshots.as_deref())
+        report::of(self.engine(), self.handle.strict.status(), self.snapshots.as_deref())
     }
 
     /// Sets this node's memory limit in bytes, as
@@ -400,6 +430,7 @@ impl Node {
         if engine.running.is_cancelled() {
             return;
         }
+        self.handle.strict.hand_over().await;
         self.hand_over().await;
         engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();
@@ -409,6 +440,7 @@ impl Node {
         // The runtime that owns the port may be blocked.
         let _ = tokio::time::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
         if let Some(snapshots) = &self.snapshots {
+            let _ = tokio::time::timeout(HAND_OVER, self.handle.strict.ended()).await;
             snapshots.finish(engine).await;
         }
     }

@@ -45,7 +45,7 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     let named = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let source = named("a").start().await.unwrap();
     source.raw_table_with("t", Declaration::default()).await.unwrap();
-    let kept = named("b").snapshots(dir.path(), Duration::from_secs(100_000));
+    let kept = named("b").data_dir(dir.path());
     let node = kept.join([source.status().address]).start().await.unwrap();
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     // The source stays linked and never sends the first write, so the table cannot catch up.
@@ -59,7 +59,7 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(node.catching_up(), ["t"]);
-    assert_eq!(node.backup(None).unwrap_err(), BackupError::CatchingUp { table: "t".into() });
+    assert_eq!(node.backup(None).await.unwrap_err(), BackupError::CatchingUp { table: "t".into() });
 
     table.insert(b"mine", b"value", None).unwrap();
     let keeper = node.snapshots.as_ref().unwrap();

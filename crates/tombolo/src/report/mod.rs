@@ -23,7 +23,7 @@ use tombolo_core::{
 };
 use tombolo_status::{
     ClockOffset, ClockStatus, HeldStatus, LinkStatus, MemberStatus, PreviewStatus, ProgressStatus,
-    Status, TableStatus, Verdict,
+    Status, StrictStatus, TableStatus, Verdict,
 };
 
 /// Names of incarnations.
@@ -39,21 +39,23 @@ impl Names {
 }
 
 /// Gathers the status. `snapshots` is given if the node keeps any.
-pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
+pub(crate) fn of(
+    engine: &Engine,
+    strict: Option<StrictStatus>,
+    snapshots: Option<&Keeper>,
+) -> Status {
     let missing = readiness::missing(engine);
     // Read under one hold of the lock, so that members, links and tables are consistent.
     let (known, link_views, table_views, leader, rehearsing, joined) = {
         let node = engine.node.lock();
         let members = node.members();
-        let all: Vec<Known> =
-            std::iter::once(members.me()).chain(members.others()).cloned().collect();
+        let all: Vec<Known> = [members.me()].into_iter().chain(members.others()).cloned().collect();
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
         (all, node.link_views(), node.table_views(), leader, node.is_rehearsing(), joined)
     };
-    let by_incarnation =
-        known.iter().map(|known| (known.member.id.incarnation(), known.member.id.name.clone()));
-    let names = Names(by_incarnation.collect());
+    let ids = known.iter().map(|known| &known.member.id);
+    let names = Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect());
     let members: Vec<MemberStatus> =
         known.iter().enumerate().map(|(at, known)| member(known, &names, at == 0)).collect();
     // The lags are summed while the tables are read: a link's lag is that of all tables together.
@@ -62,11 +64,12 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
         |view: &TableView| Some((view.fragment, table(engine, view, &names, &mut lags)?));
     let tables = fragments::grouped(table_views.iter().filter_map(&mut table).collect());
     let clocks = clocks(engine);
+
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
-    let judged = stuck(engine).or(judged);
-    let (verdict, mut verdict_line) = judged.unwrap_or_else(|| joining(&engine.me.name));
+    let (verdict, mut verdict_line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     verdict_line += &(wrong_clocks(&clocks, &engine.me.name) + &remark(&engine.memory_status()));
+    verdict_line += verdict::of_strict(strict.as_ref());
     let Summary { available, unavailable, joined, peer_tables } =
         members::of(engine, &members, &tables);
     Status {
@@ -95,11 +98,12 @@ pub(crate) fn of(engine: &Engine, snapshots: Option<&Keeper>) -> Status {
         unavailable,
         joined,
         peer_tables,
-        freshness: freshness::of(engine, engine.registry.all().iter()),
+        freshness: freshness::of(engine, freshness::synced(engine).iter()),
         paths: paths::of(engine),
         downs: engine.down_history.history(),
         long_tasks: engine.tasks.long(),
         faults: engine.tasks.faults(),
+        strict,
         snapshots: snapshots.map(Keeper::status),
         memory: engine.memory_status(),
         certificates: security::certificates(&engine.local),
@@ -124,7 +128,8 @@ fn started(process: &NodeId) -> SystemTime {
     moment(Millis(process.started / 1_000))
 }
 
-fn joining(name: &str) -> (Verdict, String) {
+fn joining(engine: &Engine) -> (Verdict, String) {
+    let name = &engine.me.name;
     (Verdict::Joining, format!("joining: {name} serves nobody until it is in a cluster"))
 }
 

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 use tombolo_core::some_of;
 use tombolo_core::{Evidence, MemberState};
-use tombolo_status::{MemberStatus, TableStatus, Verdict};
+use tombolo_status::{MemberStatus, StrictStatus, TableStatus, Verdict};
 
 pub(crate) fn of(
     members: &[MemberStatus],
@@ -53,6 +53,16 @@ pub(crate) fn of(
     let line =
         format!("whole: {nodes} nodes, each linked with every other, {count} {tables} complete");
     (Verdict::Whole, line)
+}
+
+/// Returns the end of the summary line: the faults of the strict tables, if they have any.
+pub(crate) fn of_strict(group: Option<&StrictStatus>) -> &'static str {
+    match group.map(|group| (group.unavailable.is_some(), !group.alarms.is_empty())) {
+        None | Some((false, false)) => "",
+        Some((true, false)) => "; strict tables have no majority here",
+        Some((false, true)) => "; strict tables have an alarm",
+        Some((true, true)) => "; strict tables have no majority here, and an alarm",
+    }
 }
 
 /// Describes missing links among the members that are up: between islands, and within an island.

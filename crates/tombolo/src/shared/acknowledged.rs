@@ -26,7 +26,8 @@ pub(crate) async fn acknowledged(
     for _ in 0..work {
         tokio::task::coop::consume_budget().await;
     }
-    if ack == Ack::Local {
+    // The receipt of a strict table is given only once a majority has the write.
+    if ack == Ack::Local || table.is_strict {
         table.mesh.pace().await;
         return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
     }

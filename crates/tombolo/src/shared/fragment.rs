@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
-use tombolo_core::{EntryRef, Millis, fragment_of};
-use tombolo_data::{Collection, Records, Sampled, Usage};
+use tombolo_core::{Declaration, EntryRef, Millis, fragment_of};
+use tombolo_data::{Collection, Records, Rules, Sampled, Usage};
 use tombolo_store::Reader;
 
 /// Number of bits in a scan's cursor that hold the position in a fragment. The bits above them hold
@@ -126,4 +126,13 @@ impl Records for Fragments<'_> {
     fn bytes(&self) -> usize {
         self.readers[0].bytes()
     }
+}
+
+/// Returns the rules of one fragment of a table.
+pub(super) fn rules(declaration: &Declaration) -> Rules {
+    let whole = Rules::of(declaration);
+    // Keys are spread evenly, so that each fragment gets an equal share of the memory.
+    let share =
+        declaration.max_memory.map(|_| whole.max_bytes / usize::from(declaration.fragments));
+    Rules { max_bytes: share.unwrap_or(usize::MAX), ..whole }
 }

@@ -9,6 +9,8 @@ pub(crate) mod hub;
 mod lines;
 pub(crate) mod lists;
 mod lock;
+mod log_time;
+mod logged;
 mod numbers;
 pub(crate) mod oversight;
 pub(crate) mod queue;
@@ -20,7 +22,7 @@ mod write;
 
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
-use crate::clock::{now, steady};
+use crate::clock::steady;
 use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
@@ -28,10 +30,12 @@ use crate::model::receipt::Receipt;
 use crate::patience::{Congestion, Holds};
 use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
+use crate::shared::fragment::rules;
 use crate::shared::hub::Hub;
 use crate::shared::lines::Lines;
 use crate::shared::lists::{Entrance, Lists};
 use crate::shared::lock::BellLock;
+use crate::shared::log_time::LoggedTime;
 use crate::shared::queue::Queue;
 use crate::shared::turnstile::Turnstile;
 use crate::shared::unanswered::Unanswered;
@@ -44,8 +48,8 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Arrival, Declaration, Epochs, Incarnation, KeyChange, Kind, Message, OpRef, Sweep, Table,
-    TableId, TooOld, full_name,
+    Arrival, Declaration, Epochs, Incarnation, KeyChange, Kind, Message, NewTable, OpRef, Sweep,
+    Table, TableId, TooOld, full_name,
 };
 use tombolo_data::{Keyspace, Rules};
 use tombolo_status::SyncStatus;
@@ -96,6 +100,8 @@ pub(crate) struct SharedTable {
     pub(crate) fragment: u16,
     /// The kind of the table, which no alteration changes.
     pub(crate) kind: Kind,
+    pub(crate) is_strict: bool,
+    logged_time: LoggedTime,
     declaration: ArcSwap<Declaration>,
     rules: ArcSwap<Rules>,
     /// Number of fragments over which the keys of transactions are spread. A bag places its records
@@ -208,16 +214,13 @@ fn connect(records: &Reader, declaration: &Declaration, judge: &Arc<Judge>, used
 
 impl SharedTable {
     pub(crate) fn new(
-        id: TableId,
-        (name, generation, fragment): (&str, u32, u16),
-        declaration: &Declaration,
+        NewTable { id, name, generation, fragment, declaration, .. }: NewTable<'_>,
         table: Table<ConcurrentStore>,
         records: Reader,
         common: Common,
     ) -> Arc<SharedTable> {
         let Common { mesh, functions, memory, caches, callers, lists, running } = common;
         let judge = Arc::new(Judge::new(name, declaration, &functions));
-
         let leads = Arc::<AtomicBool>::default();
         let machine = Machine {
             table,
@@ -243,6 +246,8 @@ impl SharedTable {
             generation,
             fragment,
             kind: declaration.kind,
+            is_strict: declaration.is_strict(),
+            logged_time: LoggedTime::default(),
             declaration: ArcSwap::from_pointee(declaration.clone()),
             rules: ArcSwap::from_pointee(rules(declaration)),
             spread_over: if declaration.kind == Kind::Bag { 1 } else { declaration.fragments },
@@ -322,7 +327,7 @@ impl SharedTable {
     /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut machine = self.machine.lock();
-        machine.table.set_wall(now());
+        machine.table.set_wall(self.now());
         let result = step(&mut machine.table);
         // The step may have detached a peer, whose link must get no further ops.
         if machine.links.len() > machine.table.contacts().count() {
@@ -368,7 +373,7 @@ impl SharedTable {
     /// Takes in a batch of the peer `from`. Readers see all of it or nothing.
     pub(crate) fn take_in_batch(&self, from: Incarnation, ops: &[OpRef<'_>]) -> Arrival {
         let mut machine = self.machine.lock();
-        machine.table.set_wall(now());
+        machine.table.set_wall(self.now());
         machine.table.take_in_batch(from, ops)
     }
 
@@ -380,7 +385,7 @@ impl SharedTable {
         feed: impl FnOnce(&mut dyn FnMut(&OpRef<'_>)) -> Result<(), E>,
     ) -> Result<Arrival, E> {
         let mut machine = self.machine.lock();
-        machine.table.set_wall(now());
+        machine.table.set_wall(self.now());
         let mut arrival = Arrival::InOrder;
         feed(&mut |op| match machine.table.take_in(from, op) {
             Arrival::InOrder => {}
@@ -562,7 +567,7 @@ impl SharedTable {
     /// Does one step of upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
         let mut machine = self.machine.lock();
-        let has_more = machine.table.upkeep(steady(), now(), may_sweep);
+        let has_more = machine.table.upkeep(steady(), self.now(), may_sweep);
         if !has_more && machine.table.needs_upkeep() {
             machine.unkept.enter();
         }
@@ -586,13 +591,4 @@ impl SharedTable {
         self.for_all.release_all();
         self.for_some.release_all();
     }
-}
-
-/// Returns the rules of one fragment of a table.
-fn rules(declaration: &Declaration) -> Rules {
-    let whole = Rules::of(declaration);
-    // Keys are spread evenly, so that each fragment gets an equal share of the memory.
-    let share =
-        declaration.max_memory.map(|_| whole.max_bytes / usize::from(declaration.fragments));
-    Rules { max_bytes: share.unwrap_or(usize::MAX), ..whole }
 }

@@ -1,7 +1,6 @@
 //! Reads of strings. A counter with increments is one too (`docs/types.md`).
 
 use super::SharedTable;
-use crate::clock::now;
 use tombolo_core::{EntryRef, Kind};
 use tombolo_data::{Text, stored};
 use tombolo_store::Kept;
@@ -11,7 +10,7 @@ impl SharedTable {
     #[inline]
     pub(crate) fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<EntryRef<'_>>) -> R) -> R {
         if self.records.collections().is_empty() {
-            return self.records.read_plain(key, now, look);
+            return self.records.read_plain(key, || self.now(), look);
         }
         look(self.get(key).as_ref().map(Kept::entry))
     }
@@ -22,7 +21,7 @@ impl SharedTable {
     #[inline(never)]
     pub(crate) fn get(&self, key: &[u8]) -> Option<Kept> {
         if !self.records.collections().has(key) {
-            return self.records.get(key, now);
+            return self.records.get(key, || self.now());
         }
         let keep = |text: Option<Text<'_>>| Some(Kept::new(key, text?.into()));
         self.look(|transaction| transaction.string(key, keep)).ok().flatten()
@@ -39,6 +38,6 @@ impl SharedTable {
         if self.kind == Kind::Bag || self.records.collections().is_empty() {
             return see(record, entry);
         }
-        stored::fold(&self.records, record, entry, now(), see);
+        stored::fold(&self.records, record, entry, self.now(), see);
     }
 }

@@ -72,7 +72,7 @@ impl SharedTable {
 
     /// Does the same as [`SharedTable::write`], for a transaction that reads `records`.
     #[inline]
-    fn write_over<'r, R>(
+    pub(super) fn write_over<'r, R>(
         &self,
         records: &'r dyn Records,
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
@@ -99,6 +99,7 @@ impl SharedTable {
         let pressure = self.pressure();
         let room = self.memory.room();
         let (now, steady) = now_and_nanos();
+        let now = if self.is_strict { self.now() } else { now };
         let has_stalled = self.mesh.has_stalled(Millis(steady / 1_000_000));
         let result = step(&mut Writer {
             table,
@@ -305,7 +306,12 @@ impl SharedTable {
 
     /// Calls `look` once, without the lock. `None` if it has not seen one state of the table.
     fn look_freely<R>(&self, look: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        let time = self.now();
         let mut transaction = Transaction::optimistic(&self.records, self.reading());
+        // The records of an entry must not be read at the time of the one before.
+        if self.is_strict && self.now() != time {
+            return None;
+        }
         let (mut verdicts, result) = prepared::prepare(|| look(&mut transaction));
         if transaction.saw_one_moment() {
             return Some(result);
@@ -319,6 +325,7 @@ impl SharedTable {
     #[inline]
     pub(crate) fn reading(&self) -> Start {
         let (now, nanos) = now_and_nanos();
+        let now = if self.is_strict { self.now() } else { now };
         // Picking a random member needs no better seed, and most reads need none.
         Start::reading(self.rules(), now, nanos)
     }

@@ -17,6 +17,10 @@ pub(crate) struct Found {
 }
 
 impl Found {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.checked.is_empty()
+    }
+
     /// Returns the start time of the newest process of `node` that wrote one of the snapshots, in
     /// microseconds since the Unix epoch.
     pub(crate) fn newest_start(&self, node: &str) -> Option<u64> {

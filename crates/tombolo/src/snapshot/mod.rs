@@ -114,6 +114,10 @@ impl Keeper {
         loop {
             tokio::select! {
                 _ = next.tick() => self.save(&engine).await,
+                // The declaration of a strict table must be as durable as its records.
+                () = engine.registry.made_strict.notified() => {
+                    _ = self.save_if(&engine, |table| table.is_strict).await;
+                }
                 () = engine.dropped.notified() => self.note_dropped(&engine).await,
             }
         }
@@ -132,19 +136,33 @@ impl Keeper {
 
     /// Writes snapshots of the changed tables.
     pub(crate) async fn save(self: &Arc<Self>, engine: &Arc<Engine>) {
-        let keeper = Arc::clone(self);
-        let running = Arc::clone(engine);
-        let saved = engine.runtime.spawn_blocking(move || keeper.save_changed(&running));
-        if saved.await.is_err() {
-            tracing::error!("writing snapshots panicked");
-        }
+        // The status and the log have the error.
+        let _ = self.save_if(engine, |_| true).await;
     }
 
-    fn save_changed(&self, engine: &Engine) {
+    /// Writes snapshots of the changed tables that are `meant`.
+    pub(crate) async fn save_if(
+        self: &Arc<Self>,
+        engine: &Arc<Engine>,
+        meant: impl Fn(&SharedTable) -> bool + Send + 'static,
+    ) -> io::Result<()> {
+        let keeper = Arc::clone(self);
+        let running = Arc::clone(engine);
+        let saved = engine.runtime.spawn_blocking(move || keeper.save_changed(&running, meant));
+        saved.await.inspect_err(|_| tracing::error!("writing snapshots panicked"))?
+    }
+
+    fn save_changed(
+        &self,
+        engine: &Engine,
+        meant: impl Fn(&SharedTable) -> bool,
+    ) -> io::Result<()> {
         let mut saved = self.saving.lock();
         let mut failed = None;
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
-        for table in engine.registry.all().into_iter().filter(|table| table.is_writable()) {
+        let is_due =
+            |table: &Arc<SharedTable>| meant(table) && (table.is_writable() || table.is_strict);
+        for table in engine.registry.all().into_iter().filter(is_due) {
             let written = save_table(engine, &table, &self.dir, saved.get(&table.id));
             match written {
                 Ok(None) => {}
@@ -158,8 +176,8 @@ impl Keeper {
         }
         let before = std::mem::replace(&mut self.shown.lock().error, failed.clone());
         // A full disk fails at every interval. Only the first failure is logged.
-        match (before, failed) {
-            (before, Some(error)) if before.as_ref() != Some(&error) => tracing::error!(
+        match (before, &failed) {
+            (before, Some(error)) if before.as_ref() != Some(error) => tracing::error!(
                 dir = %self.dir.display(),
                 error,
                 "a snapshot cannot be written; the node goes on, and the one before stays"
@@ -167,6 +185,7 @@ impl Keeper {
             (Some(_), None) => tracing::info!("snapshots are written again"),
             _ => {}
         }
+        failed.map(io::Error::other).map_or(Ok(()), Err)
     }
 }
 
@@ -185,6 +204,12 @@ fn save_table(
         // The state is that of the recording's moment. Otherwise a change between the two would
         // count as saved.
         let (state, recording) = table.peek(|machine| {
+            // The log has the records of a strict table, so its snapshot is that of an empty one.
+            if table.is_strict {
+                let state = State { seen: VersionVector::default(), fingerprint: 0, epoch };
+                let is_due = before != Some(&state);
+                return (state, is_due.then(Recording::empty));
+            }
             let state = State { seen: machine.seen(), fingerprint: machine.fingerprint(), epoch };
             // A table that is catching up keeps its last whole snapshot, unless the node has
             // stopped with writes that it may be alone to have.

@@ -11,6 +11,28 @@ use tombolo_core::{Done, Reply};
 use tombolo_data::Call;
 
 impl RawTable {
+    /// Waits until this node's copy of a strict table has every write that was acknowledged before
+    /// the call, on any node, and the leader's time. A read that follows is linearizable. Costs a
+    /// round trip to the leader, and one from there to a majority. Returns at once for other
+    /// tables.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::NoMajority`] if this node has had no leader for `timeout`.
+    pub async fn barrier(&self, timeout: Duration) -> Result<(), WriteError> {
+        if self.is_strict() {
+            self.check(0)?;
+            Box::pin(self.handle.strict.request(&self.shared, None, timeout)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of times that this node has begun to replace its copy of a strict table,
+    /// by a snapshot or after a fault of its disk. A barrier covers no read after the next time.
+    pub fn reloads(&self) -> u64 {
+        self.shared.reloads()
+    }
+
     /// Sends a call to the leader of the fragment `part`, and waits for the answer.
     pub(super) async fn ask_leader(
         &self,
@@ -36,7 +58,10 @@ impl RawTable {
             return Err(WriteError::MemoryFull);
         }
         let call = Call { pressure: part.pressure(), ..call }.encode();
-        let (reply, asked) = self.engine().request(part, call, ack, timeout).await;
+        let (reply, asked) = match part.is_strict {
+            true => (Box::pin(self.handle.strict.request(part, Some(call), timeout)).await?, None),
+            false => self.engine().request(part, call, ack, timeout).await,
+        };
         // A dropped table has no leader, and asking again would not help.
         if part.is_withdrawn() {
             return Err(WriteError::Withdrawn);
@@ -62,6 +87,7 @@ impl RawTable {
             return Ok((Err(AckTimeout { wanted: ack, by, missing, ended: false, receipt }), told));
         }
         let acked = match ack {
+            _ if part.is_strict => Ok(Acked { by, receipt: Some(receipt) }),
             // The leader has waited for all acknowledgements, but not for the write to be stable.
             Ack::Stable => acknowledged(part, receipt, ack, timeout).await,
             // The leader has waited in vain, for four fifths of the time: it has too few peers.

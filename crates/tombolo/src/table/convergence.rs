@@ -6,7 +6,7 @@ use crate::table::fragments::weighted;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use tombolo_core::{Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
-use tombolo_status::{Convergence, Standing};
+use tombolo_status::{Convergence, Standing, StrictStatus};
 
 /// State of a table at one moment, for comparison with other nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,6 +31,8 @@ impl Digest {
 
 impl RawTable {
     /// Compares this table with that of every other member, by the last report of each.
+    ///
+    /// For a strict table it compares the positions in the log, which all strict tables share.
     pub fn converged(&self) -> Convergence {
         let others = self.engine().other_members();
         let start = |(_, node): &(Incarnation, String)| {
@@ -38,7 +40,14 @@ impl RawTable {
             Standing { node, known: true, lacks: 0, ahead: 0, differs: false }
         };
         let mut members: Vec<Standing> = others.iter().map(start).collect();
-        for part in self.parts() {
+        if self.is_strict() {
+            let group = self.handle.strict.status().unwrap_or_default();
+            // Before its group is founded, the table is empty on all nodes.
+            for standing in members.iter_mut().filter(|_| group.founded) {
+                stand_in_log(&group, &self.engine().me.name, standing);
+            }
+        }
+        for part in self.parts().iter().filter(|part| !part.is_strict) {
             part.with(|table| {
                 let seen = table.seen();
                 for ((peer, _), standing) in others.iter().zip(&mut members) {
@@ -146,4 +155,15 @@ fn stand<S: Store>(
     standing.differs |= lacks == 0 && ahead == 0 && fingerprint != table.fingerprint();
     standing.lacks = standing.lacks.saturating_add(lacks);
     standing.ahead = standing.ahead.saturating_add(ahead);
+}
+
+/// Compares the position of a member in the log of the strict tables with that of the node `me`.
+fn stand_in_log(group: &StrictStatus, me: &str, standing: &mut Standing) {
+    let lag = |name: &str| group.members.iter().find(|it| it.name == name && it.up)?.lag;
+    let Some((ours, theirs)) = lag(me).zip(lag(&standing.node)) else {
+        standing.known = false;
+        return;
+    };
+    standing.lacks = theirs.saturating_sub(ours);
+    standing.ahead = ours.saturating_sub(theirs);
 }

@@ -2,7 +2,7 @@
 //! users see one table.
 
 use crate::codec::composite;
-use crate::engine::handle::Handle;
+use crate::handle::Handle;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::shared::SharedTable;
 use crate::table::RawTable;

@@ -19,7 +19,8 @@ pub struct Stale {
 
 impl RawTable {
     /// Returns upper bounds on the age of this node's copy of the table. It briefly locks the node
-    /// and the table, so do not call it for every read.
+    /// and the table, so do not call it for every read. The age of a strict table is not known:
+    /// use [`RawTable::barrier`].
     pub fn freshness(&self) -> Freshness {
         freshness::watched(self.engine(), self.parts().iter())
     }

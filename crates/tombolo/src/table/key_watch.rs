@@ -1,6 +1,5 @@
 //! Watched keys: the condition of a call, and the wait for an element.
 
-use crate::clock::now;
 use crate::model::debug_as;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
@@ -37,7 +36,8 @@ impl RawTable {
         let parts = keys.chunk_by(|one, next| one.0.fragment == next.0.fragment).map(|some| {
             let part = Arc::clone(some[0].0);
             let keys = some.iter().map(|(_, key)| *key);
-            let watched = part.watching(|table, _| Watched::new(table, &part.records, keys, now()));
+            let watched =
+                part.watching(|table, _| Watched::new(table, &part.records, keys, part.now()));
             (part, watched)
         });
         KeyWatch { parts: parts.collect(), place: None }
@@ -53,7 +53,7 @@ impl KeyWatch {
     /// Returns what the leader must find unchanged. `None` if this node knows of a change.
     pub(crate) fn condition(&self) -> Option<Reads> {
         self.parts.iter().try_fold(Reads::default(), |all, (part, watched)| {
-            let own = part.watching(|table, _| watched.condition(table, &part.records, now()));
+            let own = part.watching(|table, _| watched.condition(table, &part.records, part.now()));
             Some(all.and(own?))
         })
     }

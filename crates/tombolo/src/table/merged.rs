@@ -1,6 +1,5 @@
 //! The records of several fragments in the order of their keys.
 
-use crate::clock::now;
 use crate::model::record::{RawRecord, record};
 use crate::shared::SharedTable;
 use std::collections::VecDeque;
@@ -28,9 +27,9 @@ impl Range<'_> {
     fn walk(self, part: &SharedTable, see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>) {
         let Some(ordered) = part.records.ordered() else { return };
         if self.back {
-            ordered.range_back(self.from, self.to, now(), see);
+            ordered.range_back(self.from, self.to, part.now(), see);
         } else {
-            ordered.range(self.from, self.to, now(), see);
+            ordered.range(self.from, self.to, part.now(), see);
         }
     }
 }

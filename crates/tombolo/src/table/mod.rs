@@ -16,10 +16,10 @@ pub(crate) mod pause;
 mod text;
 pub(crate) mod transact;
 
-use crate::clock::{millis_at, moment, now};
+use crate::clock::{millis_at, moment};
 use crate::codec::Codec;
 use crate::engine::Engine;
-use crate::engine::handle::Handle;
+use crate::handle::Handle;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
@@ -226,6 +226,19 @@ impl RawTable {
         self.shared.rules().has_collections
     }
 
+    /// Returns the time that is left until `expires`.
+    pub(crate) fn time_until(&self, expires: SystemTime) -> Duration {
+        // The time of a strict table stands still while it is idle, and may be ahead after a jump.
+        let now = self.shared.now().max(crate::clock::now());
+        expires.duration_since(moment(now)).unwrap_or_default()
+    }
+
+    /// Returns true if the table is declared `consistency=strict`.
+    #[inline]
+    pub fn is_strict(&self) -> bool {
+        self.shared.is_strict
+    }
+
     /// Returns true if the leader orders every write.
     #[inline]
     pub(crate) fn is_ordered(&self) -> bool {
@@ -423,7 +436,7 @@ impl RawTable {
     /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
     pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
         for part in self.parts() {
-            part.records.for_each(now(), |key, entry| {
+            part.records.for_each(part.now(), |key, entry| {
                 show(part, key, entry, &mut see);
             });
         }
@@ -467,7 +480,7 @@ impl RawTable {
             if enough {
                 return number << POSITION_BITS;
             }
-            position = part.records.scan_while(position, now(), |key, entry| {
+            position = part.records.scan_while(position, part.now(), |key, entry| {
                 let more = see(part, key, entry);
                 enough |= more.is_break();
                 more

@@ -158,6 +158,7 @@ impl RawTable {
 
         let begun = Instant::now();
         loop {
+            self.barrier(timeout).await?;
             let call = data::Call { condition: condition()?, ..plain.clone() }.encode();
             let proposed = self.engine().propose(part, call).await?;
             if let Some((acked, answer)) = self.submit(part, proposed, ack, timeout, begun).await? {
@@ -204,6 +205,8 @@ impl RawTable {
     ) -> Result<(Acked, R), E> {
         let begun = Instant::now();
         loop {
+            // A run on a strict table needs the leader's time.
+            self.barrier(timeout).await?;
             if let Some(done) =
                 self.submit(part, part.propose(&mut run), ack, timeout, begun).await?
             {

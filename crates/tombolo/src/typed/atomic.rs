@@ -245,7 +245,7 @@ where
         mut change: impl FnMut(&K, V) -> Option<V>,
     ) -> Result<usize, WriteError> {
         let mut changed = 0;
-        for key in self.keys() {
+        for key in self.latest().await?.keys() {
             let key = key?;
             let encoded = self.codec.key::<K, _>(&key)?;
             // A record that was deleted meanwhile stays deleted.
@@ -267,6 +267,11 @@ where
         // Start from the local value. If that is outdated, the leader returns the current value.
         let mut holds: Option<Box<[u8]>> =
             self.raw.read(&key, |record| record.map(|record| record.value.into()));
+        if self.raw.is_strict() && self.decoded(&key, holds.as_deref()).is_err() {
+            // Only the leader can tell if the key still holds that value.
+            self.latest().await?;
+            holds = self.raw.read(&key, |record| record.map(|record| record.value.into()));
+        }
         loop {
             let new = change(self.decoded(&key, holds.as_deref())?);
             let edit = self.edit(new.as_ref(), Expiry::Keep)?;
@@ -317,7 +322,7 @@ where
         let raw = self.raw.clone();
         Insert::new(Write::new(self.options(), move |options| async move {
             let (key, value) = record?;
-            let put = Edit::Put { value: value.into(), expiry: options.expires().into() };
+            let put = Edit::Put { value: value.into(), expiry: options.expiry };
             let ops = [AtomicOp { expect, ..AtomicOp::new(key, put) }];
             let (acked, mut results) =
                 raw.operate(&ops, Order::Leader, options.ack, options.timeout).await?;

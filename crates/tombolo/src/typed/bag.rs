@@ -2,8 +2,9 @@
 
 use super::Table;
 use super::pending::{Insert, One, Write, write, write_all};
+use super::target::by_own_clock;
 use super::walk::{Iter, Source};
-use crate::clock::cluster_time;
+
 use crate::codec::Codec;
 use crate::codec::composite;
 use crate::codec::packed::Packed;
@@ -110,7 +111,9 @@ where
             &self.table.raw,
             self.table.options(),
             encoded,
-            |target, objects, expires| target.bag(|raw| raw.add_many(objects.iter(), expires)),
+            |target, objects, expiry| {
+                target.bag(|raw| raw.add_many(objects.iter(), by_own_clock(expiry)))
+            },
             |acked, _| acked,
         ))
     }
@@ -257,7 +260,7 @@ where
     {
         let (key, object) = self.table.codec.record::<K, V, _, _>(key, object).ok()?;
         let expires = self.table.raw.object_expires(&key, &object)?;
-        Some(expires.duration_since(cluster_time()).unwrap_or_default())
+        Some(self.table.raw.time_until(expires))
     }
 
     /// Iterates over all objects with their keys; the objects of a key follow each other. See

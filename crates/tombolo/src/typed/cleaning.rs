@@ -3,7 +3,7 @@
 use super::{Bag, Table, Write};
 use crate::callback::departure::Departure;
 use crate::engine::Engine;
-use crate::engine::handle::Handle;
+use crate::handle::Handle;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::shared::SharedTable;

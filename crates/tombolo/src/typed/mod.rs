@@ -26,6 +26,7 @@ pub use write::Replaced;
 
 use crate::codec::Codec;
 use crate::model::debug_as;
+use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
 use crate::table::freshness::Stale;
@@ -117,9 +118,20 @@ impl<K, V> Table<K, V> {
         &self.raw
     }
 
+    /// Waits until this node has every write that was acknowledged before the call, if the table is
+    /// strict. A read that follows is then linearizable. It costs a round trip to a majority. Other
+    /// tables return at once, and their reads stay local.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::NoMajority`] after the timeout of writes, or another error of a write.
+    pub async fn latest(&self) -> Result<&Self, WriteError> {
+        self.raw.barrier(self.timeout).await.map(|()| self)
+    }
+
     /// Pauses the table on this node, as [`RawTable::pause`] does: writes wait in their order until
     /// the last guard is dropped. A write whose own timeout ends before that changes nothing and
-    /// fails with [`WriteError::Paused`](crate::WriteError::Paused).
+    /// fails with [`WriteError::Paused`].
     pub fn pause(&self) -> PauseGuard {
         self.raw.pause()
     }

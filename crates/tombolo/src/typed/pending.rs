@@ -1,7 +1,6 @@
 //! Writes as futures.
 
 use super::target::{Previous, Target};
-use crate::clock::{millis, moment, now};
 use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
 use crate::model::debug_as;
@@ -13,6 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout};
+use tombolo_data::Expiry;
 use tombolo_store::Spot;
 
 /// Options of a write: acknowledgements, timeout and expiry.
@@ -23,29 +23,12 @@ pub(crate) struct Options {
     /// True if the caller set a timeout for this write. That timeout also covers the wait for a
     /// paused or unfilled table.
     in_time: bool,
-    expiry: Expiry,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Expiry {
-    /// The table's default TTL applies, if there is one.
-    Default,
-    In(Duration),
-    At(SystemTime),
+    pub(super) expiry: Expiry,
 }
 
 impl Options {
     pub(crate) fn new(ack: Ack, timeout: Duration) -> Options {
         Options { ack, timeout, in_time: false, expiry: Expiry::Default }
-    }
-
-    /// Returns the expiry of a value that is written now. With `None` the table's TTL applies.
-    pub(super) fn expires(&self) -> Option<SystemTime> {
-        match self.expiry {
-            Expiry::Default => None,
-            Expiry::In(ttl) => Some(moment(now().plus(millis(ttl)))),
-            Expiry::At(at) => Some(at),
-        }
     }
 }
 
@@ -172,6 +155,21 @@ impl<T> Write<T> {
     }
 }
 
+impl Write {
+    /// Makes the write wait until a strict table is up to date, because it begins with a local
+    /// read.
+    pub(super) fn after_barrier(self, raw: &RawTable) -> Write {
+        if !raw.is_strict() {
+            return self;
+        }
+        let raw = raw.clone();
+        Write::new(self.options, move |options| async move {
+            raw.barrier(options.timeout).await?;
+            Write { options, ..self }.await
+        })
+    }
+}
+
 impl<T> Future for Write<T> {
     type Output = Result<T, WriteError>;
 
@@ -293,7 +291,7 @@ pub(super) fn write<E, T>(
     raw: &RawTable,
     options: Options,
     encoded: Result<E, EncodeError>,
-    apply: impl Fn(&mut Target<'_>, &E, Option<SystemTime>) -> Applied + Send + Sync + 'static,
+    apply: impl Fn(&mut Target<'_>, &E, Expiry) -> Applied + Send + Sync + 'static,
     done: impl FnOnce(Acked, Previous) -> T + Send + 'static,
 ) -> Write<T>
 where
@@ -306,8 +304,7 @@ where
         encoded.arrive(&raw);
         let apply = || {
             let mut target = Target::new(&raw);
-            // The TTL counts from the write, not from the start of the wait for the writer's turn.
-            apply(&mut target, &encoded, options.expires())?;
+            apply(&mut target, &encoded, options.expiry)?;
             Ok(target)
         };
         let mut left = options.timeout;
@@ -332,14 +329,14 @@ pub(super) fn write_all(
     options: Options,
     encoded: Result<Packed, EncodeError>,
     size: fn(&RawTable, &[u8], &[u8]) -> usize,
-    apply: fn(&mut Target<'_>, &[u8], &[u8], Option<SystemTime>) -> Applied,
+    apply: fn(&mut Target<'_>, &[u8], &[u8], Expiry) -> Applied,
 ) -> Write {
-    let apply = move |target: &mut Target<'_>, all: &Packed, expires| {
+    let apply = move |target: &mut Target<'_>, all: &Packed, expiry| {
         // All sizes are checked before the first write, so that a record that is too large leaves
         // nothing half done.
         let sizes = all.iter().map(|(key, value)| size(target.raw, key, value));
         target.raw.check(sizes.max().unwrap_or_default())?;
-        all.iter().try_for_each(|(key, value)| apply(target, key, value, expires))
+        all.iter().try_for_each(|(key, value)| apply(target, key, value, expiry))
     };
     write(raw, options, encoded, apply, |acked, _| acked)
 }

@@ -2,7 +2,6 @@
 
 use super::Table;
 use super::walk::{Decode, Iter, Source};
-use crate::clock::cluster_time;
 use crate::codec::Codec;
 use crate::codec::{DecodeError, EncodesAs, readable};
 use crate::table::dump::DumpError;
@@ -11,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tombolo_store::Kept;
 
-/// Reads are local: no lock, no network, no await.
+/// Reads are local: no lock, no network, no await. So they may be stale. In a strict table, a read
+/// after [`Table::latest`] is linearizable: `table.latest().await?.get(key)`.
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,
@@ -114,7 +114,7 @@ where
     {
         let key = self.codec.key::<K, _>(key).ok()?;
         let expires = self.raw.read(&key, |record| record.and_then(|record| record.expires))?;
-        Some(expires.duration_since(cluster_time()).unwrap_or_default())
+        Some(self.raw.time_until(expires))
     }
 
     /// Iterates over all records.

@@ -4,6 +4,7 @@ use super::pending::{Insert, Write};
 use super::{Replaced, Table};
 use crate::codec::{DecodeError, EncodesAs, readable};
 use crate::model::debug_as;
+use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::table::dump::DumpError;
 use serde::Serialize;
@@ -86,6 +87,15 @@ impl<R: Record> Records<R> {
     /// Returns the table from keys to records.
     pub fn table(&self) -> &Table<R::Key, R> {
         &self.table
+    }
+
+    /// As [`Table::latest`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Table::latest`].
+    pub async fn latest(&self) -> Result<&Self, WriteError> {
+        self.table.latest().await.map(|_| self)
     }
 
     /// As [`Table::insert`], under the record's own key.

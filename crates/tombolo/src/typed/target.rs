@@ -1,11 +1,12 @@
 //! The place at which the writes of a typed table are made.
 
+use crate::clock::{millis, moment, now};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
 use crate::table::fragments::LastWrites;
 use std::time::{Duration, SystemTime};
-use tombolo_data::{AtomicOp, AtomicResult, Edit, Order, Transaction};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expiry, Order, Transaction};
 
 /// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go
 /// to the leader as operations, which no other writer can make fail.
@@ -22,6 +23,17 @@ pub(super) type Previous = Option<Box<[u8]>>;
 
 type Done<T = ()> = Result<T, WriteError>;
 
+/// Returns the expiry of a value that this node writes now. With `None` the table's TTL applies.
+#[inline]
+pub(super) fn by_own_clock(expiry: Expiry) -> Option<SystemTime> {
+    match expiry {
+        Expiry::Default => None,
+        Expiry::In(ttl) => Some(moment(now().plus(millis(ttl)))),
+        Expiry::At(at) => Some(at),
+        Expiry::Keep | Expiry::KeepOr(_) => unreachable!("no write has such an option"),
+    }
+}
+
 impl Target<'_> {
     #[inline]
     pub(super) fn new(raw: &RawTable) -> Target<'_> {
@@ -30,19 +42,19 @@ impl Target<'_> {
     }
 
     #[inline]
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> Done {
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8], expiry: Expiry) -> Done {
         if self.ordered.is_some() {
-            let put = Edit::Put { value: value.into(), expiry: expires.into() };
+            let put = Edit::Put { value: value.into(), expiry };
             return self.execute(AtomicOp::new(key, put));
         }
-        self.raw.put_record(key, value, expires).map(|receipt| self.last.note(receipt))
+        self.raw.put_record(key, value, by_own_clock(expiry)).map(|receipt| self.last.note(receipt))
     }
 
-    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])], expires: Option<SystemTime>) -> Done {
+    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])], expiry: Expiry) -> Done {
         if self.ordered.is_some() {
-            return all.iter().try_for_each(|(key, value)| self.put(key, value, expires));
+            return all.iter().try_for_each(|(key, value)| self.put(key, value, expiry));
         }
-        self.raw.put_many(all, expires).map(|writes| self.last = writes)
+        self.raw.put_many(all, by_own_clock(expiry)).map(|writes| self.last = writes)
     }
 
     pub(super) fn delete(&mut self, key: &[u8]) -> Done {

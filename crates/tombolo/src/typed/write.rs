@@ -45,7 +45,7 @@ where
             &self.raw,
             self.options(),
             self.one(key, value),
-            |target, one, expires| target.put(&one.key, &one.rest, expires),
+            |target, one, expiry| target.put(&one.key, &one.rest, expiry),
             |acked, _| acked,
         ))
     }
@@ -79,9 +79,7 @@ where
             &self.raw,
             self.options(),
             self.codec.records::<K, V>(records),
-            |target, records, expires| {
-                target.put_many(&records.iter().collect::<Vec<_>>(), expires)
-            },
+            |target, records, expiry| target.put_many(&records.iter().collect::<Vec<_>>(), expiry),
             |acked, _| acked,
         ))
     }
@@ -121,8 +119,8 @@ where
             &self.raw,
             self.options(),
             one,
-            |target, One { key, rest: value, .. }, expires| {
-                let put = Edit::Put { value: value[..].into(), expiry: expires.into() };
+            |target, One { key, rest: value, .. }, expiry| {
+                let put = Edit::Put { value: value[..].into(), expiry };
                 target.execute(AtomicOp { tell_previous: true, ..AtomicOp::new(&key[..], put) })
             },
             move |acked, held| {
@@ -244,6 +242,7 @@ where
                 target.execute(AtomicOp { expect, ..AtomicOp::new(key, Edit::Delete) })
             },
         )
+        .after_barrier(&self.raw)
     }
 
     /// Makes the value of a key expire after `ttl`. If the key holds nothing, nothing is sent, and
@@ -278,8 +277,8 @@ where
             &self.raw,
             self.options(),
             One::of_key(&self.raw, self.codec.key::<K, _>(key)),
-            |target, One { key, .. }, expires| {
-                target.execute(AtomicOp::new(&key[..], Edit::Expire(expires.into())))
+            |target, One { key, .. }, expiry| {
+                target.execute(AtomicOp::new(&key[..], Edit::Expire(expiry)))
             },
             |acked, _| acked,
         );

@@ -1,7 +1,7 @@
 //! Expiry times of the values that a watch has emitted, so that it can emit their deletes on time.
 
 use super::WatchEvent;
-use crate::clock::{moment, now};
+
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Longest sleep of the timer. Expiries use cluster time, which may be corrected meanwhile.
+/// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
 const LONGEST: Duration = Duration::from_secs(1);
 
 /// Emitted values that have an expiry, by record key.
@@ -66,11 +66,12 @@ impl Deadlines {
     pub(super) fn next_due(
         &mut self,
         context: &mut Context<'_>,
+        now: impl Fn() -> SystemTime,
         shows: impl Fn(&[u8]) -> bool,
     ) -> Option<WatchEvent> {
         loop {
             let (at, _) = self.by_time.first()?;
-            let left = at.duration_since(moment(now())).unwrap_or_default();
+            let left = at.duration_since(now()).unwrap_or_default();
             if !left.is_zero() {
                 self.timer.as_mut().reset(Instant::now() + left.min(LONGEST));
                 if self.timer.as_mut().poll(context).is_pending() {

@@ -4,7 +4,7 @@
 use super::content::Content;
 use super::deadlines::Deadlines;
 use super::{Cursor, WatchEvent};
-use crate::clock::{moment, now};
+use crate::clock::moment;
 use crate::codec::composite;
 use crate::model::debug_as;
 use crate::shared::SharedTable;
@@ -258,7 +258,9 @@ impl Watch {
     fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<WatchEvent> {
         let Watch { deadlines: Some(deadlines), places, .. } = self else { return Poll::Pending };
         let shows = |record: &[u8]| places.iter().any(|place| place.table.get(record).is_some());
-        deadlines.next_due(context, shows).map_or(Poll::Pending, Poll::Ready)
+        deadlines
+            .next_due(context, || moment(places[0].table.now()), shows)
+            .map_or(Poll::Pending, Poll::Ready)
     }
 
     fn read_content(&mut self) {
@@ -347,9 +349,11 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
     if change.contested {
         // The key has siblings. The policy is asked here, where a slow resolver delays only this
         // watch.
-        seen = table.records.read(&change.key, now, |entry| {
-            entry.and_then(|entry| Some((entry.value?.into(), entry.expires)))
-        });
+        seen = table.records.read(
+            &change.key,
+            || table.now(),
+            |entry| entry.and_then(|entry| Some((entry.value?.into(), entry.expires))),
+        );
     }
     let Some((value, expires)) = seen else {
         let (key, value) = named(&change.key, Arc::clone(&change.value), shape);
@@ -371,7 +375,7 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
 fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     let increments_of = counted_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
-    let sums = table.records.collection(key, now());
+    let sums = table.records.collection(key, table.now());
     let sums = sums.filter(|found| found.of() == Some(CollectionType::Counter));
     // A change of an increment record yields an event even if the number no longer exists.
     if sums.is_none() && increments_of.is_none() {
@@ -383,7 +387,7 @@ fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     // A number is new if one record alone holds all its increments, and nobody has set it.
     let is_new = change.kind == ChangeKind::Insert
         && sums.is_some_and(|sums| sums.count() == 1)
-        && table.records.get(key, now).is_none();
+        && table.records.get(key, || table.now()).is_none();
     let key = key.into();
     Some(match shown {
         Some((value, expires)) if is_new => WatchEvent::Insert { key, value, expires },

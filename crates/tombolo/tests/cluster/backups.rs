@@ -7,8 +7,8 @@ use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored, Resto
 use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
 use tombolo::{Ack, Consistency, Declaration, Kind, Node, Policy, Versioned};
 
-pub fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
-    node.backup(only).unwrap().flat_map(Result::unwrap).collect()
+pub async fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
+    node.backup(only).await.unwrap().flat_map(Result::unwrap).collect()
 }
 
 pub fn options(dry_run: bool, exact: bool) -> RestoreOptions {
@@ -49,7 +49,7 @@ async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     table.insert(b"deleted", b"1", None).unwrap();
     let soon = cluster_time() + Duration::from_millis(50);
     table.insert(b"expires", b"1", Some(soon)).unwrap();
-    let file = file(&node, None);
+    let file = file(&node, None).await;
     table.insert(b"changed", b"1", None).unwrap();
     table.remove(b"deleted").unwrap();
     table.insert(b"new", b"1", None).unwrap();
@@ -94,7 +94,7 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
         large.insert(&number.to_be_bytes(), &[number as u8; 300], None).unwrap();
     }
 
-    let file = file(&one, None);
+    let file = file(&one, None).await;
     let tables = restored(&two, &file, true).await;
     assert!(tables.iter().all(|table| table.created) && two.raw_tables().is_empty());
     restored(&two, &file, false).await;
@@ -117,7 +117,7 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
         let table = one.raw_table_with(name, Declaration::default()).await.unwrap();
         table.insert(b"k", name.as_bytes(), None).unwrap();
     }
-    let all = file(&one, None);
+    let all = file(&one, None).await;
     let linked = start("n3", &[&two]).await;
     whole(&[two.clone(), linked.clone()]).await;
     two.raw_table_with("b", bag(Policy::Newest)).await.unwrap();
@@ -132,7 +132,7 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
     let only = RestoreOptions { only: Some("c".into()), ..RestoreOptions::default() };
     assert_eq!(try_restore(&fresh, &all, only).await.unwrap().tables.len(), 1);
     assert_eq!(fresh.raw_tables().len(), 1);
-    assert!(file(&one, Some("c")).len() < all.len());
+    assert!(file(&one, Some("c")).await.len() < all.len());
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn a_truncated_or_corrupt_backup_is_reported() {
     let node = start("n1", &[]).await;
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     table.insert(b"k", &[1; 500], None).unwrap();
-    let mut bytes = file(&node, None);
+    let mut bytes = file(&node, None).await;
     let mut restore = node.restore(options(true, false));
     restore.feed(&bytes[..bytes.len() - 1]).await.unwrap();
     assert!(matches!(restore.finish().await, Err(RestoreError::Damage(_))));
@@ -168,7 +168,7 @@ async fn a_number_comes_back_with_its_increments() {
     let before = content(&table);
     assert_eq!(before[..2], [(vec![0], b"6".to_vec()), (vec![1], b"1".to_vec())]);
 
-    let file = file(&one, None);
+    let file = file(&one, None).await;
     assert_eq!(counts(&restored(&one, &file, false).await[0]), [0, 0, 50, 0]);
     assert_eq!(content(&table), before);
     assert_eq!(counts(&restored(&two, &file, false).await[0]), [50, 0, 0, 0]);
@@ -193,7 +193,7 @@ async fn a_restore_revives_no_expired_collection() {
     shop.set::<String>("again").insert("new").await.unwrap();
     expire("later", far);
     expire("after", cluster_time() + Duration::from_millis(500));
-    let file = file(&node, None);
+    let file = file(&node, None).await;
     until("the third has expired", || shop.set::<String>("after").len() == Ok(0)).await;
 
     let other = start("n2", &[]).await;
@@ -214,7 +214,7 @@ async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
     for key in 0..50 {
         bag.insert_object(&[key], b"object", None).unwrap();
     }
-    assert_eq!(counts(&restored(&node, &file(&node, None), true).await[0]), [0, 0, 50, 0]);
+    assert_eq!(counts(&restored(&node, &file(&node, None).await, true).await[0]), [0, 0, 50, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,9 +231,11 @@ async fn a_backup_is_one_moment_of_all_tables_and_fragments() {
     };
     (0..4_000).for_each(write);
     let is_over = AtomicBool::new(false);
+    let runtime = tokio::runtime::Handle::current();
     let files: Vec<Vec<u8>> = std::thread::scope(|scope| {
         scope.spawn(|| (4_000..).take_while(|_| !is_over.load(Relaxed)).for_each(write));
-        let files = scope.spawn(|| (0..5).map(|_| file(&node, None)).collect()).join();
+        let files = scope.spawn(|| (0..5).map(|_| runtime.block_on(file(&node, None))).collect());
+        let files = files.join();
         is_over.store(true, Relaxed);
         files.unwrap()
     });
@@ -252,8 +254,8 @@ async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let large = vec![1; 1 << 20];
     (0..80).for_each(|key| _ = table.insert(&[key], &large, None).unwrap());
-    let mut stalled = node.backup(None).unwrap();
-    let mut quick = node.backup(None).unwrap();
+    let mut stalled = node.backup(None).await.unwrap();
+    let mut quick = node.backup(None).await.unwrap();
     let mut file = Vec::new();
     for key in 0..80 {
         table.insert(&[key], b"new", None).unwrap();

@@ -2,7 +2,6 @@
 
 use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
 use std::sync::Arc;
-use std::time::Duration;
 use tombolo::admin::AdminError;
 use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Filter};
 use tombolo::{Ack, Declaration, Node, WatchEvent, WriteError};
@@ -75,8 +74,7 @@ async fn a_table_with_fragments_is_dropped_whole() {
 async fn a_table_stays_dropped_although_a_node_and_its_snapshots_were_away() {
     let dir = tempfile::tempdir().unwrap();
     // Only `Node::leave` writes snapshots.
-    let kept =
-        |name: &str| builder(name).snapshots(dir.path().join(name), Duration::from_secs(9_999));
+    let kept = |name: &str| builder(name).data_dir(dir.path().join(name));
     let stays = kept("stays").start().await.unwrap();
     let goes = kept("goes").join([stays.status().address]).start().await.unwrap();
     whole(&[stays.clone(), goes.clone()]).await;

@@ -168,7 +168,7 @@ async fn raw_writes_of_other_bytes_are_refused() {
 #[tokio::test]
 async fn a_table_keeps_its_encoding() {
     let dir = tempfile::tempdir().unwrap();
-    let kept = || builder("a").snapshots(dir.path(), PATIENCE).start();
+    let kept = || builder("a").data_dir(dir.path()).start();
     let node = kept().await.unwrap();
     node.table::<u8, u8>("typed").await.unwrap();
     node.raw_table_with("bytes", Declaration::default()).await.unwrap();
@@ -187,7 +187,7 @@ async fn a_table_keeps_its_encoding() {
     assert!(node.admin().alter("bytes", typed).is_err());
 
     let other = start("b", &[]).await;
-    restored(&other, &file(&node, None), false).await;
+    restored(&other, &file(&node, None).await, false).await;
     node.leave().await;
     for node in [kept().await.unwrap(), other] {
         let is_typed = |name| node.raw_table(name).unwrap().is_typed();

@@ -38,6 +38,8 @@ mod restores;
 mod rolling;
 mod snapshots;
 mod stored_types;
+#[cfg(feature = "strict")]
+mod strict_api;
 mod topics;
 mod transactions;
 mod typed;

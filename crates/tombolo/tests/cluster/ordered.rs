@@ -145,7 +145,7 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
         assert_eq!(shop.set::<String>("likes").remove("bob").await, Ok(was_there));
         assert_eq!(shop.sorted_set::<String>("board").remove("bob").await, Ok(was_there));
     }
-    let file = crate::backups::file(&nodes[1], None);
+    let file = crate::backups::file(&nodes[1], None).await;
     for key in ["visits", "cart", "likes", "board"] {
         assert_eq!(shop.remove(key).await, Ok(true));
     }

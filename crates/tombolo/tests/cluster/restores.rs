@@ -83,7 +83,7 @@ async fn a_follower_restores_every_type_over_every_other_on_every_node() {
     })
     .await;
     let saved = keys(&tables[0]);
-    let file = file(&nodes[1], Some("db"));
+    let file = file(&nodes[1], Some("db")).await;
     write(&tables[0], |at| {
         pairs().try_for_each(|(saved, live)| {
             fill(at, &name(saved, live, "expires"), live, 1)?;
@@ -108,7 +108,7 @@ async fn a_key_that_differs_only_in_its_members_or_their_order_is_restored() {
     })
     .await;
     let saved = keys(&tables[0]);
-    let file = file(&nodes[0], Some("db"));
+    let file = file(&nodes[0], Some("db")).await;
     write(&tables[0], |at| {
         at.add(b"1", -90)?;
         at.hash_mut(b"2")?.set_expiry(b"m", None)?;
@@ -140,7 +140,7 @@ async fn large_collections_are_restored_in_pieces_and_a_cut_file_leaves_them_alo
     })
     .await;
     let saved = keys(&tables[0]);
-    let file = file(&nodes[0], Some("db"));
+    let file = file(&nodes[0], Some("db")).await;
     assert_eq!(counts(&restored(&nodes[2], &file, false).await[0]), [0, 0, 2, 0]);
     write(&tables[0], |at| {
         at.list_mut(b"list")?.pop(End::Right, 1, |_| ())?;
@@ -176,7 +176,7 @@ async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
         })
     })
     .await;
-    let file = file(&nodes[0], Some("db"));
+    let file = file(&nodes[0], Some("db")).await;
     until("they have expired", || cluster_time() >= soon).await;
     let some = keys(&tables[0])["some"].clone();
     write(&tables[0], |at| at.delete(b"some").and(at.put(b"2", b"newer", None))).await;
@@ -197,7 +197,7 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     bag.insert_object(b"key", b"saved", None).unwrap();
     write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
     let saved = keys(&tables[0]);
-    let [all, one] = [None, Some("db")].map(|only| file(&nodes[2], only));
+    let [all, one] = [file(&nodes[2], None).await, file(&nodes[2], Some("db")).await];
     write(&tables[0], |at| {
         (0..3_000).try_for_each(|it| fill(at, format!("{it}").as_bytes(), (it % 7) as u8, 0))
     })
@@ -227,7 +227,7 @@ async fn a_restore_ends_only_when_the_peers_have_the_data_even_if_it_writes_noth
     let (nodes, tables) = cluster(2).await;
     let pause = tables[1].pause();
     tables[0].insert(b"key", b"1", None).unwrap();
-    let file = file(&nodes[0], None);
+    let file = file(&nodes[0], None).await;
     let mut restore = std::pin::pin!(try_restore(&nodes[0], &file, options(false, false)));
     assert!(tokio::time::timeout(Duration::from_millis(300), &mut restore).await.is_err());
     drop(pause);
@@ -241,7 +241,8 @@ async fn a_restore_names_the_members_that_are_down() {
     cut_apart(&nodes[..2], &nodes[2..]);
     until("the link is gone", || tables[0].info().other_nodes == ["n2"]).await;
     tables[0].insert(b"key", b"1", None).unwrap();
-    let restored = try_restore(&nodes[0], &file(&nodes[0], None), options(false, false)).await;
+    let restored =
+        try_restore(&nodes[0], &file(&nodes[0], None).await, options(false, false)).await;
     assert_eq!(restored.unwrap().down, ["n3"]);
 }
 
@@ -252,7 +253,7 @@ async fn a_table_with_other_limits_of_memory_is_restored() {
     table.insert(b"key", b"1", None).unwrap();
     let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
     two.raw_table_with("t", evicting).await.unwrap();
-    assert_eq!(counts(&restored(&two, &file(&one, None), false).await[0]), [1, 0, 0, 0]);
+    assert_eq!(counts(&restored(&two, &file(&one, None).await, false).await[0]), [1, 0, 0, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -263,7 +264,7 @@ async fn a_node_that_is_catching_up_compares_no_key_before_it_has_caught_up() {
         batch.write().unwrap().unwrap()
     };
     tables[0].acknowledged(write(b"saved"), Ack::All, PATIENCE).await.unwrap();
-    let file = file(&nodes[1], None);
+    let file = file(&nodes[1], None).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     write(&vec![0; 1 << 20]);
     heal_all(&nodes);

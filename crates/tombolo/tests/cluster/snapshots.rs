@@ -10,7 +10,7 @@ use tombolo::{Declaration, Kind, Node, NodeBuilder, NodeEvent, OwnerDown, Policy
 const NEVER: Duration = Duration::from_secs(100_000);
 
 fn kept(name: &str, dir: &Path) -> NodeBuilder {
-    builder(name).snapshots(dir.join(name), NEVER)
+    builder(name).data_dir(dir.join(name)).snapshot_every(NEVER)
 }
 
 async fn kept_start(name: &str, dir: &Path, join: &[&Node]) -> Node {
@@ -135,7 +135,7 @@ async fn records_whose_owner_is_replaced_do_not_come_back_with_its_snapshot() {
 async fn a_running_node_writes_snapshots_of_changed_tables() {
     let dir = tempfile::tempdir().unwrap();
     let every = Duration::from_millis(20);
-    let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
+    let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let at = |node: &Node| node.status().snapshots.unwrap().tables.get("t").copied();
     until("there is a snapshot", || at(&node).is_some()).await;
@@ -144,7 +144,7 @@ async fn a_running_node_writes_snapshots_of_changed_tables() {
     until("there is a newer one", || at(&node).is_some_and(|now| now.bytes > first.bytes)).await;
     // A process that ends without a goodbye leaves its last regular snapshot.
     drop((table, node));
-    let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
+    let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
     assert_eq!(value(&node.raw_table("t").unwrap(), b"k"), Some(vec![7; 3_000]));
 }
 
@@ -153,7 +153,7 @@ async fn a_folder_that_cannot_be_written_is_shown_and_the_node_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("n1");
     let every = Duration::from_millis(20);
-    let node = builder("n1").snapshots(&folder, every).start().await.unwrap();
+    let node = builder("n1").data_dir(&folder).snapshot_every(every).start().await.unwrap();
     // A directory in the place of the temporary file makes writing fail, even for root.
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     let status = || node.status().snapshots.unwrap();
@@ -170,8 +170,8 @@ async fn a_folder_that_cannot_be_written_is_shown_and_the_node_goes_on() {
 #[tokio::test]
 async fn two_nodes_do_not_share_a_folder() {
     let dir = tempfile::tempdir().unwrap();
-    let _one = builder("n1").snapshots(dir.path(), NEVER).start().await.unwrap();
-    let other = builder("n2").snapshots(dir.path(), NEVER).start().await;
+    let _one = builder("n1").data_dir(dir.path()).snapshot_every(NEVER).start().await.unwrap();
+    let other = builder("n2").data_dir(dir.path()).snapshot_every(NEVER).start().await;
     assert!(matches!(other, Err(StartError::Snapshots { .. })));
 }
 
@@ -264,7 +264,7 @@ async fn an_unfinished_snapshot_is_removed_and_the_previous_one_is_used() {
 async fn writers_go_on_while_a_snapshot_is_made_and_it_holds_what_was_there() {
     let dir = tempfile::tempdir().unwrap();
     let every = Duration::from_millis(5);
-    let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
+    let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
     let mut events = node.events();
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     for number in 0..20_000u32 {
@@ -282,19 +282,19 @@ async fn writers_go_on_while_a_snapshot_is_made_and_it_holds_what_was_there() {
         assert!(!matches!(event, NodeEvent::Conflict { .. }));
     }
     drop((table, node));
-    let node = builder("n1").snapshots(dir.path(), every).start().await.unwrap();
+    let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
     assert_eq!(content(&node.raw_table("t").unwrap()), before);
 }
 
 #[tokio::test]
 async fn every_interval_will_do() {
     let dir = tempfile::tempdir().unwrap();
-    let often = builder("often").snapshots(dir.path().join("often"), Duration::ZERO);
+    let often = builder("often").data_dir(dir.path().join("often")).snapshot_every(Duration::ZERO);
     let often = often.start().await.unwrap();
     often.raw_table_with("t", Declaration::default()).await.unwrap();
     until("a snapshot is there", || !files(&dir.path().join("often"), ".snapshot").is_empty())
         .await;
-    let never = builder("never").snapshots(dir.path().join("never"), Duration::MAX);
+    let never = builder("never").data_dir(dir.path().join("never")).snapshot_every(Duration::MAX);
     let never = never.start().await.unwrap();
     never.raw_table_with("t", Declaration::default()).await.unwrap();
     never.admin().drop_table("t").unwrap();

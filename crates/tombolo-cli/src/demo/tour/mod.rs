@@ -1,4 +1,4 @@
-//! The tour: nine steps, each of which measures and checks what it reports.
+//! The tour: ten steps, each of which measures and checks what it reports.
 
 mod crash;
 mod heal;
@@ -8,6 +8,7 @@ mod presence;
 mod split;
 mod stage;
 mod story;
+mod strict;
 mod write;
 
 use std::process::ExitCode;
@@ -24,7 +25,7 @@ use story::Story;
 
 type Step = fn(&mut Tour<'_>) -> Result<()>;
 
-const STEPS: [(&str, Step); 9] = [
+const STEPS: [(&str, Step); 10] = [
     ("write on one node, read on all", write::run),
     ("cut the cluster in two", split::cut),
     ("write, overwrite and delete on both sides", split::edit),
@@ -33,6 +34,7 @@ const STEPS: [(&str, Step); 9] = [
     ("the same split under four policies", policies::run),
     ("what the merges left to people", ledger::run),
     ("records that go with the node that wrote them", presence::run),
+    ("a session that survives a split, beside a lock that is refused", strict::run),
     ("compare all nodes", presence::compare),
 ];
 

@@ -71,7 +71,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
         tour.put(0, case.table, KEY, "old")?;
     }
     tour.put(owner, PRESENCE, "last", "online")?;
-    let noticed = split::sever(tour)?;
+    let noticed = split::sever(tour, tour.sides()[1].start)?;
     tell(format!("cut in two again, every node says so after {}", measured(noticed)));
     // The owner cannot be reached from the first node any more, so its record is hidden.
     tour.wait_for_value_on(0, PRESENCE, "last", None)?;

@@ -50,7 +50,7 @@ fn presence(view: &Status) -> (usize, u64) {
     table(view, PRESENCE).map_or((0, 0), |table| (table.records, table.hidden))
 }
 
-/// Step 9: compares every table of every node by digests.
+/// Step 10: compares every table of every node by digests.
 pub(super) fn compare(tour: &mut Tour<'_>) -> Result<()> {
     let addresses: Vec<String> =
         tour.cluster.nodes().iter().map(|node| node.plan.http.clone()).collect();

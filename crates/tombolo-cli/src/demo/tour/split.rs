@@ -35,7 +35,7 @@ const RECORDS: usize = 500;
 pub(super) fn cut(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides();
     let began = Instant::now();
-    let noticed = sever(tour)?;
+    let noticed = sever(tour, right.start)?;
     let sides = [left, right].map(|side| tour.names(side));
     // Subtract the time until all nodes noticed the cut, which is reported separately.
     let cut = began.elapsed().saturating_sub(noticed);
@@ -49,11 +49,10 @@ pub(super) fn cut(tour: &mut Tour<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Cuts the links between the two sides. Returns the time until every node noticed.
-pub(super) fn sever(tour: &mut Tour<'_>) -> Result<Duration> {
-    let [left, right] = tour.sides();
-    for one in left {
-        for other in right.clone() {
+/// Cuts the nodes before `right` off from the others. Returns the time until every node noticed.
+pub(super) fn sever(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
+    for one in 0..right {
+        for other in right..tour.count() {
             // With a cut at one end only, the other end would go on dialling and be refused.
             for (node, peer) in [(one, other), (other, one)] {
                 let path = format!("cut?peer={}", tour.name(peer));
@@ -61,10 +60,9 @@ pub(super) fn sever(tour: &mut Tour<'_>) -> Result<Duration> {
             }
         }
     }
-    let half = tour.count() / 2;
     tour.wait_until("split on every node", |views| {
         views.iter().enumerate().all(|(index, view)| {
-            let across = if index < half { half..views.len() } else { 0..half };
+            let across = if index < right { right..views.len() } else { 0..right };
             let linked =
                 |other: usize| view.links.iter().any(|link| link.peer == views[other].name);
             // One missing node already makes the verdict `split`, so also check that all cross

@@ -8,7 +8,7 @@ use crate::id::{Incarnation, TableId};
 use crate::members::Member;
 use crate::message::{Dropped, Message};
 use crate::node::agreement::{Agreement, agree};
-use crate::node::catalog::Mismatch;
+use crate::node::catalog::{Declared, Mismatch};
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
 use crate::time::Millis;
@@ -86,6 +86,17 @@ impl<T: Tables> Node<T> {
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = TableId::of(name);
         let home = self.id_of(base);
+        // A declaration that was never in use gives way, as it does to that of a peer. An empty
+        // table gives way to a strict one, whose log cannot leave it out.
+        let is_unused = |known: &Declared| {
+            let is_empty =
+                || declaration.is_strict() && self.cx.catalog.with(home, |it| it.is_empty());
+            !known.declaration.can_become(&declaration)
+                && (!known.epochs.is_settled() || is_empty())
+        };
+        if self.cx.catalog.get(home).is_some_and(is_unused) {
+            self.remove_table(home);
+        }
         // The snapshot of another fragment may have created the whole table, perhaps with an older
         // declaration.
         if let Some(known) = self.cx.catalog.get(id) {

@@ -215,10 +215,12 @@ impl<T: Tables> Node<T> {
         // Before the reports, which may be about members that a peer has not heard of.
         self.membership.tell(&mut self.cx);
         let awake = self.cx.attention.attend();
-        self.replication.tick(&mut self.cx, now, &awake);
+        let is_synced = |id: &TableId| !self.cx.catalog[*id].declaration.is_strict();
+        let synced: Vec<TableId> = awake.iter().copied().filter(is_synced).collect();
+        self.replication.tick(&mut self.cx, now, &synced);
         self.holding(now).tick(&awake);
         if self.cx.attention.begin_round(now, self.cx.settings.report_interval) {
-            self.replication.report(&mut self.cx, &awake);
+            self.replication.report(&mut self.cx, &synced);
             awake.into_iter().for_each(|table| self.end_turn(table));
         }
     }
@@ -230,6 +232,7 @@ impl<T: Tables> Node<T> {
             catalog.iter().all(|(id, known)| {
                 // Tables that are kept apart or declared differently send the peer nothing.
                 known.mismatches.contains_key(&peer)
+                    || known.declaration.is_strict()
                     || self.holds.has(peer, id)
                     || self.replication[id].has_peer(peer)
                         && catalog.with(id, |table| table.has_caught_up(peer))

@@ -28,6 +28,12 @@ impl<T: Tables> Node<T> {
         self.leaders.give_up(table, id);
     }
 
+    /// Makes a node that has not joined go on as with [`BeginRule::at_once`](crate::BeginRule),
+    /// from the next tick on.
+    pub fn begin_at_once(&mut self) {
+        self.cx.settings.begin.at_once = true;
+    }
+
     /// Makes the nodes choose a leader of `table`. Without this call, they do so for an `eventual`
     /// table only at its first request.
     pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {
@@ -89,7 +95,7 @@ impl<T: Tables> Node<T> {
     /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). No peer counts as
     /// synced any more.
     pub fn pause(&mut self, id: TableId) {
-        if self.cx.catalog.has(id) {
+        if self.cx.catalog.get(id).is_some_and(|known| !known.declaration.is_strict()) {
             self.replication.pause(&self.cx, id);
             self.cx.wake(id);
         }

@@ -173,7 +173,8 @@ impl<T: Tables> Node<T> {
     /// Call this only once: while other nodes write, no peer's report ever covers the latest
     /// `seen`.
     pub fn unshared(&self) -> Unshared {
-        let open = self.cx.catalog.iter().filter(|(_, known)| known.writable);
+        let open =
+            self.cx.catalog.iter().filter(|(_, it)| it.writable && !it.declaration.is_strict());
         open.map(|(id, _)| (id, self.cx.catalog.with(id, |table| table.seen()))).collect()
     }
 

@@ -22,6 +22,13 @@ pub(in crate::http) struct RestoreQuery {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
+pub(in crate::http) struct RecoverQuery {
+    #[serde(default)]
+    pub(in crate::http) accept_loss: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(in crate::http) struct ConflictsQuery {
     pub(in crate::http) table: Option<String>,
     pub(in crate::http) limit: Option<usize>,

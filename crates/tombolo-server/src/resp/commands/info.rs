@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, fs, process};
 
 use tombolo::raw::RawTable;
+use tombolo::status::StrictStatus;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
@@ -258,6 +259,7 @@ fn tombolo(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "cluster_address:{}\r\n", status.address)?;
     write!(text, "summary:{}\r\n", status.verdict_line)?;
     write!(text, "members:{}\r\n", status.members.len())?;
+    status.strict.iter().try_for_each(|group| strict(group, text))?;
     // Write one line per table, so that tools which parse Redis's INFO can show the tables.
     for table in &status.tables {
         write!(
@@ -265,6 +267,19 @@ fn tombolo(shared: &Shared, text: &mut String) -> fmt::Result {
             "table_{}:records={},fingerprint={:016x},complete={}\r\n",
             table.name, table.records, table.fingerprint, table.complete
         )?;
+    }
+    Ok(())
+}
+
+fn strict(group: &StrictStatus, text: &mut String) -> fmt::Result {
+    write!(text, "strict_available:{}\r\n", u8::from(group.unavailable.is_none()))?;
+    write!(text, "strict_alarms:{}\r\n", group.alarms.len())?;
+    write!(text, "strict_leader:{}\r\n", group.leader.as_deref().unwrap_or_default())?;
+    for (at, member) in group.members.iter().enumerate() {
+        let name = &member.name;
+        let lag = member.lag.map_or("-1".to_owned(), |lag| lag.to_string());
+        let [votes, up] = [member.votes, member.up].map(u8::from);
+        write!(text, "strict_member{at}:name={name},votes={votes},up={up},lag={lag}\r\n")?;
     }
     Ok(())
 }

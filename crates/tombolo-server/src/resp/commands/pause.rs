@@ -23,6 +23,11 @@ const MOST_PAUSES: usize = 1024;
 
 fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
+    if table.is_strict() {
+        let text = "ERR a strict table cannot be paused on one node; CLIENT PAUSE holds the \
+                    clients of this node";
+        return Err(Failure::other(text));
+    }
     let time = parse_i64(args.at(3)).filter(|time| (1..=LONGEST_PAUSE).contains(time));
     let time = time.ok_or_else(|| {
         let text = format!("ERR a pause takes 1 to {LONGEST_PAUSE} milliseconds, and then ends");

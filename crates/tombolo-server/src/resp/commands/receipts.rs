@@ -57,6 +57,11 @@ async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
     let Some((table, receipt)) = session.writes.latest() else {
         return Err(Failure::other("ERR this connection has not written anything to wait for"));
     };
+    if table.is_strict() {
+        let text = "ERR a write to a strict table is on the disks of a majority when it is \
+                    answered, and cannot be waited for further";
+        return Err(Failure::other(text));
+    }
     let asked = table.acknowledged(receipt, ack, timeout).await;
     let acked = asked.map_err(|lacking| failure::unacknowledged(&lacking, timeout))?;
     reply.each(acked.by.iter(), |reply, peer| reply.text(peer));

@@ -1,7 +1,9 @@
 //! TOMBOLO subcommands on the cluster and its tables.
 
 use tombolo::Declaration;
-use tombolo::status::{HeldStatus, LinkStatus, MemberStatus, PreviewStatus, TableStatus};
+use tombolo::status::{
+    HeldStatus, LinkStatus, MemberStatus, PreviewStatus, StrictStatus, TableStatus,
+};
 use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINING};
@@ -25,14 +27,15 @@ pub(super) const ROWS: &[Row] = &[
         .listed_in(&[Category::Read])),
     later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
-         [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] [CONSISTENCY eventual|ordered] \
-         [MAX_MEMORY bytes] [EVICT policy] [ENCODING bytes|typed] [INDEX number]",
+         [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] \
+         [CONSISTENCY eventual|ordered|strict] [MAX_MEMORY bytes] [EVICT policy] \
+         [ENCODING bytes|typed] [INDEX number]",
         "Creates a table on every node.").scope(|_| Scope::Named(2))),
-    now(alter, Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
+    later(boxed!(alter), Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
         "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
          [CONSISTENCY eventual|ordered] [MAX_MEMORY bytes|0] [EVICT policy]",
         "Alters a table on every node.").scope(|_| Scope::Named(2))),
-    now(drop, Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
+    later(boxed!(drop), Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
         "Drops a table with all its records, on every node.").scope(|_| Scope::Named(2))),
     now(progress, Spec::server("tombolo|progress", 2, WHILE_JOINING, Group::Server, "",
         "Progress of the syncs that fill tables.").listed_in(&[Category::Read])),
@@ -54,7 +57,7 @@ pub(super) const ROWS: &[Row] = &[
 
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let status = session.shared.node.status();
-    reply.map(10);
+    reply.map(11);
     reply.field("name").text(&status.name);
     reply.field("cluster").text(&status.cluster);
     reply.field("version").text(&status.version);
@@ -65,7 +68,23 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.field("members").each(&status.members, member);
     reply.field("links").each(&status.links, link);
     reply.field("tables").each(&status.tables, table);
+    reply.field("strict").or_null(status.strict.as_ref(), strict);
     Ok(())
+}
+
+fn strict(reply: &mut Reply, group: &StrictStatus) {
+    reply.map(5);
+    reply.field("leader").or_null(group.leader.as_deref(), Reply::text);
+    reply.field("unavailable").or_null(group.unavailable.as_deref(), Reply::text);
+    reply.field("alarms").each(&group.alarms, |reply, alarm| reply.text(alarm));
+    reply.field("applied").unsigned(group.applied);
+    reply.field("members").each(&group.members, |reply, member| {
+        reply.map(4);
+        reply.field("name").text(&member.name);
+        reply.field("votes").boolean(member.votes);
+        reply.field("up").boolean(member.up);
+        reply.field("lag").or_null(member.lag, Reply::unsigned);
+    });
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
@@ -207,10 +226,12 @@ async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Don
     let node = &session.shared.node;
     declare::check_room(node, &name).map_err(failure::of_write)?;
     // Succeeds for a table that exists with this declaration, so that it can get a number later.
-    declare::declare(node, &name, declaration, PATIENCE).await.map_err(failure::of_create)?;
+    let declared = declare::declare(node, &name, declaration, PATIENCE).await;
+    let table = declared.map_err(failure::of_create)?;
     if let Some(index) = index {
         session.shared.give_number(index, &name).await?;
     }
+    operate::confirm_creation(&table).await?;
     reply.ok();
     Ok(())
 }
@@ -226,19 +247,19 @@ fn parse_create(args: Args<'_>) -> Result<(String, Declaration, Option<u8>), Fai
     Ok((name, declaration, index))
 }
 
-fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (changes, index) = parse_changes(args)?;
     if index.is_some() {
         let text = "ERR CREATE gives a table its INDEX, also one that is there already";
         return Err(Failure::other(text));
     }
-    operate::alter(&session.shared.node, &whole_name(args.at(2)), changes)?;
+    operate::alter(&session.shared.node, &whole_name(args.at(2)), changes).await?;
     reply.ok();
     Ok(())
 }
 
-fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    operate::drop(&session.shared.node, &whole_name(args.at(2)))?;
+async fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    operate::drop(&session.shared.node, &whole_name(args.at(2))).await?;
     reply.ok();
     Ok(())
 }
@@ -342,7 +363,7 @@ mod tests {
             ("tombolo create a index 0", "INDEX is a number from 1 to 15"),
             ("tombolo create a fragments 0", "a table has 1 to 64 fragments, not 0"),
             ("tombolo create a fragments many", "FRAGMENTS 'many' is not a number"),
-            ("tombolo create a consistency strict", "eventual or ordered"),
+            ("tombolo create a consistency quorum", "eventual, ordered or strict"),
             ("tombolo create a kind bag consistency ordered", "declare consistency=eventual"),
             ("tombolo create a max_memory 0", "a max_memory of 0 leaves no room"),
             ("tombolo create a max_memory all", "MAX_MEMORY 'all' is not a memory value"),

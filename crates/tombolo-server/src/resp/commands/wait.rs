@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::Ack;
+use tombolo::{Ack, Node};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Category, Done, Group, Spec};
 
@@ -49,12 +49,21 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
         let holders = Ack::Count(peers.saturating_add(1));
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;
-        let by = table.acknowledged_by(receipt).len();
+        let by = match table.is_strict() {
+            true => rest_of_majority(&session.shared.node),
+            false => table.acknowledged_by(receipt).len(),
+        };
         // With writes to several tables, report the lowest number of acknowledging peers.
         fewest = Some(fewest.map_or(by, |fewest: usize| fewest.min(by)));
     }
     reply.count(fewest.unwrap_or_else(|| session.shared.node.status().links.len()));
     Ok(())
+}
+
+/// Returns the number of peers that are sure to have each answered write to a strict table.
+fn rest_of_majority(node: &Node) -> usize {
+    let members = node.status().strict.unwrap_or_default().members;
+    members.iter().filter(|member| member.votes).count() / 2
 }
 
 #[cfg(test)]

@@ -140,6 +140,7 @@ impl Connection {
     fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
         if let Poll::Ready(received) = self.poll_receive(context) {
             let received = received?;
+            self.session.barrier.expire();
             self.unfinished.moved(received);
             self.session.meter.moved(received);
             return Poll::Ready(Ok(if received == 0 { Event::End } else { Event::Input }));

@@ -52,6 +52,7 @@ impl Connection {
                     self.session.table.decongested().await;
                     self.again(!self.session.table.is_paused())
                 }
+                (Step::Barrier, _) => self.after_barrier().await,
                 (Step::Long, _) => {
                     let start = self.reply.begin(usize::MAX);
                     let executed = execute_long(&mut self.session, args, &mut self.reply).await;
@@ -97,6 +98,14 @@ impl Connection {
         dispatch::again(&mut self.session, args, has_turn, &mut self.reply)
     }
 
+    async fn after_barrier(&mut self) -> Step {
+        // The session keeps the result, and the next attempt reports a failure.
+        let _ = self.session.pass_barrier(&self.session.table.clone()).await;
+        // The way to the leader is not the command's run time.
+        self.session.meter.restart();
+        self.again(false)
+    }
+
     async fn after_pause(&mut self, blocked: &mut Option<Blocked>) -> io::Result<Step> {
         let pause =
             dispatch::Pause::holding(&self.session, self.parser.args(self.read_buffer.unread()));
@@ -136,6 +145,7 @@ impl Connection {
     ) -> io::Result<T> {
         // The client may need the earlier replies to produce what this command waits for.
         self.send().await?;
+        self.session.barrier.expire();
         let Connection { stream, read_buffer, session, .. } = self;
         let left = async {
             blocked.get_or_insert_with(|| session.shared.blocked.enter());
@@ -156,6 +166,7 @@ impl Connection {
     /// Runs a command that waits for as long as the client likes. Fails if the client leaves.
     async fn unless_left(&mut self, run: Later) -> io::Result<Step> {
         self.send().await?;
+        self.session.barrier.expire();
         let Connection { stream, read_buffer, parser, session, reply, .. } = self;
         let command: Command = parser.args(read_buffer.unread()).from(0).collect();
         let shared = Arc::clone(&session.shared);
@@ -200,7 +211,10 @@ impl Connection {
                 }
                 Err(failure) => failure,
             },
-            Err(error) if error.is_undone() && error != WriteError::NoLeader => {
+            Err(error @ (WriteError::NoLeader | WriteError::NoMajority(_))) => {
+                self.session.shared.failure_of(error)
+            }
+            Err(error) if error.is_undone() => {
                 return self.refused(self.session.shared.failure_of(error), &pipeline);
             }
             Err(error) => self.session.shared.failure_of(error),

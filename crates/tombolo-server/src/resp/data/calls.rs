@@ -106,6 +106,8 @@ pub(crate) async fn read_long(
     call: Call,
 ) -> Result<Arc<[u8]>, Failure> {
     session.hold(call.len())?;
+    // The dispatch has not seen every such read coming: a script may select another table.
+    session.pass_barrier(table).await?;
     let shared = Arc::clone(&session.shared);
     let here = table.clone();
     let read = move || {

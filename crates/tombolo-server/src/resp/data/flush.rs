@@ -11,11 +11,11 @@ use crate::resp::session::Session;
 const PORTION: (usize, usize) = (256, 256 << 10);
 
 /// Deletes all keys in one transaction. A node that lacks the memory for it needs the flush most,
-/// so the keys then go in portions.
+/// so the keys then go in portions. Those of a strict table never do.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
     session.shared.notifier.flushes(table);
     match write_to(session, table, &[b"flushdb"], &[]).await {
-        Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) => {}
+        Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) if !table.is_strict() => {}
         flushed => return flushed.map_err(|error| session.shared.failure_of(error))?,
     }
     catch_up(session, table, &[]).await?;

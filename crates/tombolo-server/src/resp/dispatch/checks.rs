@@ -77,6 +77,15 @@ pub(super) fn is_table_paused(
     Ok(true)
 }
 
+/// True if a command reads this node's copy of a strict table, and so needs a barrier first.
+#[inline]
+pub(super) fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    // The time of a strict table stands still between the entries of its log.
+    session.table.is_strict()
+        && (spec.has(READ | WRITE) || spec.name == "time")
+        && !may_write(session, spec, args)
+}
+
 /// The pause that holds a command.
 pub(crate) enum Pause {
     OfClients(Arc<Shared>),

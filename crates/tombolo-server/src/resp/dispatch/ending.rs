@@ -17,6 +17,8 @@ pub(crate) enum Step {
     Paused,
     /// The command waits for the end of a large transaction.
     Congested,
+    /// The command reads a strict table, and waits for a barrier.
+    Barrier,
     /// The command has to travel to the leader.
     Leader,
     /// The command has to run on a thread of its own.

@@ -11,7 +11,7 @@ use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, each_command};
 use tombolo_redis::spec::{Done, FLUSHES, READ, Spec};
 use tombolo_redis::{Answer, Call, Ended, spec};
 
-use super::checks::check;
+use super::checks::{check, reads_strict_table};
 use super::ending::replace_if_failed;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
@@ -92,6 +92,9 @@ async fn call(
     let table = session.table.clone();
     let is_short = call.len() <= LONG_FROM;
     if !queue.writes {
+        for read in watches.tables().chain(queue.place.as_ref().map(|place| &place.table)) {
+            session.pass_barrier(read).await?;
+        }
         let answer =
             match is_short.then(|| read_short(session, &call)).filter(|it| !Answer::is_long(it)) {
                 Some(answer) => answer,
@@ -162,6 +165,9 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
             return Err(Failure::ReplyTooLarge(limit));
         }
         check(session, spec, args, reply.protocol)?;
+        if reads_strict_table(session, spec, args) {
+            session.pass_barrier(&session.table.clone()).await?;
+        }
         match run_of(spec) {
             Run::Now(run) => run(session, args, reply),
             Run::Later(run) | Run::Waits(run) => run(session, args, reply).await,

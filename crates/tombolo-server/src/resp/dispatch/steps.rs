@@ -5,7 +5,7 @@ use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::spec;
 use tombolo_redis::spec::{AT_ONCE, FLUSHES, Group, READ, Route, Spec, WRITE};
 
-use super::checks::{check, is_client_paused, is_table_paused};
+use super::checks::{check, is_client_paused, is_table_paused, reads_strict_table};
 use super::ending::{Step, conclude, received, show_to_monitors};
 use super::exec::exec;
 use super::pipeline::{is_multi, takes_transactions};
@@ -91,6 +91,10 @@ fn attempt(
         && !has_turn
     {
         return Ok(Step::Congested);
+    }
+    if reads_strict_table(session, spec, args) {
+        let Some(passed) = session.barrier.result(&session.table) else { return Ok(Step::Barrier) };
+        passed.map_err(|error| session.shared.failure_of(error))?;
     }
     let start = reply.len();
     match run_of(spec) {

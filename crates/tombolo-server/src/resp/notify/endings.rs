@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use tombolo::WatchEvent;
-use tombolo::raw::{RawTable, cluster_time};
+use tombolo::raw::RawTable;
 use tombolo_data::{Aspect, Subject};
 
 use super::notices;
@@ -40,7 +40,7 @@ impl Endings {
             // A counter that was set and then incremented has two expiries. Report only that of its
             // increments.
             let has_increments = || table.look(|at| at.has_remains(key));
-            let is_over = is_string && expires.is_some_and(|at| at <= cluster_time());
+            let is_over = is_string && expires.is_some_and(|at| notices::has_passed(table, at));
             if let Some(is_reported) = self.expired.get_mut(key) {
                 return if std::mem::replace(is_reported, true) { &[] } else { EXPIRED };
             }
@@ -57,7 +57,7 @@ impl Endings {
             }
         }
         match is_string {
-            true => notices::names(event),
+            true => notices::names(table, event),
             false => notices::names_of_member(table, subject, event),
         }
     }

@@ -1,8 +1,9 @@
 //! Keyspace notifications: messages on channels that name a key or an event.
 
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::SystemTime;
 
-use tombolo::raw::{RawTable, cluster_time};
+use tombolo::raw::RawTable;
 use tombolo::{Node, WatchEvent};
 use tombolo_data::{Aspect, CollectionType, Subject};
 
@@ -168,11 +169,16 @@ fn names_of_removal(table: &RawTable, subject: Subject<'_>, place: &[u8]) -> &'s
     if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
 }
 
+/// True if the time of the table has reached `expires`.
+pub(super) fn has_passed(table: &RawTable, expires: SystemTime) -> bool {
+    expires <= table.look(|at| at.now())
+}
+
 /// Returns the Redis event names for a change of a string.
-pub(super) fn names(event: &WatchEvent) -> &'static [Name] {
+pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [Name] {
     match event {
         // A delete carries no reason, so a record that is past its expiry counts as expired.
-        WatchEvent::Delete { expires: Some(at), .. } if *at <= cluster_time() => EXPIRED,
+        WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => EXPIRED,
 
         WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,
 

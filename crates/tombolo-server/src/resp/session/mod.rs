@@ -1,5 +1,6 @@
 //! The state of a connection between two commands. `state` composes the other parts.
 
+mod barrier;
 pub(super) mod listening;
 pub(super) mod login;
 pub(super) mod meter;

@@ -6,6 +6,7 @@ use tombolo::raw::{Account, RawTable};
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::{Done, Spec};
 
+use super::barrier::Barrier;
 use super::listening::{Listening, Listens, check_channel};
 use super::login::Login;
 use super::meter::Meter;
@@ -56,6 +57,7 @@ pub(crate) struct Session {
     pub(crate) wanted: Wanted,
     pub(crate) writes: Writes,
     pub(crate) outbox: Outbox,
+    pub(crate) barrier: Barrier,
     account: Account,
     /// Bytes of the connection's buffers, as of its last report.
     buffers: usize,
@@ -88,6 +90,7 @@ impl Session {
             wanted: Wanted::default(),
             writes: Writes::default(),
             outbox: Outbox::default(),
+            barrier: Barrier::default(),
             buffers: 0,
             of_command: 0,
         }
@@ -126,6 +129,13 @@ impl Session {
             queue + tracking + self.watches.held() + self.writes.held() + self.outbox.held();
         let all = (buffers + self.of_command + state) / IDLE * IDLE + IDLE;
         self.account.hold(all).map_err(|_| Failure::OverBudget)
+    }
+
+    /// Waits until the current command may read this node's copy of `table`. Only a strict table
+    /// makes it wait.
+    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
+        let passed = self.barrier.pass(table, self.shared.settings.ack_timeout).await;
+        passed.map_err(|error| self.shared.failure_of(error))
     }
 
     /// Lets other connections run if this one has used up its turn.

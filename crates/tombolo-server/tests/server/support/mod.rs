@@ -7,6 +7,7 @@ pub mod web;
 use std::{
     io::{Read, Write},
     net::{Shutdown, SocketAddr, TcpStream},
+    path::Path,
     sync::mpsc,
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -14,8 +15,8 @@ use std::{
 
 use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
-use tombolo::Node;
 use tombolo::status::Verdict;
+use tombolo::{Consistency, Node, NodeBuilder};
 use tombolo_server::{
     http,
     resp::{self, Settings},
@@ -43,15 +44,19 @@ impl Server {
 
     /// Starts a node that looks for others at these addresses.
     pub fn joining(name: &str, join: Vec<String>, settings: Settings, drills: bool) -> Server {
+        Server::built(Node::builder().name(name).join(join), settings, drills)
+    }
+
+    pub fn built(builder: NodeBuilder, settings: Settings, drills: bool) -> Server {
         let stop = CancellationToken::new();
         let (tell, told) = mpsc::channel();
         let token = stop.clone();
-        let name = name.to_owned();
+
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
                 let listen = "127.0.0.1:0".parse().unwrap();
-                let node = Node::builder().name(&name).listen(listen).join(join).start();
+                let node = builder.listen(listen).start();
                 let node = node.await.expect("the node starts");
                 let socket = tokio::net::TcpSocket::new_v4().unwrap();
                 socket.bind(listen).unwrap();
@@ -264,6 +269,28 @@ pub fn trio_with(settings: &Settings) -> [Server; 3] {
         ["n2", "n3"].map(|name| Server::named(name, &[&one], settings.clone(), true));
     let servers = [one, two, three];
     whole(&servers);
+    servers
+}
+
+/// Three voters whose numbered databases are strict, with their data directories in `dir`.
+pub fn strict_trio(dir: &Path, settings: Settings) -> [Server; 3] {
+    let settings = Settings { consistency: Consistency::Strict, ..settings };
+    let start = |name: &str, join: Option<&Server>| {
+        let builder = Node::builder().name(name).data_dir(dir.join(name));
+        let join = join.map(|other| other.node.status().address);
+        Server::built(builder.join(join), settings.clone(), true)
+    };
+    let one = start("n1", None);
+    let [two, three] = ["n2", "n3"].map(|name| start(name, Some(&one)));
+    let servers = [one, two, three];
+    whole(&servers);
+    for server in &servers {
+        until("all nodes vote", || {
+            let members = server.node.status().strict.unwrap_or_default().members;
+            let serves = server.connect().call("dbsize").is_number();
+            serves && members.iter().filter(|member| member.votes).count() == 3
+        });
+    }
     servers
 }
 

@@ -1,7 +1,8 @@
 //! Ownership of a running engine.
 
-use super::Engine;
+use crate::engine::Engine;
 use crate::model::error::StopReason;
+use crate::strict::Strict;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -9,13 +10,18 @@ use tokio::sync::oneshot;
 /// last of them is dropped. Tasks of the engine must not hold it, or it would never stop.
 pub(crate) struct Handle {
     pub(crate) engine: Arc<Engine>,
+    pub(crate) strict: Arc<Strict>,
     /// Sender that ends the engine's own thread, if it has one.
     thread: Option<oneshot::Sender<()>>,
 }
 
 impl Handle {
-    pub(crate) fn new(engine: Arc<Engine>, thread: Option<oneshot::Sender<()>>) -> Arc<Handle> {
-        Arc::new(Handle { engine, thread })
+    pub(crate) fn new(
+        engine: Arc<Engine>,
+        strict: Arc<Strict>,
+        thread: Option<oneshot::Sender<()>>,
+    ) -> Arc<Handle> {
+        Arc::new(Handle { engine, strict, thread })
     }
 }
 

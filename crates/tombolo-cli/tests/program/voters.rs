@@ -1,0 +1,270 @@
+//! The group of the strict tables as an operator meets it: disks that are lost or damaged, voters
+//! that are replaced, and a lost majority.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tombolo::status::StrictStatus;
+use tombolo_cli::client::Reply;
+
+use crate::common::{Node, free_ports, tombolo, wait_for, wait_until, wait_until_whole};
+
+/// The ports and disks of four machines. The nodes of the first three name each other in `--join`.
+struct Machines {
+    folder: TempDir,
+    ports: [u16; 4],
+}
+
+impl Machines {
+    fn new() -> Machines {
+        Machines { folder: tempfile::tempdir().unwrap(), ports: [(); 4].map(|()| free_ports(3)) }
+    }
+
+    fn disk(&self, at: usize) -> PathBuf {
+        self.folder.path().join(at.to_string())
+    }
+
+    /// Starts a node whose numbered databases are strict.
+    fn start_with(&self, at: usize, more: &[&str]) -> Node {
+        let disk = self.disk(at);
+        let usual = ["--consistency=strict", "--ack-timeout=1s", "--data-dir"];
+        let arguments = [&usual[..], &[disk.to_str().unwrap()], more].concat();
+        Node::start_on(self.ports[at], &format!("n{}", at + 1), &arguments)
+    }
+
+    fn start(&self, at: usize) -> Node {
+        let join = [0, 1, 2].map(|at| format!("127.0.0.1:{}", self.ports[at] + 2));
+        self.start_with(at, &["--join", &join.join(",")])
+    }
+
+    /// Starts three nodes that all vote.
+    fn trio(&self) -> [Node; 3] {
+        let nodes = [0, 1, 2].map(|at| self.start(at));
+        wait_until_whole(&nodes);
+        set(&nodes[0], "first", "kept from the beginning");
+        wait_for_voters(&nodes.each_ref(), "n1 n2 n3");
+        nodes
+    }
+}
+
+fn group(node: &Node) -> StrictStatus {
+    node.status().and_then(|status| status.strict).unwrap_or_default()
+}
+
+/// Waits until each of `nodes` sees exactly these voters, and all of them up to date.
+fn wait_for_voters(nodes: &[&Node], names: &str) {
+    let sees_them = |node: &&Node| {
+        let group = group(node);
+        let voters: Vec<&str> = group.voters().map(|voter| voter.name.as_str()).collect();
+        voters.join(" ") == names && group.voters().all(|voter| voter.up && voter.lag == Some(0))
+    };
+    wait_until(&format!("the voters {names}"), || nodes.iter().all(sees_them));
+}
+
+/// Repeats a command that does no harm twice, until the node has a majority for it.
+fn served(node: &Node, command: &[&str]) -> Reply {
+    node.wait_until_ready();
+    let is_served = |reply: &Reply| !matches!(reply, Reply::Error(_));
+    wait_for(&command.join(" "), || Some(node.call(command)).filter(is_served))
+}
+
+fn set(node: &Node, key: &str, value: &str) {
+    assert_eq!(served(node, &["SET", key, value]), Reply::Simple("OK".into()));
+}
+
+fn assert_value(node: &Node, key: &str, value: &str) {
+    assert_eq!(served(node, &["GET", key]), Reply::Bulk(Some(value.into())), "{key}");
+}
+
+/// Runs a command of `tombolo` against a node. Returns its exit status and all that it printed.
+fn operate(node: &Node, words: &[&str]) -> (i32, String) {
+    let output = tombolo().args(words).args(["--http", &node.http()]).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().unwrap(), text)
+}
+
+fn wait_for_alarm(node: &Node, word: &str) {
+    wait_until("an alarm", || !group(node).alarms.is_empty());
+    let (code, text) = operate(node, &["status"]);
+    assert!(code == 1 && text.contains("an alarm") && text.contains(word), "{text}");
+    assert!(node.request("GET", "/metrics").body.contains("\ntombolo_strict_alarms 1\n"));
+}
+
+#[test]
+fn a_strict_table_without_a_data_directory_is_refused_with_the_remedy() {
+    let node = Node::start("n1", &[]);
+    node.wait_until_ready();
+    let (code, text) = operate(&node, &["create", "jobs", "--consistency", "strict"]);
+    assert!(code == 1 && text.contains("--data-dir"), "{text}");
+    assert_eq!(node.status().unwrap().tables.len(), 1);
+}
+
+#[test]
+fn a_database_that_exists_does_not_become_strict_and_the_log_says_so() {
+    let machines = Machines::new();
+    let mut node = Node::start("n1", &["--data-dir", machines.disk(0).to_str().unwrap()]);
+    set(&node, "old", "value");
+    node.process.signal(Signal::TERM);
+    node.process.wait();
+    let node = machines.start_with(0, &[]);
+    node.process.wait_for_output("--consistency strict does not apply");
+    assert_value(&node, "old", "value");
+}
+
+#[test]
+fn a_lock_and_its_fencing_token_survive_the_kill_of_all_nodes() {
+    let page = include_str!("../../../../docs/consistency.md");
+    let script = page.split("```lua").nth(1).unwrap().split("```").next().unwrap();
+    let lock = |node: &Node, holder| {
+        assert_value(node, "first", "kept from the beginning");
+        node.call(&["EVAL", script, "2", "lock", "token", holder, "600000"])
+    };
+    let machines = Machines::new();
+    let nodes = machines.trio();
+    assert_eq!(lock(&nodes[1], "ada"), Reply::Integer(1));
+    // Dropping a node kills its process.
+    drop(nodes);
+    let nodes = [2, 0].map(|at| machines.start(at));
+    assert_eq!(lock(&nodes[0], "bob"), Reply::Bulk(None));
+    assert_eq!(nodes[1].call(&["DELEX", "lock", "IFEQ", "ada"]), Reply::Integer(1));
+    assert_eq!(lock(&nodes[0], "bob"), Reply::Integer(2));
+    assert!(!nodes[0].process.output().contains("openraft"));
+}
+
+#[test]
+fn a_node_that_lost_its_disk_does_not_vote_until_it_has_learned_everything() {
+    let machines = Machines::new();
+    let [one, two, three] = machines.trio();
+    drop(three);
+    set(&one, "late", "only on two disks");
+    drop([one, two]);
+    fs::remove_dir_all(machines.disk(1)).unwrap();
+    // These two are most of the nodes, and neither has the write.
+    let [two, three] = [1, 2].map(|at| machines.start(at));
+    for node in [&two, &three] {
+        node.wait_until_ready();
+        let reply = node.call(&["GET", "late"]);
+        assert!(matches!(&reply, Reply::Error(it) if it.starts_with("TRYAGAIN")), "{reply:?}");
+    }
+    let one = machines.start(0);
+    wait_for_voters(&[&one, &two, &three], "n1 n2 n3");
+    drop(one);
+    assert_value(&two, "late", "only on two disks");
+}
+
+#[test]
+fn a_voter_that_is_forgotten_is_replaced_by_a_new_node() {
+    let machines = Machines::new();
+    let [one, two, three] = machines.trio();
+    drop(three);
+    wait_until("n3 is forgotten", || operate(&one, &["forget", "n3"]).0 == 0);
+    let four = machines.start(3);
+    wait_for_voters(&[&one, &two, &four], "n1 n2 n4");
+    drop(one);
+    assert_value(&four, "first", "kept from the beginning");
+}
+
+#[test]
+fn a_survivor_stays_ready_without_a_majority_and_can_be_recovered() {
+    let machines = Machines::new();
+    let [one, two, three] = machines.trio();
+    let metrics = || one.request("GET", "/metrics").body;
+    wait_until("the lag is known", || metrics().contains("tombolo_lag_seconds{node=\"n2\"}"));
+    let (code, text) = operate(&one, &["recover", "--yes"]);
+    assert!(code == 1 && text.contains("majority"), "{text}");
+    drop([two, three]);
+    wait_until("no majority", || group(&one).unavailable.is_some());
+    assert_eq!(one.request("GET", "/ready").code, 200);
+    assert!(operate(&one, &["status"]).1.contains("strict tables have no majority here"));
+    assert!(format!("{:?}", one.call(&["INFO", "tombolo"])).contains("strict_available:0"));
+    assert!(format!("{:?}", one.call(&["TOMBOLO", "STATUS"])).contains("unavailable"));
+
+    let (code, text) = operate(&one, &["recover"]);
+    assert!(code == 2 && text.contains("second holder") && text.contains("--yes"), "{text}");
+    assert_eq!(one.request("POST", "/api/v1/strict/recover").code, 400);
+    assert_eq!(group(&one).recoveries, 0);
+    let (code, text) = operate(&one, &["recover", "--yes"]);
+    assert_eq!(code, 0, "{text}");
+    assert_value(&one, "first", "kept from the beginning");
+    set(&one, "after", "the recovery");
+    // Voters that return all the same take the survivor's state.
+    let [two, three] = [1, 2].map(|at| machines.start(at));
+    wait_for_voters(&[&one, &two, &three], "n1 n2 n3");
+    assert_value(&three, "after", "the recovery");
+}
+
+#[test]
+fn two_groups_that_meet_stay_apart_and_raise_an_alarm() {
+    let machines = Machines::new();
+    let [one, two] = [0, 1].map(|at| machines.start_with(at, &[]));
+    set(&one, "owner", "n1");
+    set(&two, "owner", "n2");
+    drop(two);
+    let two = machines.start_with(1, &["--join", &one.cluster()]);
+    for (node, name) in [(&one, "n1"), (&two, "n2")] {
+        wait_for_alarm(node, "group");
+        assert_value(node, "owner", name);
+    }
+}
+
+/// Flips a bit of `text` in the files below `path`. Returns the number of changed files.
+fn damage(path: &Path, text: &str) -> usize {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries.map(|entry| damage(&entry.unwrap().path(), text)).sum();
+    }
+    let mut bytes = fs::read(path).unwrap();
+    let Some(at) = bytes.windows(text.len()).position(|it| it == text.as_bytes()) else { return 0 };
+    bytes[at] ^= 1;
+    fs::write(path, bytes).unwrap();
+    1
+}
+
+#[test]
+fn a_damaged_log_raises_an_alarm_and_harms_no_other_node() {
+    let machines = Machines::new();
+    let [one, two, three] = machines.trio();
+    // Damage at the very end of the log would count as a torn write.
+    set(&three, "second", "behind the damage");
+    wait_for_voters(&[&three], "n1 n2 n3");
+    drop(three);
+    assert_eq!(damage(&machines.disk(2).join("strict"), "kept from the beginning"), 1);
+    let three = machines.start(2);
+    wait_for_alarm(&three, "damaged");
+    for node in [&one, &two, &three] {
+        assert_value(node, "first", "kept from the beginning");
+    }
+    wait_for_alarm(&one, "n3 does not vote");
+    assert!(!group(&one).voters().any(|voter| voter.name == "n3" && voter.up));
+}
+
+#[test]
+fn two_voters_that_restart_serve_while_the_third_is_frozen() {
+    let machines = Machines::new();
+    let [one, two, three] = machines.trio();
+    three.process.signal(Signal::STOP);
+    drop([one, two]);
+    let nodes = [0, 1].map(|at| machines.start(at));
+    assert_value(&nodes[0], "first", "kept from the beginning");
+}
+
+#[test]
+fn no_node_makes_another_table_of_a_number_that_it_cannot_know() {
+    let machines = Machines::new();
+    let [one, two, three] = machines.trio();
+    let is_refused = |reply| matches!(reply, Reply::Error(it) if it.starts_with("TRYAGAIN"));
+    let create = |name, index| ["TOMBOLO", "CREATE", name, "CONSISTENCY", "strict", "INDEX", index];
+    assert_eq!(one.call(&create("jobs", "7")), Reply::Simple("OK".into()));
+    drop(three);
+    wait_until("n3 is away", || one.status().is_some_and(|it| !it.unavailable.is_empty()));
+    assert!(is_refused(one.call(&create("locks", "8"))));
+    drop([one, two]);
+    fs::remove_dir_all(machines.disk(0)).unwrap();
+    let one = machines.start(0);
+    one.wait_until_ready();
+    assert!(is_refused(one.call(&["SELECT", "7"])));
+    let _two = machines.start(1);
+    assert_eq!(served(&one, &["SELECT", "7"]), Reply::Simple("OK".into()));
+    assert!(one.status().unwrap().tables.iter().all(|table| table.name != "db7"));
+}

@@ -1,0 +1,288 @@
+//! The rules of strict tables (rule 17): the leader computes an entry of the log, and every node
+//! applies it.
+//!
+//! An entry holds effects, not commands. The leader executes a *round* of requests in one
+//! transaction, so that each sees the writes of those before it, and nothing is visible before the
+//! entry is committed. The entry has the time of the round, and the writes and the answer of each
+//! request that wrote.
+
+use crate::call::{Call, Procedure};
+use crate::commit::Writer;
+use crate::rules::Pressure;
+use crate::subject::Subject;
+use crate::transaction::Transaction;
+use crate::upkeep::Knowledge;
+use crate::writes::Kind;
+use serde::{Deserialize, Serialize};
+use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId, Store};
+
+/// The beginning of an entry. It is followed by the steps.
+#[derive(Serialize, Deserialize)]
+struct Head {
+    /// Number of the last write of the state that the round was computed on.
+    after: u64,
+    time: u64,
+}
+
+/// The effect of one request.
+#[derive(Serialize, Deserialize)]
+struct Step<'a> {
+    /// The origin and the number of the request. `None` for the upkeep.
+    request: Option<(u64, u64)>,
+    #[serde(with = "crate::bytes")]
+    answer: &'a [u8],
+    /// The last number that was used for a sum or a place.
+    unique: u64,
+    #[serde(borrow)]
+    writes: Vec<Logged<'a>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Logged<'a> {
+    #[serde(with = "crate::bytes")]
+    record: &'a [u8],
+    #[serde(with = "crate::bytes")]
+    value: &'a [u8],
+    expires: Option<u64>,
+    effect: Effect,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Effect {
+    Put,
+    Renew,
+    Delete,
+}
+
+impl<'a> Logged<'a> {
+    fn change(&self) -> (&'a [u8], Change<'a>) {
+        let Logged { record, value, .. } = *self;
+        let expires = self.expires.map(Millis);
+        let change = match self.effect {
+            Effect::Put => Change::Put { value, expires, owner: None },
+            Effect::Renew => Change::Renew { value, expires, owner: Incarnation::LOG },
+            Effect::Delete => Change::Delete,
+        };
+        (record, change)
+    }
+}
+
+/// The state of a strict table beside its records, which a snapshot must have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Position {
+    /// The time of the last entry, in milliseconds since the Unix epoch.
+    pub time: u64,
+    /// Number of the last write.
+    pub logged: u64,
+    stamp: u64,
+    unique: u64,
+}
+
+/// Error for an entry that is malformed, or was computed on another state of its table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("an entry of the log does not follow from the state of its table")]
+pub struct Misplaced;
+
+/// An entry of the log for one table.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry<'a> {
+    /// The time of the entry, which readers must use before they see its first write.
+    pub time: Millis,
+    after: u64,
+    steps: &'a [u8],
+}
+
+impl<'a> Entry<'a> {
+    /// Parses the result of [`Round::finish`].
+    ///
+    /// # Errors
+    ///
+    /// [`Misplaced`].
+    pub fn parse(bytes: &'a [u8]) -> Result<Entry<'a>, Misplaced> {
+        let (Head { after, time }, steps) = postcard::take_from_bytes(bytes).or(Err(Misplaced))?;
+        Ok(Entry { time: Millis(time), after, steps })
+    }
+}
+
+/// Requests that become one entry; from [`Writer::round`]. It needs no lock, because the table
+/// changes only by entries, and a table has one round at a time.
+pub struct Round<'r> {
+    transaction: Transaction<'r>,
+    pressure: Pressure,
+    /// The entry so far.
+    entry: Vec<u8>,
+    has_steps: bool,
+}
+
+impl Round<'_> {
+    /// Executes a request. Returns its result, unless it has written: then the entry has that.
+    pub fn execute(
+        &mut self,
+        id: RequestId,
+        call: &Call<'_>,
+        run: &Procedure<'_>,
+    ) -> Option<Result<Vec<u8>, Refused>> {
+        let pressure = self.pressure.max(call.pressure);
+        let start = self.transaction.start;
+        let entry = &mut self.entry;
+        let result = self.transaction.attempt(|transaction| {
+            let writes = transaction.writes.as_ref().expect("a round may write");
+            if call.condition.keys().any(|key| writes.concern(key)) {
+                return Err(Refused::Changed);
+            }
+            let answer = call.run(transaction, run)?;
+            let step = step(transaction, Some(id), &answer);
+            if step.writes.is_empty() {
+                return Ok(Some(answer));
+            }
+            if !has_room(transaction, &step, pressure) {
+                return Err(Refused::Memory);
+            }
+            append(entry, &step);
+            Ok(None)
+        });
+        self.transaction.restart(start);
+        self.has_steps |= result == Ok(None);
+        result.transpose()
+    }
+
+    /// Returns the time of the round.
+    pub fn time(&self) -> Millis {
+        self.transaction.start.now
+    }
+
+    /// Returns the size of the entry so far, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.entry.len()
+    }
+
+    /// Returns true if a request has written.
+    pub fn has_written(&self) -> bool {
+        self.has_steps
+    }
+
+    /// Returns the entry, behind the bytes that the round began with.
+    pub fn finish(self) -> Vec<u8> {
+        self.entry
+    }
+}
+
+fn append(entry: &mut Vec<u8>, value: &impl Serialize) {
+    *entry = postcard::to_extend(value, std::mem::take(entry)).expect("a vector takes any size");
+}
+
+/// Returns the writes of the present attempt.
+fn step<'t>(transaction: &'t Transaction<'_>, id: Option<RequestId>, answer: &'t [u8]) -> Step<'t> {
+    let writes = transaction.writes.iter().flat_map(|writes| writes.of_attempt());
+    let writes = writes.map(|(record, write)| {
+        let effect = match write.kind {
+            Kind::Put(_) => Effect::Put,
+            Kind::Renew(..) => Effect::Renew,
+            Kind::Delete => Effect::Delete,
+        };
+        Logged { record, value: &write.value, expires: write.expires.map(|at| at.0), effect }
+    });
+    let request = id.map(|id| (id.origin.0, id.number));
+    Step { request, answer, unique: transaction.start.unique, writes: writes.collect() }
+}
+
+/// Returns true if the memory allows the writes of a step. A strict table evicts nothing.
+fn has_room(transaction: &Transaction<'_>, step: &Step<'_>, pressure: Pressure) -> bool {
+    let Transaction { records, start, .. } = transaction;
+    let pending = transaction.writes.as_ref().map_or(0, |writes| writes.bytes());
+    let grows = |(record, change): (&[u8], Change<'_>)| {
+        let mut held = None;
+        records.read(record, start.now, &mut |entry| held = entry.value.map(<[u8]>::len));
+        change.value().is_some_and(|value| crate::commit::grows(record, value, held))
+    };
+    pressure < Pressure::Full && records.bytes().saturating_add(pending) <= start.rules.max_bytes
+        || !step.writes.iter().map(Logged::change).any(grows)
+}
+
+impl<'r, S: Store> Writer<'_, 'r, S> {
+    /// Begins a round at `time`, or at the time of the last entry if that is later. The entry will
+    /// be appended to `entry`.
+    pub fn round(&mut self, time: Millis, mut entry: Vec<u8>) -> Round<'r> {
+        assert!(self.keyspace.rules.is_strict, "only a strict table has a log");
+        self.now = time.max(self.keyspace.time);
+        let transaction = self.begin();
+        append(&mut entry, &Head { after: self.table.logged(), time: transaction.start.now.0 });
+        Round { transaction, pressure: self.pressure, entry, has_steps: false }
+    }
+
+    /// Returns true if a key that a call watches may have come and gone, unseen by its asker.
+    pub fn has_missed(&self, call: &Call<'_>) -> bool {
+        let checked = call.condition.checked(Incarnation::LOG);
+        checked.is_some_and(|checked| !self.keyspace.recent.spares(call.condition.keys(), checked))
+    }
+
+    /// Adds a short step of removing what readers do not see any more to a round without requests.
+    /// Returns true if another step should follow at once.
+    pub fn clean_in(&mut self, round: &mut Round<'_>) -> bool {
+        let limits = self.table.limits();
+        let cleaner = &mut self.keyspace.cleaner;
+        cleaner.begin_round(self.records, round.transaction.start.now, limits.max_drift, true);
+        let knowledge = Knowledge::of(self.table, limits);
+        let _ = round.transaction.attempt(|transaction| {
+            cleaner.step(transaction, &knowledge, &|_| false)?;
+            let step = step(transaction, None, &[]);
+            if !step.writes.is_empty() {
+                append(&mut round.entry, &step);
+                round.has_steps = true;
+            }
+            Ok::<_, crate::TransactionError>(())
+        });
+        cleaner.has_work()
+    }
+
+    /// Applies an entry. Calls `answered` for each request, with the number of its last write.
+    ///
+    /// # Errors
+    ///
+    /// [`Misplaced`]. The table differs from the leader's then.
+    pub fn apply(
+        &mut self,
+        entry: Entry<'_>,
+        mut answered: impl FnMut(RequestId, &[u8], u64),
+    ) -> Result<(), Misplaced> {
+        let Entry { time, after, mut steps } = entry;
+        if after != self.table.logged() || time < self.keyspace.time {
+            return Err(Misplaced);
+        }
+        self.keyspace.time = time;
+        while !steps.is_empty() {
+            let step: Step<'_>;
+            (step, steps) = postcard::take_from_bytes(steps).or(Err(Misplaced))?;
+            let changes = step.writes.iter().map(Logged::change);
+            for (seq, (record, change)) in (self.table.logged() + 1..).zip(changes.clone()) {
+                let arrival = change.value().and_then(|value| Subject::arrival(record, value));
+                arrival.into_iter().for_each(|key| self.keyspace.recent.note(key, seq));
+            }
+            self.table.write_logged(time, changes);
+            self.keyspace.unique = self.keyspace.unique.max(step.unique);
+            if let Some((origin, number)) = step.request {
+                let id = RequestId { origin: Incarnation(origin), number };
+                answered(id, step.answer, self.table.logged());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the position of the table in its log.
+    pub fn position(&self) -> Position {
+        Position {
+            time: self.keyspace.time.0,
+            logged: self.table.logged(),
+            stamp: self.table.last_stamp().0,
+            unique: self.keyspace.unique,
+        }
+    }
+
+    /// Ends the installation of a snapshot, which was taken at `position`.
+    pub fn resume_at(&mut self, position: Position) {
+        self.table.end_install(position.logged, tombolo_core::Stamp(position.stamp));
+        self.keyspace.time = Millis(position.time);
+        self.keyspace.unique = self.keyspace.unique.max(position.unique);
+        self.keyspace.recent.forget(position.logged);
+    }
+}

@@ -1,0 +1,200 @@
+//! The rules of strict tables on this store. Random requests go through rounds and a log to nodes
+//! that lag, clean up and install snapshots each at its own pace. A table that executes the same
+//! requests one by one is the oracle.
+
+use crate::writes::Database;
+use proptest::prelude::*;
+use tombolo_core::{
+    Consistency, Declaration, Incarnation, Millis, Refused, RequestId, Sweep, SyncBody,
+};
+use tombolo_data::time::moment;
+use tombolo_data::{Call, End, Entry, Start, Transaction, TransactionError, Value};
+use tombolo_store::Recording;
+
+const START: Millis = Millis(1_800_000_000_000);
+const KEYS: u8 = 3;
+
+/// The kind of a request, its key, and a small number.
+type Request = [u8; 3];
+
+fn execute(at: &mut Transaction<'_>, request: &[u8]) -> Result<String, TransactionError> {
+    let [kind, key, number] = *request else { unreachable!("a request has three bytes") };
+    let later = Some(at.now() + std::time::Duration::from_millis(number.into()));
+    let key = &[key];
+    match kind {
+        0 => at.put(key, b"1", later.filter(|_| number > 2))?,
+        1 => drop(at.add(key, number.into())?),
+        2 => drop(at.append(key, b"0")?),
+        3 => drop(at.delete(key)?),
+        4 => at.set_expiry(key, later.filter(|_| number > 0))?,
+        5 => drop(at.hash_mut(key)?.add(&[number], 1)?),
+        6 => at.hash_mut(key)?.set_expiry(&[number], later.filter(|_| number > 0))?,
+        7 => drop(at.list_mut(key)?.push(End::Right, [&[number][..]].into_iter())?),
+        8 => drop(at.list_mut(key)?.pop(End::Left, 1, |_| ())?),
+        // So many members take a clear marker to delete.
+        9 => {
+            let mut set = at.set_mut(key)?;
+            (0..300_u16)
+                .try_for_each(|it| set.insert(&(it + u16::from(number)).to_be_bytes()).map(drop))?;
+        }
+        10 => {
+            at.delete(key)?;
+            return Err(TransactionError::WrongType);
+        }
+        _ => {}
+    }
+    Ok(at.value(key, show))
+}
+
+fn show(value: Value<'_>) -> String {
+    let expires = value.clone().expires();
+    let is_list = matches!(value, Value::List(_));
+    if let Value::String(text) = value {
+        return format!("{:?} {expires:?}", text.bytes());
+    }
+    let members = value.members();
+    let members = members.iter().flat_map(|members| members.iter());
+    let mut members: Vec<_> = members
+        .map(|it| (if is_list { &[] } else { it.name() }, it.value(), it.expires()))
+        .collect();
+    members.sort_by_key(|(name, ..)| *name);
+    format!("{members:?} {expires:?}")
+}
+
+fn answer(at: &mut Transaction<'_>, request: &[u8]) -> Result<Vec<u8>, Refused> {
+    Ok(format!("{:?}", at.attempt(|at| execute(at, request))).into_bytes())
+}
+
+fn content(database: &Database, time: Millis) -> Vec<String> {
+    let start = Start::reading(database.keyspace.rules(), time, 0);
+    let mut at = Transaction::new(&database.reader, start);
+    (0..KEYS).map(|key| at.value(&[key], show)).collect()
+}
+
+struct Node {
+    database: Database,
+    applied: usize,
+}
+
+impl Node {
+    /// Applies the rest of the log, and returns the answers in it.
+    fn catch_up(&mut self, log: &[Vec<u8>]) -> Vec<(u64, Vec<u8>)> {
+        let mut answers = Vec::new();
+        for entry in &log[std::mem::replace(&mut self.applied, log.len())..] {
+            let entry = Entry::parse(entry).unwrap();
+            let answered = |id: RequestId, it: &[u8], _| answers.push((id.number, it.to_vec()));
+            self.database.at(entry.time).apply(entry, answered).unwrap();
+        }
+        answers
+    }
+
+    fn time(&mut self) -> Millis {
+        Millis(self.database.at(START).position().time)
+    }
+
+    fn install(&mut self, from: &mut Node) {
+        let table = &mut self.database.table;
+        let mut installed = table.begin_install();
+        for body in Recording::begin(&mut from.database.table, usize::MAX) {
+            let SyncBody::Chunk(chunk) = body.unwrap() else { continue };
+            for found in &chunk.keys {
+                table.install(&mut installed, &found.key, found.entries[0].as_ref());
+            }
+        }
+        std::iter::successors(Some(0), |next| table.uninstall(&installed, *next)).for_each(drop);
+        self.database.at(START).resume_at(from.database.at(START).position());
+        self.applied = from.applied;
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Event {
+    /// A leader, the milliseconds by which its clock is ahead of the log, and its requests.
+    Round(usize, i64, Vec<Request>),
+    CatchUp(usize),
+    Upkeep(usize),
+    /// The first node takes the snapshot of the second, which may be an earlier one.
+    Install(usize, usize),
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let requests = prop::collection::vec([0..12_u8, 0..KEYS, 0..5], 0..6);
+    let event = prop_oneof![
+        4 => (0..3_usize, -2..4_i64, requests).prop_map(|(at, by, all)| Event::Round(at, by, all)),
+        1 => (0..3_usize).prop_map(Event::CatchUp),
+        2 => (0..3_usize).prop_map(Event::Upkeep),
+        1 => (0..3_usize, 1..3_usize).prop_map(|(at, by)| Event::Install(at, (at + by) % 3)),
+    ];
+    prop::collection::vec(event, 0..30)
+}
+
+/// Appends the entry of a round to the log, and compares its answers with those of the oracle.
+fn lead(
+    leader: &mut Node,
+    ahead: i64,
+    requests: &[Request],
+    log: &mut Vec<Vec<u8>>,
+    oracle: &mut Database,
+) {
+    leader.catch_up(log);
+    let clock = Millis(leader.time().max(START).0.saturating_add_signed(ahead));
+    let reader = leader.database.reader.clone();
+    let mut writer = tombolo_data::Writer { records: &reader, ..leader.database.at(clock) };
+    let mut round = writer.round(clock, Vec::new());
+    writer.clean_in(&mut round);
+    let mut answers = Vec::new();
+    let mut expected = Vec::new();
+    for (number, request) in (0..).zip(requests) {
+        let id = RequestId { origin: Incarnation(1), number };
+        let call = Call { argument: request, ..Call::default() };
+        answers.extend(round.execute(id, &call, &answer).map(|it| (number, it.unwrap())));
+        let serially = |at: &mut Transaction<'_>| {
+            assert_eq!(at.now(), moment(round.time()));
+            expected.push((number, answer(at, request).unwrap()));
+            Ok(())
+        };
+        oracle.write(round.time(), serially).unwrap();
+    }
+    log.push(round.finish());
+    answers.extend(leader.catch_up(log));
+    answers.sort();
+    assert_eq!(answers, expected);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(
+        std::env::var("PROPTEST_CASES").map_or(48, |cases| cases.parse().unwrap())
+    ))]
+
+    #[test]
+    fn rounds_equal_single_requests_and_all_nodes_agree(events in events()) {
+        let strict = Declaration::database(Consistency::Strict);
+        let mut nodes = [(); 3].map(|()| Node { database: Database::new(&strict), applied: 0 });
+        let mut oracle = Database::new(&Declaration::database(Consistency::Eventual));
+        let mut log = Vec::new();
+        for event in events {
+            match event {
+                Event::Round(at, by, all) => lead(&mut nodes[at], by, &all, &mut log, &mut oracle),
+                Event::CatchUp(at) => drop(nodes[at].catch_up(&log)),
+                Event::Upkeep(at) => {
+                    let time = nodes[at].time();
+                    while nodes[at].database.table.upkeep(time, time, Sweep::Nothing) {}
+                }
+                Event::Install(at, from) => {
+                    let [node, from] = nodes.get_disjoint_mut([at, from]).unwrap();
+                    node.install(from);
+                }
+            }
+        }
+        let mut fingerprints = Vec::new();
+        for node in &mut nodes {
+            node.catch_up(&log);
+            let time = node.time();
+            prop_assert_eq!(content(&node.database, time), content(&oracle, time));
+            let table = &mut node.database.table;
+            (0..32).for_each(|_| while table.upkeep(time, time, Sweep::Nothing) {});
+            fingerprints.push((table.logged(), table.last_stamp(), table.fingerprint()));
+        }
+        prop_assert_eq!(&fingerprints[1..], &fingerprints[..2]);
+    }
+}
