@@ -25,18 +25,19 @@ class Nodes:
         self.binary, self.folder = os.path.abspath(binary), folder
         self.flags = list(flags)
         self.ports = [base + 10 * node for node in range(count)]
+        self.seeds = [f"127.0.0.1:{port + 2}" for port in self.ports]
         self.processes = [None] * count
         self.alive = [False] * count
 
-    def start(self, node):
+    def start(self, node, flags=(), environment=None):
         port = self.ports[node]
         addresses = [f"--{what}=127.0.0.1:{port + at}"
                      for at, what in enumerate(["resp", "http", "listen"])]
-        seeds = ",".join(f"127.0.0.1:{other + 2}" for other in self.ports)
         log = open(os.path.join(self.folder, f"n{node + 1}.log"), "ab")
         self.processes[node] = subprocess.Popen(
             [self.binary, "serve", "--name", f"n{node + 1}", "--cluster-name", "soak",
-             "--drills", "--join", seeds] + addresses + self.flags, stdout=log, stderr=log)
+             "--drills", "--join", ",".join(self.seeds), *addresses, *self.flags, *flags],
+            stdout=log, stderr=log, env=environment)
 
     def start_all(self):
         for node in range(len(self.ports)):

@@ -5,6 +5,8 @@ point, because each library handles a lost connection in its own way.
 
 A program "at volume" works on 100,000 items through a node that does not lead, and no node is
 killed. Its steps whose label ends in a parenthesis are timed.
+
+Programs with locks or queues also run on strict databases, through two splits.
 """
 
 import argparse
@@ -41,6 +43,10 @@ LANGUAGES = {
 }
 # Time limits in seconds: for one program, and for one at volume.
 PATIENCE, PATIENCE_AT_VOLUME = 30, 600
+LOCKS_AND_QUEUES = ["python-redis-lock", "pottery", "Celery (broker)", "Huey", "redlock",
+                    "redis-semaphore", "Symfony lock", "Sidekiq"]
+# Seconds for which a program's node is cut off: long enough for it to refuse a request.
+CUT_FOR = 3
 
 
 def redis_cli(server, *words):
@@ -51,8 +57,8 @@ def redis_cli(server, *words):
 class Nodes:
     """Three nodes behind the HAProxy of docs/programs.md."""
 
-    def __init__(self, binary, folder):
-        self.binary, self.folder = binary, folder
+    def __init__(self, binary, folder, strict):
+        self.binary, self.folder, self.strict = binary, folder, strict
         self.processes = [self.start(node) for node in range(3)]
         self.balancer = subprocess.Popen(["haproxy", "-db", "-f", self.configuration()])
         wait_for(self.whole, "the nodes are one cluster, and HAProxy has found them")
@@ -64,6 +70,9 @@ class Nodes:
         log = open(self.folder / f"n{node + 1}.log", "ab")
         options = ["--name", f"n{node + 1}", "--cluster-name", "programs", "--join", seeds,
                    "--expect", "3", *ports]
+        if self.strict:
+            options += ["--consistency=strict", f"--data-dir={self.folder}/n{node + 1}", "--drills",
+                        "--ack-timeout=2s"]
         return subprocess.Popen([self.binary, "serve", *options], stdout=log, stderr=log)
 
     def configuration(self):
@@ -103,6 +112,26 @@ class Nodes:
     def mend(self):
         self.processes[self.killed] = self.start(self.killed)
         wait_for(self.whole, "the killed node is back")
+
+    def strict_leader(self):
+        """Waits until the strict tables have three voters and a leader. Returns the leader."""
+        def is_settled():
+            group = self.status(0)["strict"]
+            return group["leader"] and sum(it["votes"] and it["up"] for it in group["members"]) == 3
+        wait_for(is_settled, "three voters have a leader")
+        return int(self.status(0)["strict"]["leader"][1:]) - 1
+
+    def drill(self, node, path):
+        url = f"http://{HOSTS[node]}:{HTTP}/api/v1/drills/{path}"
+        urllib.request.urlopen(url, data=b"", timeout=5).close()
+
+    def cut_off(self, node):
+        for other in {0, 1, 2} - {node}:
+            self.drill(node, f"cut?peer=n{other + 1}")
+
+    def heal(self):
+        for node in range(3):
+            self.drill(node, "heal")
 
     def stop(self):
         for process in [self.balancer, *self.processes]:
@@ -197,26 +226,58 @@ def try_at_volume(nodes, _server, command, name):
     return expected, found, ", ".join(times)
 
 
-def try_all(nodes, server, wanted):
-    """A row for each program: language, name, version, result and remark."""
+def try_with_splits(nodes, command, name):
+    """Returns a remark on a program that runs on strict databases. Once the leader is cut off
+    from the program's node. Once that node is cut off, and comes back."""
+    redis_cli(REDIS, "flushall")
+    expected, _ = run(command, REDIS, [REDIS], name, lambda: None)
+    for is_in_majority in (True, False):
+        redis_cli(BALANCER, "flushall")
+        leader = nodes.strict_leader()
+        healer = threading.Timer(PATIENCE if is_in_majority else CUT_FOR, nodes.heal)
+
+        def split():
+            nodes.cut_off(leader)
+            healer.start()
+        node = NODES[(leader + is_in_majority) % 3]
+        found, _ = run(command, node, [node], name, split)
+        healer.cancel()
+        nodes.heal()
+        wait_for(nodes.whole, "the split is healed")
+        result, remark = judge(expected, found)
+        side = "majority" if is_in_majority else "minority"
+        print(f"{name} in the {side} | {result} | {remark}", flush=True)
+        if result != "works":
+            return f"use a strict table; fails in the {side} of a split"
+    return "use a strict table: works through a split"
+
+
+def programs(wanted):
+    """Lists the programs: language, command, name and version."""
     for language, commands in LANGUAGES.items():
         for command in commands:
             listed = subprocess.run([*command, "0"], cwd=PROBES, text=True, check=True,
                                     stdout=subprocess.PIPE).stdout
             for name, version in (line.split("\t") for line in listed.splitlines()):
-                if wanted and name not in wanted:
-                    continue
-                redis_cli(REDIS, "flushall")
-                redis_cli(REDIS, "config", "resetstat")
-                redis_cli(BALANCER, "flushall")
-                attempt = try_at_volume if name.endswith(" at volume") else try_with_kill
-                expected, found, times = attempt(nodes, server, command, name)
-                result, remark = judge(expected, found)
-                row = [language, name, version, result, remark or times]
-                print(" | ".join(row), flush=True)
-                if wanted:
-                    print("with Redis:", *expected, "with Tombolo:", *found, sep="\n  ")
-                yield row
+                if not wanted or name in wanted:
+                    yield language, command, name, version
+
+
+def try_all(nodes, server, wanted, splits):
+    """A row for each program: language, name, version, result and remark."""
+    for language, command, name, version in programs(wanted):
+        redis_cli(REDIS, "flushall")
+        redis_cli(REDIS, "config", "resetstat")
+        redis_cli(BALANCER, "flushall")
+        attempt = try_at_volume if name.endswith(" at volume") else try_with_kill
+        expected, found, times = attempt(nodes, server, command, name)
+        result, remark = judge(expected, found)
+        remark = "; ".join(filter(None, [remark or times, splits.get(name)]))
+        row = [language, name, version, result, remark]
+        print(" | ".join(row), flush=True)
+        if wanted:
+            print("with Redis:", *expected, "with Tombolo:", *found, sep="\n  ")
+        yield row
 
 
 def main():
@@ -231,11 +292,17 @@ def main():
                                   "--save", "", "--dir", folder], stdout=subprocess.DEVNULL)
         nodes = None
         try:
-            nodes = Nodes(os.path.abspath(options.binary), pathlib.Path(folder))
+            binary = os.path.abspath(options.binary)
+            nodes = Nodes(binary, pathlib.Path(folder), strict=True)
+            splits = {name: try_with_splits(nodes, command, name)
+                      for _, command, name, _ in programs(options.names)
+                      if name in LOCKS_AND_QUEUES}
+            nodes.stop()
+            nodes = Nodes(binary, pathlib.Path(folder), strict=False)
             if options.by_name:
                 give_name(pathlib.Path(folder))
             server = (NAME, RESP) if options.by_name else BALANCER
-            rows = list(try_all(nodes, server, options.names))
+            rows = list(try_all(nodes, server, options.names, splits))
         finally:
             if nodes:
                 nodes.stop()
