@@ -156,7 +156,7 @@ mod tests {
             Merge::Auto => 1,
             Merge::Hold => 2,
         });
-        check(CONSISTENCIES, 2, |consistency| match consistency {
+        check(CONSISTENCIES, 3, |consistency| match consistency {
             Consistency::Eventual => 0,
             Consistency::Ordered => 1,
             Consistency::Strict => 2,

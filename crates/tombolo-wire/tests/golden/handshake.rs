@@ -36,7 +36,7 @@ fn hello_after_the_magic_bytes() {
     assert_bytes(
         &out,
         &format!(
-            "544d424c 4e000000 20 0d00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 \
+            "544d424c 4e000000 20 0e00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 \
              02 0700000000000000 {key} 01 0403000000000000"
         ),
     );
@@ -48,11 +48,11 @@ fn hello_after_the_magic_bytes() {
 fn a_hello_of_the_previous_version_is_refused_with_a_clear_text() {
     let frame = hex("20 0100 04 70726f64 02 6e31 0201000000000000 03 683a31 02 0700000000000000 \
          eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee 0403000000000000");
-    let refusal = Refusal::Protocol { ours: 13, theirs: 1 };
+    let refusal = Refusal::Protocol { ours: 14, theirs: 1 };
     assert_eq!(decode_handshake(&frame), Err(refusal.clone()));
     assert_eq!(
         refusal.to_string(),
-        "the protocol versions differ: the refusing node speaks 13, the refused node 1; run \
+        "the protocol versions differ: the refusing node speaks 14, the refused node 1; run \
          releases of Tombolo with the same protocol on both"
     );
 }
@@ -72,7 +72,7 @@ fn welcome() {
     check_handshake(
         welcome,
         &format!(
-            "55000000 21 0d00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 {key} \
+            "55000000 21 0e00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 {key} \
              01 0403000000000000"
         ),
     );
