@@ -32,11 +32,13 @@ pub(super) struct Backlog<'a> {
     engine: &'a Arc<Engine>,
     link: &'a Arc<Link>,
     take_in: TakeIn,
-    tasks: JoinSet<Done>,
+    /// Each task returns the size of its frames.
+    tasks: JoinSet<Result<usize, LaneError>>,
     /// The end of the latest task for each key of [`Diverted`].
     ends: BTreeMap<Option<TableId>, CancellationToken>,
-    /// Size of the frames, without the largest.
+    /// Size of the frames that are not known to be processed.
     bytes: usize,
+    /// The largest size of a task since the backlog was empty. It does not count for the limit.
     largest: usize,
 }
 
@@ -57,8 +59,14 @@ impl<'a> Backlog<'a> {
 
     async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, LaneError> {
         self.ends.retain(|_, end| !end.is_cancelled());
-        if self.ends.is_empty() || self.bytes > MOST {
+        if self.ends.is_empty() {
             self.drain().await?;
+        }
+        // Wait only for room: an empty backlog may be seconds away, and other tables wait too.
+        while self.bytes > MOST + self.largest
+            && let Some(task) = self.tasks.join_next().await
+        {
+            self.bytes -= ended(task)?;
         }
         let mut diverted = Diverted::default();
         let is_calm = self.ends.is_empty() && !self.engine.lists.holds.are_there();
@@ -86,7 +94,7 @@ impl<'a> Backlog<'a> {
 
     fn push(&mut self, table: Option<TableId>, frames: Vec<Vec<u8>>) {
         let size = frames.iter().map(|frame| size_of_val(frame) + frame.len()).sum();
-        self.bytes += self.largest.min(size);
+        self.bytes += size;
         self.largest = self.largest.max(size);
         let Backlog { engine, link, take_in, .. } = *self;
         let account = Account::of_peers(&engine.memory);
@@ -110,7 +118,7 @@ impl<'a> Backlog<'a> {
             for end in earlier {
                 end.cancelled().await;
             }
-            ended(tokio::task::spawn_blocking(process).await)
+            ended(tokio::task::spawn_blocking(process).await).map(|()| size)
         });
     }
 
@@ -130,7 +138,7 @@ fn is_large(frame: &[u8]) -> bool {
     frame.len() >= LARGE && is_batch(frame)
 }
 
-fn ended(task: Result<Done, JoinError>) -> Done {
+fn ended<T>(task: Result<Result<T, LaneError>, JoinError>) -> Result<T, LaneError> {
     task.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(_) => Err(LaneError::Closed),

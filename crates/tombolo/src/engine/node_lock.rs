@@ -21,16 +21,24 @@ impl NodeLock {
 
     /// Locks the machine for a step that may use any table.
     pub(crate) fn lock(&self) -> NodeGuard<'_> {
-        let _no_holds = self.holds.wait();
-        NodeGuard { node: self.node.lock(), _no_holds }
+        loop {
+            let no_holds = self.holds.wait();
+            let node = self.node.lock();
+            // A large transaction may have begun during the wait for the machine.
+            if no_holds.is_some() || !self.holds.are_there() {
+                return NodeGuard { node, _no_holds: no_holds };
+            }
+        }
     }
 
     /// Locks the machine for a step that concerns one table, or none.
     pub(crate) fn lock_for(&self, table: Option<&SharedTable>) -> NodeGuard<'_> {
+        let node = self.node.lock();
         if table.is_some_and(|table| table.congestion().is_there()) {
+            drop(node);
             return self.lock();
         }
-        NodeGuard { node: self.node.lock(), _no_holds: None }
+        NodeGuard { node, _no_holds: None }
     }
 }
 

@@ -224,12 +224,15 @@ fn take_in_batch(
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
     // More records would displace each other from the cache before they are used.
     table.records.touch(ops.iter().take(BATCH).map(|op| op.key));
-    if !table.records.collections().is_empty() {
-        let make_room = |some: &[_]| table.peek(|machine| machine.make_room_for(some.len()));
-        _ = ops.chunks(BATCH).all(make_room);
-    }
     let bytes = ops.iter().map(|op| op.key.len() + op.entry.value.map_or(0, <[u8]>::len)).sum();
-    let arrival = table.hold(ops.len(), bytes, || table.take_in_batch(link.incarnation, ops));
+    let arrival = table.hold(ops.len(), bytes, || {
+        // Within the hold, or the node machine would wait for these steps with its lock held.
+        if !table.records.collections().is_empty() {
+            let make_room = |some: &[_]| table.peek(|machine| machine.make_room_for(some.len()));
+            _ = ops.chunks(BATCH).all(make_room);
+        }
+        table.take_in_batch(link.incarnation, ops)
+    });
     arrived(engine, link, &table, arrival);
     Some(table)
 }
