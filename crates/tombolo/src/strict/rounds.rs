@@ -7,11 +7,16 @@ use std::collections::btree_map::Entry;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 use tombolo_core::{Done, Refused, Reply, RequestId, TableId};
 use tombolo_data::{Call, Round, Transaction};
 
 /// Time after which a round takes no further request, so that the thread can serve others.
 const TURN: Duration = Duration::from_millis(2);
+
+/// Number of calls in a round from which the next round waits for their callers, and for how long.
+const CROWD: usize = 8;
+const GATHERING: Duration = Duration::from_millis(1);
 
 /// Size of an entry from which its round takes no further request.
 const ENTRY: usize = 1 << 20;
@@ -31,6 +36,8 @@ struct Computed {
     command: Option<Vec<u8>>,
     /// The results of the requests that wrote nothing.
     results: Unlogged,
+    /// Number of the calls that the round has executed.
+    calls: usize,
 }
 
 impl Strict {
@@ -89,7 +96,10 @@ impl Strict {
         self.change_queue(table, |queue| match job.call.is_empty() {
             true if queue.is_held_up => self.confirm_aside(vec![job]),
             true => queue.barriers.push(job),
-            false => queue.calls.push_back(job),
+            false => {
+                queue.calls.push_back(job);
+                queue.awaited.take_if(|(calls, _)| queue.calls.len() >= *calls);
+            }
         });
     }
 
@@ -110,15 +120,15 @@ impl Strict {
         let results = barriers.iter().map(|job| (job.id, Ok(Vec::new()))).collect();
         let strict = Arc::clone(self);
         self.engine.spawn(async move {
-            strict.conclude(reign, Computed { command: None, results }).await
+            strict.conclude(reign, Computed { command: None, results, calls: 0 }).await
         });
     }
 
     /// Runs the rounds of a table, one after the other, until nothing waits.
     async fn run_rounds(self: Arc<Self>, id: TableId) {
+        let mut answered = 0;
         loop {
-            // The callers whom the last round has answered get the time to join the next.
-            tokio::task::yield_now().await;
+            self.gather(id, take(&mut answered)).await;
             let reign = *self.claimed.borrow();
             let table = self.engine.table(id).filter(|table| table.is_strict);
             let is_long = {
@@ -149,11 +159,25 @@ impl Strict {
                 false => Some(self.compute(&table, reign, false)),
             };
             let Some(computed) = computed else { continue };
+            answered = computed.calls;
             tokio::select! {
                 () = self.conclude(reign, computed) => {}
                 _ = claimed.wait_for(|claimed| *claimed != reign) => {}
             }
         }
+    }
+
+    /// Gives the `answered` callers of the last round a moment to join the next. Otherwise busy
+    /// callers form two halves that take turns, and each half pays for a flush.
+    async fn gather(self: &Arc<Self>, id: TableId, answered: usize) {
+        if answered < CROWD {
+            return tokio::task::yield_now().await;
+        }
+        let (sender, have_come) = oneshot::channel();
+        self.change_queue(id, |queue| {
+            queue.awaited = Some((queue.calls.len() + answered * 3 / 4, sender));
+        });
+        _ = tokio::time::timeout(GATHERING, have_come).await;
     }
 
     /// Executes one long call on a thread of its own.
@@ -200,7 +224,9 @@ impl Strict {
             calls.front().filter(|job| job.reign == reign && is_long(job) == long)?;
             calls.pop_front()
         };
+        let mut calls = 0;
         while let Some(job) = has_calls.then(next).flatten() {
+            calls += 1;
             results.extend(self.execute(table, &mut round, &job).map(|result| (job.id, result)));
             if long || round.bytes() >= ENTRY || began.elapsed() >= TURN {
                 break;
@@ -209,7 +235,7 @@ impl Strict {
         // A result may depend on the round's time, which only an entry makes a fact.
         let needs_time = !results.is_empty() || wants_upkeep && table.has_expired_unlogged();
         let is_logged = round.has_written() || needs_time && round.time() > table.now();
-        Computed { command: is_logged.then(|| round.finish()), results }
+        Computed { command: is_logged.then(|| round.finish()), results, calls }
     }
 
     fn execute(
@@ -232,7 +258,7 @@ impl Strict {
     }
 
     /// Commits a round, or has the reign confirmed, and then sends the results that are not logged.
-    async fn conclude(&self, reign: u64, Computed { command, results }: Computed) {
+    async fn conclude(&self, reign: u64, Computed { command, results, .. }: Computed) {
         let index = match command {
             Some(command) => self.group.propose(command).await,
             None if results.is_empty() => return,

@@ -85,6 +85,8 @@ pub(super) struct Queue {
     pub(super) wants_upkeep: bool,
     /// True while a call takes long. Barriers do not wait for it.
     pub(super) is_held_up: bool,
+    /// The number of calls that the next round waits for, and the means to tell it.
+    pub(super) awaited: Option<(usize, oneshot::Sender<()>)>,
 }
 
 /// The strict tables of one node.
