@@ -5,8 +5,9 @@ import shlex
 
 SAMPLES = os.path.join(os.path.dirname(__file__), "../crates/tombolo-redis/tests/commands")
 KEYS = [b"bigstring", b"bighash", b"bigset", b"bigsorted", b"biglist", b"bigboard", b"bignames",
-        b"bigmap", b"log", b"missing"]
-KEY_BY_LETTER = {b"h": b"bighash", b"s": b"bigset", b"z": b"bigsorted", b"l": b"biglist"}
+        b"bigmap", b"bigstream", b"log", b"missing"]
+KEY_BY_LETTER = {b"h": b"bighash", b"s": b"bigset", b"z": b"bigsorted", b"l": b"biglist",
+                 b"x": b"bigstream"}
 NUMBERS = [0, 1, -1, 7, 1_000, 100_000, -100_000, 10**7, -10**7, 2**29 - 1, 2**31 - 1, -2**31,
            2**32 - 1, 2**53, 2**62, 2**63 - 1, -2**63 + 1, "+inf", "-inf", "1e308"]
 OPTIONS = ["count N", "limit N N", "limit N", "match P", "by P", "get P", "get #", "alpha",
@@ -53,7 +54,8 @@ def samples():
             except ValueError:
                 continue
             if words:
-                found.setdefault((name, words[0].lower()), []).append(words)
+                for command in [words[0], b"|".join(words[:2])][:len(words)]:
+                    found.setdefault((name, command.lower()), []).append(words)
     return found
 
 

@@ -25,7 +25,9 @@ SHARE = 0.7
 FILL = b"""for i = ARGV[1], ARGV[1] + 999 do local call = redis.call
     call('hset', 'bighash', i, i) call('sadd', 'bigset', i) call('rpush', 'biglist', i)
     call('zadd', 'bigsorted', i, i) call('zadd', 'bignames', 0, i) call('zincrby', 'bigboard', i, i)
-    call('geoadd', 'bigmap', i % 100, i % 80, i) call('set', i, i) end"""
+    call('geoadd', 'bigmap', i % 100, i % 80, i) call('set', i, i)
+    call('xadd', 'bigstream', i + 1, 'f', i) end
+    redis.call('xreadgroup', 'group', 'all', 'bob', 'streams', 'bigstream', '>')"""
 
 
 class Client:
@@ -50,7 +52,8 @@ class Client:
 
 def fill(admin, members):
     for words in [["flushdb"], ["script", "flush"], ["function", "flush"], ["set", "fixed", 1],
-                  ["setrange", "bigstring", 40 * members, "x"], ["pfadd", "log", "a"]] + [
+                  ["setrange", "bigstring", 40 * members, "x"], ["pfadd", "log", "a"],
+                  ["xgroup", "create", "bigstream", "all", 0, "mkstream"]] + [
                       ["eval", FILL, 0, first] for first in range(0, members, 1_000)]:
         admin.ask(*words)
 

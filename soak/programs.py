@@ -6,10 +6,16 @@ point, because each library handles a lost connection in its own way.
 A program "at volume" works on 100,000 items through a node that does not lead, and no node is
 killed. Its steps whose label ends in a parenthesis are timed.
 
+A program "with Sentinel" asks the nodes for the master, which is killed. In a second run the master
+is cut off.
+
+Programs with streams also run through a follower, and the leader is killed.
+
 Programs with locks or queues also run on strict databases, through two splits.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import pathlib
@@ -31,12 +37,15 @@ PROBES = ROOT / "soak/probes"
 BASE = int(os.environ.get("PORTS", "8540"))
 # The nodes have the same ports on different addresses, as they have behind a name.
 HOSTS = ["127.0.0.11", "127.0.0.12", "127.0.0.13"]
-RESP, HTTP, LISTEN = BASE, BASE + 1, BASE + 2
+RESP, HTTP, LISTEN, SENTINEL = range(BASE, BASE + 4)
 NODES = [(host, RESP) for host in HOSTS]
+SENTINELS = [(host, SENTINEL) for host in HOSTS]
 NAME = "tombolo.test"
 REDIS, BALANCER = ("127.0.0.1", BASE + 40), ("127.0.0.1", BASE + 41)
+REDIS_SENTINEL = ("127.0.0.1", BASE + 42)
 LANGUAGES = {
-    "Python": [[sys.executable, f"python_{kind}.py"] for kind in ("caches", "messages", "volume")],
+    "Python": [[sys.executable, f"python_{kind}.py"]
+               for kind in ("caches", "messages", "streams", "volume")],
     "JavaScript": [["node", "node.js"]],
     "PHP": [["php", "php.php"]],
     "Ruby": [["ruby", "ruby.rb"]],
@@ -44,9 +53,14 @@ LANGUAGES = {
 # Time limits in seconds: for one program, and for one at volume.
 PATIENCE, PATIENCE_AT_VOLUME = 30, 600
 LOCKS_AND_QUEUES = ["python-redis-lock", "pottery", "Celery (broker)", "Huey", "redlock",
-                    "redis-semaphore", "Symfony lock", "Sidekiq"]
+                    "redis-semaphore", "Symfony lock", "Sidekiq", "RQ", "BullMQ",
+                    "taskiq (streams)", "FastStream (streams)", "Symfony Messenger"]
+STREAMS = ["RQ", "taskiq (streams)", "FastStream (streams)", "socket.io (streams)", "BullMQ",
+           "Symfony Messenger"]
 # Seconds for which a program's node is cut off: long enough for it to refuse a request.
 CUT_FOR = 3
+# Seconds within which a Sentinel notices that it has lost its majority.
+NOTICES_SPLIT = 0.3
 
 
 def redis_cli(server, *words):
@@ -69,10 +83,12 @@ class Nodes:
         seeds = ",".join(f"{host}:{LISTEN}" for host in HOSTS)
         log = open(self.folder / f"n{node + 1}.log", "ab")
         options = ["--name", f"n{node + 1}", "--cluster-name", "programs", "--join", seeds,
-                   "--expect", "3", *ports]
+                   "--expect", "3", "--drills", *ports]
         if self.strict:
-            options += ["--consistency=strict", f"--data-dir={self.folder}/n{node + 1}", "--drills",
+            options += ["--consistency=strict", f"--data-dir={self.folder}/n{node + 1}",
                         "--ack-timeout=2s"]
+        else:
+            options += [f"--sentinel={HOSTS[node]}:{SENTINEL}"]
         return subprocess.Popen([self.binary, "serve", *options], stdout=log, stderr=log)
 
     def configuration(self):
@@ -105,9 +121,16 @@ class Nodes:
         """Kills the node with the most clients, so that the program loses its connection."""
         def clients(node):
             return redis_cli(NODES[node], "client", "list").count("\n")
-        self.killed = max(range(3), key=clients)
-        self.processes[self.killed].kill()
-        self.processes[self.killed].wait()
+        self.kill(max(range(3), key=clients))
+
+    def kill(self, node):
+        self.killed = node
+        self.processes[node].kill()
+        self.processes[node].wait()
+
+    def wait_for_master(self, node, asked=SENTINELS):
+        ask = lambda it: redis_cli(it, "sentinel", "get-master-addr-by-name", "programs")
+        wait_for(lambda: all(HOSTS[node] in ask(it) for it in asked), f"n{node + 1} is the master")
 
     def mend(self):
         self.processes[self.killed] = self.start(self.killed)
@@ -213,6 +236,77 @@ def try_with_kill(nodes, server, command, name):
     return expected, found, ""
 
 
+def try_with_streams(nodes, server, command, name):
+    """Like `try_with_kill`. If the program works, it also runs through a follower whose leader is
+    killed."""
+    expected, found, _ = try_with_kill(nodes, server, command, name)
+    if judge(expected, found)[0] != "works":
+        return expected, found, ""
+    redis_cli(BALANCER, "flushall")
+    leader = int(nodes.status(0)["leader"][1:]) - 1
+    found, _ = run(command, nodes.follower(), NODES, name, lambda: nodes.kill(leader))
+    if "PAUSE" in found:
+        nodes.mend()
+    return expected, found, ""
+
+
+def check_job_ids_in_split(nodes):
+    """Checks that BullMQ needs a strict table: only there is no id given twice, and no job lost."""
+    redis_cli(BALANCER, "flushall")
+    leader = nodes.strict_leader() if nodes.strict else 0
+
+    def heal():
+        nodes.heal()
+        wait_for(nodes.whole, "the split is healed")
+    steps = [lambda: nodes.cut_off(leader), heal]
+    lines, _ = run(["node", "bullmq_split.js"], BALANCER, NODES, "", lambda: steps.pop(0)())
+    level = "strict" if nodes.strict else "ordered"
+    print(f"BullMQ on both sides, {level} | {lines[-1]}", flush=True)
+    if lines[-1].endswith(": 0 ids twice, 0 lost") != nodes.strict or "ids twice" not in lines[-1]:
+        raise SystemExit("docs/programs.md is wrong about BullMQ in a split")
+
+
+def try_with_sentinel(nodes, _server, command, name):
+    """Returns a program's output with Redis and with Tombolo, and a remark on a split."""
+    expected, _ = run(command, REDIS_SENTINEL, [REDIS_SENTINEL], name, break_connections)
+    nodes.wait_for_master(0)
+    found, _ = run(command, SENTINELS[0], SENTINELS, name, lambda: nodes.kill(0))
+    if "PAUSE" not in found:
+        return expected, found, ""
+    nodes.mend()
+    redis_cli(BALANCER, "flushall")
+    nodes.wait_for_master(0)
+    records = lambda: [table["fingerprint"] for table in nodes.status(0)["tables"]]
+    at_split = []
+
+    def split():
+        nodes.cut_off(0)
+        nodes.wait_for_master(1, SENTINELS[1:])
+        time.sleep(NOTICES_SPLIT)
+        at_split.extend(records())
+    in_split, _ = run(command, SENTINELS[0], SENTINELS, name, split)
+    has_moved = judge(expected, in_split)[0] == "works" and records() == at_split
+    nodes.heal()
+    wait_for(nodes.whole, "the split is healed")
+    verb = "follows" if has_moved else "does not follow"
+    return expected, found, f"{verb} the majority of a split"
+
+
+def check_balancer_in_split(nodes):
+    """Checks that HAProxy takes its clients away from a node that is cut off."""
+    def reached():
+        with contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(socket.create_connection(BALANCER)) for _ in range(6)]
+            for client in clients:
+                client.sendall(b"INFO server\r\n")
+            return set(re.findall(r"node:(n\d)", str([client.recv(4096) for client in clients])))
+    wait_for(lambda: reached() == {"n1", "n2", "n3"}, "HAProxy uses all nodes")
+    nodes.cut_off(2)
+    wait_for(lambda: reached() == {"n1", "n2"}, "HAProxy uses only the majority")
+    nodes.heal()
+    wait_for(nodes.whole, "the split is healed")
+
+
 def try_at_volume(nodes, _server, command, name):
     """Returns a program's output with Redis and with Tombolo, and a remark with its times."""
     expected, redis = run(command, REDIS, [REDIS], name)
@@ -270,14 +364,24 @@ def try_all(nodes, server, wanted, splits):
         redis_cli(REDIS, "config", "resetstat")
         redis_cli(BALANCER, "flushall")
         attempt = try_at_volume if name.endswith(" at volume") else try_with_kill
+        attempt = try_with_sentinel if name.endswith(" with Sentinel") else attempt
+        attempt = try_with_streams if name in STREAMS else attempt
         expected, found, times = attempt(nodes, server, command, name)
         result, remark = judge(expected, found)
-        remark = "; ".join(filter(None, [remark or times, splits.get(name)]))
+        remark = "; ".join(filter(None, [remark, times if result == "works" else "",
+                                         splits.get(name)]))
         row = [language, name, version, result, remark]
         print(" | ".join(row), flush=True)
         if wanted:
             print("with Redis:", *expected, "with Tombolo:", *found, sep="\n  ")
         yield row
+
+
+def start_redis_sentinel(folder):
+    path = folder / "sentinel.conf"
+    path.write_text("bind %s\nport %d\nsentinel monitor programs %s %d 1\n"
+                    % (*REDIS_SENTINEL, *REDIS))
+    return subprocess.Popen(["redis-server", path, "--sentinel"], stdout=subprocess.DEVNULL)
 
 
 def main():
@@ -290,6 +394,7 @@ def main():
     with tempfile.TemporaryDirectory(prefix="tombolo-programs-") as folder:
         redis = subprocess.Popen(["redis-server", "--port", str(REDIS[1]), "--bind", REDIS[0],
                                   "--save", "", "--dir", folder], stdout=subprocess.DEVNULL)
+        sentinel = start_redis_sentinel(pathlib.Path(folder))
         nodes = None
         try:
             binary = os.path.abspath(options.binary)
@@ -297,8 +402,13 @@ def main():
             splits = {name: try_with_splits(nodes, command, name)
                       for _, command, name, _ in programs(options.names)
                       if name in LOCKS_AND_QUEUES}
+            if "BullMQ" in splits:
+                check_job_ids_in_split(nodes)
             nodes.stop()
             nodes = Nodes(binary, pathlib.Path(folder), strict=False)
+            check_balancer_in_split(nodes)
+            if "BullMQ" in splits:
+                check_job_ids_in_split(nodes)
             if options.by_name:
                 give_name(pathlib.Path(folder))
             server = (NAME, RESP) if options.by_name else BALANCER
@@ -306,8 +416,9 @@ def main():
         finally:
             if nodes:
                 nodes.stop()
-            redis.terminate()
-            redis.wait()
+            for process in (sentinel, redis):
+                process.terminate()
+                process.wait()
     if not options.names and not options.by_name:
         table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
         head, rest = PAGE.read_text().split("|---|---|---|---|---|\n")

@@ -8,6 +8,8 @@ from importlib.metadata import version
 PORT = int(sys.argv[1])
 HOST = os.environ.get("SERVER")
 URL = f"redis://{HOST}:{PORT}"
+# The hosts and ports of all nodes. For a program "with Sentinel", those of the Sentinels.
+NODES = [node.split(":") for node in os.environ.get("NODES", "").split(",")]
 ATTEMPTS = 20
 # Size of the queue or cache of a program "at volume".
 ITEMS = 100_000

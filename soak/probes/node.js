@@ -50,8 +50,8 @@ function ioredis(options) {
   return client;
 }
 
-async function nodeRedis() {
-  const client = require("redis").createClient({ url });
+async function nodeRedis(options) {
+  const client = require("redis").createClient({ url, ...options });
   client.on("error", () => {});
   return client.connect();
 }
@@ -92,20 +92,38 @@ programs.ioredis = async () => {
   await show("script", () => client.double("a"));
 };
 
-// The recipe of docs/programs.md.
-programs["ioredis (list of nodes)"] = async () => {
-  const nodes = process.env.NODES.split(",").map((node) => {
+/** The addresses of all nodes. For a program "with Sentinel", those of the Sentinels. */
+function addresses() {
+  return process.env.NODES.split(",").map((node) => {
     const [host, port] = node.split(":");
     return { host, port: Number(port) };
   });
-  const client = ioredis(nodes[0]);
-  let next = 0;
-  client.on("reconnecting", () => Object.assign(client.options, nodes[++next % nodes.length]));
+}
+
+async function count(client) {
   await show("incr", () => client.incr("a"));
   await pause();
   await show("incr", () => client.incr("a"));
-  // The node that was killed is still down.
   await show("multi", () => client.multi().incr("a").get("a").exec());
+}
+
+programs["ioredis with Sentinel"] = () =>
+  count(ioredis({ sentinels: addresses(), name: "programs", failoverDetector: true }));
+
+programs["node-redis with Sentinel"] = async () => {
+  const options = { sentinelRootNodes: addresses(), name: "programs" };
+  const client = require("redis").createSentinel(options);
+  client.on("error", () => {});
+  await count(await client.connect());
+};
+
+// The recipe of docs/programs.md.
+programs["ioredis (list of nodes)"] = async () => {
+  const nodes = addresses();
+  const client = ioredis(nodes[0]);
+  let next = 0;
+  client.on("reconnecting", () => Object.assign(client.options, nodes[++next % nodes.length]));
+  await count(client);
 };
 
 programs["node-redis"] = async () => {
@@ -114,6 +132,30 @@ programs["node-redis"] = async () => {
   await pause();
   await show("multi", () => client.multi().get("a").incr("a").exec());
   await show("eval", () => client.eval("return redis.call('GET', KEYS[1])", { keys: ["a"] }));
+};
+
+programs["node-redis with its cache"] = async () => {
+  const reader = await nodeRedis({ RESP: 3, clientSideCache: { maxEntries: 100 } });
+  const writer = await nodeRedis();
+  /** Returns the value once the reader has it, and true if its next read comes from the cache. */
+  const follows = async (value) => {
+    await writer.set("price", value);
+    while ((await reader.get("price")) !== value) await sleep(10);
+    await reader.get("price");
+    const hits = reader.clientSideCache.stats().hitCount;
+    return [await reader.get("price"), reader.clientSideCache.stats().hitCount > hits];
+  };
+  for (const value of ["1", "2"]) await show("follows", () => follows(value));
+  await pause();
+  for (const value of ["3", "4"]) await show("follows", () => follows(value));
+  await show("stale reads", async () => {
+    let stale = 0;
+    for (let value = 0; value < 500; value += 1) {
+      await reader.set("own", value);
+      stale += (await reader.get("own")) !== String(value);
+    }
+    return stale;
+  });
 };
 
 programs["connect-redis"] = async () => {
@@ -277,18 +319,66 @@ programs["socket.io"] = async () => {
   await show("emit", () => talk("two"));
 };
 
-programs.BullMQ = async () => {
-  const { Queue, QueueEvents, Worker } = require("bullmq");
-  const connection = { host, port, maxRetriesPerRequest: null };
-  const queue = new Queue("jobs", { connection });
-  const events = new QueueEvents("jobs", { connection });
-  const worker = new Worker("jobs", async (job) => job.data * 2, { connection });
-  [queue, events, worker].forEach((part) => part.on("error", () => {}));
-  await events.waitUntilReady();
-  const work = async (data) => (await queue.add("double", data)).waitUntilFinished(events, 8000);
-  await show("job", () => work(1));
+programs["socket.io (streams)"] = async () => {
+  const { Server } = require("socket.io");
+  const { createAdapter } = require("@socket.io/redis-streams-adapter");
+  const servers = [0, 1].map(() => {
+    const server = new Server({ adapter: createAdapter(ioredis()), connectionStateRecovery: {} });
+    server.on("connection", (socket) => socket.join("room"));
+    return server.listen(0);
+  });
+  const address = servers[1].httpServer.address();
+  const client = require("socket.io-client")(`http://127.0.0.1:${address.port}`);
+  const heard = [];
+  client.on("news", (text) => heard.push(text));
+  await once(client, "connect");
+  // The adapter reads from the end of the stream, so it must have begun before the first message.
+  await sleep(1000);
+  const talk = async (...texts) => {
+    texts.forEach((text) => servers[0].to("room").emit("news", text));
+    while (!heard.includes(texts.at(-1))) await sleep(20);
+    return heard;
+  };
+  await show("emit", () => talk("one", "two"));
   await pause();
-  await show("job", () => work(2));
+  await show("emit", () => talk("three", "four"));
+  // The browser gets the message that it has missed from the stream.
+  client.io.engine.close();
+  await show("emit", () => talk("five"));
+  await show("recovered", () => client.recovered);
+};
+
+programs.BullMQ = async () => {
+  const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
+  const connection = { host, port };
+  const queue = new Queue("jobs", { connection });
+  const flows = new FlowProducer({ connection });
+  const events = new QueueEvents("jobs", { connection, lastEventId: "0" });
+  const double = async (job) => {
+    if (job.attemptsMade + 1 < job.opts.attempts) throw new Error("once more");
+    const children = Object.values(await job.getChildrenValues());
+    return children.reduce((sum, child) => sum + child, job.data * 2);
+  };
+  // The last option shortens the worker's wait after an error, which is 15 s.
+  const worker = new Worker("jobs", double, { connection, concurrency: 4, runRetryDelay: 500 });
+  [queue, flows, events, worker].forEach((part) => part.on("error", () => {}));
+  const completed = [];
+  events.on("completed", (event) => completed.push(event.returnvalue));
+  const work = async (data, options) =>
+    (await queue.add("double", data, options)).waitUntilFinished(events);
+  await show("job", () => work(1));
+  await show("delayed", () => work(2, { delay: 100 }));
+  const waiting = await queue.add("double", 3, { delay: 3_600_000 });
+  await pause();
+  await show("job", () => work(4, { priority: 1 }));
+  await show("retried", () => work(5, { attempts: 3 }));
+  await show("promoted", () => waiting.promote().then(() => waiting.waitUntilFinished(events)));
+  const node = (data, ...children) => ({ name: "double", queueName: "jobs", data, children });
+  await show("flow", async () =>
+    (await flows.add(node(6, node(7, node(8))))).job.waitUntilFinished(events));
+  while (completed.length < 8) await sleep(20);
+  await show("events", () => completed);
+  await show("counts", () => queue.getJobCounts());
 };
 
 programs["Bull at volume"] = async () => {
@@ -323,8 +413,12 @@ programs["Bull at volume"] = async () => {
 function version(name) {
   const packages = {
     "ioredis (list of nodes)": "ioredis",
+    "ioredis with Sentinel": "ioredis",
     "node-redis": "redis",
+    "node-redis with Sentinel": "redis",
+    "node-redis with its cache": "redis",
     "Next.js cache handler": "@fortedigital/nextjs-cache-handler",
+    "socket.io (streams)": "@socket.io/redis-streams-adapter",
     "BullMQ": "bullmq",
     "Bull at volume": "bull",
   };

@@ -82,6 +82,15 @@ function loud(Psr\Log\LoggerAwareInterface $cache): object
     return $cache;
 }
 
+function messenger(string $url, array $options): object
+{
+    require_once 'Symfony/Component/Messenger/autoload.php';
+    require_once 'Symfony/Component/Messenger/Bridge/Redis/autoload.php';
+    $factory = new Symfony\Component\Messenger\Bridge\Redis\Transport\RedisTransportFactory();
+    $serializer = new Symfony\Component\Messenger\Transport\Serialization\PhpSerializer();
+    return $factory->createTransport($url, $options + ['delete_after_ack' => true], $serializer);
+}
+
 $programs = [
     'PHP sessions' => function () use ($port) {
         ini_set('session.use_cookies', '0');
@@ -202,6 +211,29 @@ $programs = [
         show('taken', fn () => $locks->createLock('job', 60, false)->acquire());
         show('release', fn () => $lock->release());
         show('free', fn () => $locks->createLock('job', 60, false)->acquire());
+    },
+    'Symfony Messenger' => function () use ($url) {
+        $ada = messenger($url, ['consumer' => 'ada']);
+        // This worker claims at once what another one has left unfinished.
+        $bob = messenger($url, ['consumer' => 'bob', 'redeliver_timeout' => 0]);
+        $send = fn (string $text, ...$stamps) => (bool) $ada->send(
+            new Symfony\Component\Messenger\Envelope((object) ['text' => $text], $stamps));
+        $handle = function ($transport, string $end) {
+            while (!$envelopes = $transport->get()) {
+                usleep(20_000);
+            }
+            $transport->$end($envelopes[0]);
+            return $envelopes[0]->getMessage()->text;
+        };
+        show('send', fn () => array_map($send, ['one', 'two', 'three']));
+        show('ack', fn () => $handle($ada, 'ack'));
+        show('unfinished', fn () => $ada->get()[0]->getMessage()->text);
+        pause();
+        show('claimed', fn () => $handle($bob, 'ack'));
+        show('reject', fn () => $handle($bob, 'reject'));
+        show('send', fn () => $send('four', new Symfony\Component\Messenger\Stamp\DelayStamp(100)));
+        show('delayed', fn () => $handle($ada, 'ack'));
+        show('left', fn () => [$ada->get(), $bob->get()]);
     },
 ];
 

@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from common import URL, main, pause, program, show
+from common import NODES, URL, main, pause, program, show
 
 
 @program("redis-py", "redis")
@@ -23,6 +23,48 @@ def redis_py():
     with client.lock("other", timeout=30):
         show("held", lambda: client.exists("other"))
     show("released", lambda: client.exists("other"))
+
+
+@program("redis-py with its cache", "redis")
+def redis_py_cache():
+    import redis
+    from redis.cache import CacheConfig
+
+    # Redis 7.0, which this is compared with, has tracking too. Only there is the check left out.
+    if "tombolo_version" not in redis.from_url(URL).info("server"):
+        redis.connection.CacheProxyConnection.MIN_ALLOWED_VERSION = "7.0.0"
+    reader = redis.from_url(URL, protocol=3, cache_config=CacheConfig(), decode_responses=True)
+    writer = redis.from_url(URL)
+
+    def follows(value):
+        """Returns the value once the reader has it, and the number of keys in its cache."""
+        writer.set("price", value)
+        while reader.get("price") != value:
+            time.sleep(0.01)
+        return reader.get("price"), reader.get_cache().size
+
+    def stale_reads():
+        """Counts the reads that miss the client's own write."""
+        return sum(reader.set("own", it) and reader.get("own") != str(it) for it in range(500))
+
+    for value in ("1", "2"):
+        show("follows", lambda: follows(value))
+    pause()
+    for value in ("3", "4"):
+        show("follows", lambda: follows(value))
+    show("stale reads", stale_reads)
+
+
+@program("redis-py with Sentinel", "redis")
+def redis_py_with_sentinel():
+    import redis
+
+    client = redis.Sentinel(NODES).master_for("programs")
+    show("incr", lambda: client.incr("a"))
+    show("lock", lambda: client.lock("job", timeout=30).acquire())
+    pause()
+    show("pipeline", lambda: client.pipeline().incr("a").get("a").execute())
+    show("locked", lambda: client.lock("job", timeout=30).acquire(blocking=False))
 
 
 @program("python-redis-lock")
@@ -132,12 +174,13 @@ def celery_results():
 
 
 @program("Celery (broker)", "celery")
-def celery_broker():
+def celery_broker(url=URL, **options):
     from celery import Celery
     from celery.contrib.testing.worker import start_worker
 
-    app = Celery(broker=URL, backend=URL)
-    app.conf.update(broker_connection_retry_on_startup=True)
+    app = Celery(broker=url, backend=url)
+    app.conf.update(broker_connection_retry_on_startup=True, broker_transport_options=options,
+                    result_backend_transport_options=options)
 
     @app.task(name="double")
     def double(number):
@@ -149,22 +192,10 @@ def celery_broker():
         show("task", lambda: double.delay(2).get(timeout=10))
 
 
-@program("RQ")
-def rq():
-    import redis
-    from rq import Queue, SimpleWorker
-
-    client = redis.from_url(URL)
-    queue = Queue(connection=client)
-
-    def work():
-        job = queue.enqueue(len, "four")
-        SimpleWorker([queue], connection=client).work(burst=True, logging_level="ERROR")
-        return job.return_value()
-
-    show("job", work)
-    pause()
-    show("job", work)
+@program("Celery with Sentinel", "celery")
+def celery_with_sentinel():
+    celery_broker(";".join(f"sentinel://{host}:{port}" for host, port in NODES),
+                  master_name="programs")
 
 
 @program("Huey")

@@ -124,6 +124,23 @@ program "Sidekiq" do
   show("stats") { Sidekiq::Stats.new.enqueued }
 end
 
+program "Sidekiq with Sentinel" do
+  require "sidekiq/cli"
+  require "timeout"
+  Sidekiq.logger.level = :fatal
+  sentinels = ENV["NODES"].split(",").map { |node| %i[host port].zip(node.split(":")).to_h }
+  Sidekiq.redis = { url: "redis://programs", sentinels: sentinels, role: :master }
+  done = Queue.new
+  job = Class.new do
+    include Sidekiq::Worker
+    define_method(:perform) { |number| done << 2 * number }
+  end
+  Object.const_set(:Double, job)
+  Sidekiq::Launcher.new(Sidekiq.options.merge!(queues: ["default"], concurrency: 2)).run
+  work = -> { Double.perform_async(4) && Timeout.timeout(10) { done.pop } }
+  two_halves("job", work)
+end
+
 program "Sidekiq at volume" do
   require "sidekiq"
   require "sidekiq/api"
@@ -143,7 +160,7 @@ if ARGV[1]
   PROGRAMS.fetch(ARGV[1]).call
 else
   PROGRAMS.each_key do |name|
-    library = name.delete_suffix(" at volume")
+    library = name.sub(/ (at volume|with Sentinel)$/, "")
     puts "#{name}\t#{Gem::Specification.find_by_name(GEMS.fetch(library, library)).version}"
   end
 end

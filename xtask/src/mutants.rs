@@ -26,6 +26,9 @@ const CRATES: [&str; 6] = [
     "tombolo-sim",
 ];
 
+/// The arguments of the simulator that choose the schedules with streams.
+const WITH_STREAMS: [&str; 4] = ["--first", "2", "--every", "16"];
+
 /// Runs all mutants, or those whose names contain one of `names`.
 pub fn run(names: &[String]) -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has a parent")?;
@@ -34,9 +37,11 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     let copy = root.join("target/mutants");
     prepare(root, &copy)?;
     // A core that is broken already would seem to catch every mutant.
-    ensure!(simulate(&copy, 100)?.is_none(), "an invariant is broken without any mutant");
-    if chosen.iter().any(|mutant| mutant.seeds == 0) {
-        ensure!(test(&copy)?.is_none(), "a test of the core fails without any mutant");
+    ensure!(simulate(&copy, 100, &[])?.is_none(), "an invariant is broken without any mutant");
+    for of_streams in [false, true] {
+        if chosen.iter().any(|mutant| mutant.seeds == 0 && is_of_streams(mutant) == of_streams) {
+            ensure!(test(&copy, of_streams)?.is_none(), "a test fails without any mutant");
+        }
     }
     println!("{:<62} {:>6}  {:>8}  caught by", "mutant", "seeds", "at seed");
     let mut survivors = 0;
@@ -61,6 +66,10 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
 
 fn is_chosen(name: &str, names: &[String]) -> bool {
     names.is_empty() || names.iter().any(|chosen| name.contains(chosen.as_str()))
+}
+
+fn is_of_streams(mutant: &Mutant) -> bool {
+    mutant.name.starts_with("stream:")
 }
 
 /// Copies the crates to a workspace of their own. Unchanged files keep their modification time, so
@@ -93,8 +102,8 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
             }
         }
     }
-    let tests = Path::new("crates/tombolo-core/tests");
-    copy_tree(&root.join(tests), &copy.join(tests))
+    let tests = ["crates/tombolo-core/tests", "crates/tombolo-sim/tests"];
+    tests.into_iter().try_for_each(|tests| copy_tree(&root.join(tests), &copy.join(tests)))
 }
 
 fn copy_tree(from: &Path, to: &Path) -> Result<()> {
@@ -134,8 +143,9 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
     let file = copy.join(path_of(mutant));
     fs::write(&file, original.replace(mutant.right, mutant.wrong))?;
     let caught = match mutant.seeds {
-        0 => test(copy),
-        seeds => simulate(copy, seeds),
+        0 => test(copy, is_of_streams(mutant)),
+        seeds if is_of_streams(mutant) => simulate(copy, seeds, &WITH_STREAMS),
+        seeds => simulate(copy, seeds, &[]),
     };
     // An error is passed on only after the file is restored.
     let caught = caught.with_context(|| mutant.name.to_string());
@@ -145,7 +155,7 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
 
 fn path_of(mutant: &Mutant) -> PathBuf {
     let name = match mutant.name.split_once(':') {
-        Some(("data", _)) => "tombolo-data",
+        Some(("data" | "stream", _)) => "tombolo-data",
         Some(("store", _)) => "tombolo-store",
         _ => "tombolo-core",
     };
@@ -167,16 +177,21 @@ fn original(root: &Path, mutant: &Mutant) -> Result<String> {
     Ok(original)
 }
 
-/// Runs the core's tests. Returns the first that failed.
-fn test(copy: &Path) -> Result<Option<(u64, String)>> {
+/// Runs the core's tests, or the scenarios of streams. Returns the first that failed.
+fn test(copy: &Path, of_streams: bool) -> Result<Option<(u64, String)>> {
+    if of_streams {
+        let scenarios = ["tombolo-sim", "--profile=simulate", "--test=scenarios", "streams::"];
+        return test_one(copy, &scenarios);
+    }
     // One after the other, so that the slow ones are only built if the others pass.
     let targets = ["--lib", "--test=rules", "--test=laws"];
-    targets.into_iter().find_map(|target| test_one(copy, target).transpose()).transpose()
+    let failed = |target| test_one(copy, &["tombolo-core", target]).transpose();
+    targets.into_iter().find_map(failed).transpose()
 }
 
-fn test_one(copy: &Path, target: &str) -> Result<Option<(u64, String)>> {
-    let test = ["test", "--quiet", "--offline", "--package", "tombolo-core", target];
-    let run = cargo(copy, &test).output()?;
+/// Runs tests. `chosen` is the name of their package, and further arguments of `cargo test`.
+fn test_one(copy: &Path, chosen: &[&str]) -> Result<Option<(u64, String)>> {
+    let run = cargo(copy, &["test", "--quiet", "--offline", "--package"]).args(chosen).output()?;
     if run.status.success() {
         return Ok(None);
     }
@@ -197,7 +212,7 @@ fn cargo(copy: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-fn simulate(copy: &Path, seeds: u64) -> Result<Option<(u64, String)>> {
+fn simulate(copy: &Path, seeds: u64, choice: &[&str]) -> Result<Option<(u64, String)>> {
     let build =
         ["build", "--quiet", "--offline", "--profile", "simulate", "--package", "tombolo-sim"];
     let built = cargo(copy, &build).output()?;
@@ -206,6 +221,7 @@ fn simulate(copy: &Path, seeds: u64) -> Result<Option<(u64, String)>> {
     }
     let run = Command::new(copy.join("target/simulate/tombolo-sim"))
         .args(["--seeds", &seeds.to_string()])
+        .args(choice)
         .output()?;
     let said = String::from_utf8_lossy(&run.stdout);
     if run.status.success() {

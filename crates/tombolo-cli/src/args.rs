@@ -6,8 +6,10 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use serde::Serialize;
 
-use crate::client::{Api, DEFAULT_HTTP};
+use crate::client::{Api, DEFAULT_HTTP, NodeAddress};
 use crate::config::{Flags, parse_duration, parse_size};
+use crate::export::ExportArgs;
+use crate::import::ImportArgs;
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -108,6 +110,11 @@ pub enum Command {
     Backup(AtNode<BackupArgs>),
     /// Gives each key of a backup its saved type, value and expiry, on every node.
     Restore(AtNode<RestoreArgs>),
+    /// Copies the data of Redis, Valkey or KeyDB: from an RDB file, or from a running server, which
+    /// it then follows until Ctrl-C.
+    Import(ImportArgs),
+    /// Writes the numbered databases and the functions into an RDB file, which Redis loads.
+    Export(ExportArgs),
 }
 
 /// Options of `tombolo serve`.
@@ -262,9 +269,9 @@ pub struct WatchArgs {
 /// Options of `tombolo bench`.
 #[derive(Args, Clone, Debug)]
 pub struct BenchArgs {
-    /// Redis address of the node.
-    #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
-    pub resp: String,
+    /// The node to measure.
+    #[command(flatten)]
+    pub node: NodeAddress,
     /// Duration of the load.
     #[arg(long, value_name = "DURATION", default_value = "10s",
         value_parser = parse_duration)]

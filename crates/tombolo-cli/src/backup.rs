@@ -1,7 +1,7 @@
 //! `tombolo backup` and `tombolo restore`.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,20 +16,34 @@ use crate::exit::{Exit, status_of};
 use crate::terminal::print_line;
 use crate::text::{bytes, grouped};
 
-/// Runs `tombolo backup`. The file gets its final name only once it is complete.
+/// Runs `tombolo backup`.
 pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
-    let mut unfinished = args.file.as_os_str().to_owned();
-    // Write next to the final file, because a rename cannot cross file systems.
-    unfinished.push(".unfinished");
-    let unfinished = Path::new(&unfinished);
-    // An incomplete backup is useless. If removing it fails, too, the first error matters more.
-    let count =
-        save(api, args, unfinished).inspect_err(|_| _ = std::fs::remove_file(unfinished))?;
+    let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
+    let path = format!("backup{}", table.unwrap_or_default());
+    let count = write_whole(&args.file, |out| {
+        let downloaded = api.download(&path, out);
+        if downloaded.is_err() && out.stream_position()? > 0 {
+            bail!(
+                "the backup broke off: the node has ended, or its tables changed faster than the \
+                 file was written. Its log says which. Try again, over a faster connection or \
+                 with --table"
+            );
+        }
+        Ok(downloaded?)
+    })?;
     print_line(format!("{} in {}", bytes(count), args.file.display()));
     Ok(ExitCode::SUCCESS)
 }
 
-fn save(api: &Api, args: &BackupArgs, unfinished: &Path) -> anyhow::Result<u64> {
+/// Lets `fill` write a file, which gets the name `path` only once it is complete.
+pub(crate) fn write_whole<T>(
+    path: &Path,
+    fill: impl FnOnce(&mut BufWriter<File>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let mut unfinished = path.as_os_str().to_owned();
+    // Write next to the final file, because a rename cannot cross file systems.
+    unfinished.push(".unfinished");
+    let unfinished = Path::new(&unfinished);
     let failed = |error: io::Error| {
         let file = unfinished.display();
         anyhow!(
@@ -38,27 +52,20 @@ fn save(api: &Api, args: &BackupArgs, unfinished: &Path) -> anyhow::Result<u64> 
         )
     };
     // Only the owner may read the file, because it holds the cluster's data.
-    let options = File::options().write(true).create_new(true).mode(0o600).clone();
+    let options = File::options().read(true).write(true).create_new(true).mode(0o600).clone();
     // A leftover could have other permissions, or be a link to another file.
     let _ = std::fs::remove_file(unfinished);
-    let file = options.open(unfinished).map_err(failed)?;
-    let mut out = BufWriter::with_capacity(1 << 20, file);
-    let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
-    let path = format!("backup{}", table.unwrap_or_default());
-    let downloaded = api.download(&path, &mut out);
-    // Flush first: the download would report a file error as an error of the node.
-    out.flush().map_err(failed)?;
-    if downloaded.is_err() && out.get_ref().metadata().is_ok_and(|file| file.len() > 0) {
-        bail!(
-            "the backup broke off: the node has ended, or its tables changed faster than the file \
-             was written. Its log says which. Try again, over a faster connection or with --table"
-        );
-    }
-    let count = downloaded?;
-    // Without this sync, a power failure could leave an incomplete file under the final name.
-    out.get_ref().sync_all().map_err(failed)?;
-    std::fs::rename(unfinished, &args.file).map_err(failed)?;
-    Ok(count)
+    let mut out = BufWriter::with_capacity(1 << 20, options.open(unfinished).map_err(failed)?);
+    let filled = fill(&mut out);
+    // Flush first: a download would report a file error as an error of the node.
+    let written = out.flush().map_err(failed).and(filled).and_then(|result| {
+        // Without this sync, a power failure could leave an incomplete file under the final name.
+        out.get_ref().sync_all().map_err(failed)?;
+        std::fs::rename(unfinished, path).map_err(failed)?;
+        Ok(result)
+    });
+    // An incomplete file is useless. If removing it fails, too, the first error matters more.
+    written.inspect_err(|_| _ = std::fs::remove_file(unfinished))
 }
 
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.

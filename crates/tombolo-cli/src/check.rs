@@ -11,7 +11,8 @@ use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
 use crate::config::Config;
-use crate::exit::{Exit, Misuse, status_of};
+use crate::exit::{Exit, status_of};
+use crate::misuse::Misuse;
 use crate::terminal::print_line;
 
 /// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
@@ -68,7 +69,7 @@ pub fn users(config: &Config) -> anyhow::Result<Option<AclFile>> {
 }
 
 /// Describes for each port who may use it, and what for.
-pub fn doors(config: &Config) -> [String; 3] {
+pub fn doors(config: &Config) -> Vec<String> {
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
     let password = config.password.is_some();
     let has_users = config.acl_file.is_some();
@@ -100,11 +101,15 @@ pub fn doors(config: &Config) -> [String; 3] {
         (false, false, true) => "join with the secret; unencrypted if both ends want it",
         (false, false, false) => "join with the secret, encrypted",
     };
-    [
+    let mut doors = vec![
         format!("Redis clients on {}: {redis}{tls}", config.resp),
         format!("HTTP on {}: {http}{tls}", config.http),
         format!("other nodes on {}: {nodes}", config.listen),
-    ]
+    ];
+    doors.extend(config.sentinel.map(|address| {
+        format!("Sentinel clients on {address}: the nodes' addresses, for every Redis user{tls}")
+    }));
+    doors
 }
 
 /// Lists the settings that give or could give unauthorised access, each with its remedy.
@@ -113,7 +118,9 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     let mut note = |is_so: bool, text: &str| weak.extend(is_so.then(|| text.to_owned()));
     // Addresses on the loopback interface can only be reached from this machine.
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
-    let clients = is_outside(config.resp) || is_outside(config.http);
+    let clients = is_outside(config.resp)
+        || is_outside(config.http)
+        || config.sentinel.is_some_and(is_outside);
     let nodes = is_outside(config.listen);
     let is_secret = |flag: &str| matches!(flag.split('=').next(), Some("--password" | "--secret"));
     note(
@@ -242,7 +249,7 @@ mod tests {
             assert!(weak.contains(word), "{word}: {weak}");
         }
         assert!(!weak.contains("hunter2"));
-        let [redis, http, nodes] = doors(&config(outside));
+        let [redis, http, nodes] = <[String; 3]>::try_from(doors(&config(outside))).unwrap();
         assert!(redis.ends_with("everything with the password"), "{redis}");
         assert!(http.ends_with("everything, from this machine"), "{http}");
         assert!(nodes.contains("unencrypted if both"), "{nodes}");

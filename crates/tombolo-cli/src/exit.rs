@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use crate::client::ApiError;
+use crate::misuse::Misuse;
 use crate::terminal::print_error;
 
 /// Result of a command: its exit status, or an error that [`report`] prints.
@@ -10,11 +11,6 @@ pub type Exit = anyhow::Result<ExitCode>;
 
 /// Exit status of a command that could not begin. clap uses the same for unknown flags.
 pub const NOT_BEGUN: u8 = 2;
-
-/// A wrong flag, variable or file. Nothing was done.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Misuse(pub String);
 
 /// Exit status of a command that answers a question: 0 for yes, 1 for no.
 pub fn status_of(is_yes: bool) -> ExitCode {

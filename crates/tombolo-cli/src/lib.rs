@@ -14,11 +14,15 @@ pub mod conflicts;
 pub mod data;
 pub mod demo;
 pub mod exit;
+pub mod export;
 #[cfg(test)]
 mod fixtures;
 pub mod forget;
+pub mod import;
+mod interrupt;
 pub mod join;
 pub mod manual;
+pub mod misuse;
 pub mod recover;
 pub mod secret;
 pub mod serve;
@@ -35,7 +39,8 @@ use clap::Parser;
 
 use args::{Cli, Command};
 use client::Api;
-use exit::{Exit, Misuse};
+use exit::Exit;
+use misuse::Misuse;
 use tombolo::CountedSystem;
 
 /// Counts the allocated bytes, which `serve` compares with its limit.
@@ -83,5 +88,7 @@ fn run(cli: Cli) -> Exit {
         Command::Check(args) => check::run(&args),
         Command::Backup(asked) => asked.run(backup::backup),
         Command::Restore(asked) => asked.run(backup::restore),
+        Command::Export(args) => export::run(&args),
+        Command::Import(args) => import::run(&args),
     }
 }

@@ -8,7 +8,8 @@ use tombolo_server::http::view::RecoveredView;
 
 use crate::args::RecoverArgs;
 use crate::client::Api;
-use crate::exit::{Exit, Misuse};
+use crate::exit::Exit;
+use crate::misuse::Misuse;
 use crate::terminal::print_line;
 
 const WARNING: &str = "nothing was done. A recovery continues all strict tables from the log of \

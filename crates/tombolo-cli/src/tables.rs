@@ -8,7 +8,8 @@ use tombolo::status::TableStatus;
 
 use crate::args::{AlterArgs, CreateArgs, DeclaredArgs, TableArgs};
 use crate::client::Api;
-use crate::exit::{Exit, Misuse};
+use crate::exit::Exit;
+use crate::misuse::Misuse;
 use crate::terminal::print_line;
 
 /// Runs `tombolo create`.

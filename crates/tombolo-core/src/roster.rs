@@ -16,6 +16,13 @@ pub struct Roster {
     pub accounted: u16,
 }
 
+impl Roster {
+    /// Returns true if a process was forgotten, which may be running on another island.
+    pub fn has_forgotten(&self) -> bool {
+        self.may_run.len() >= usize::from(self.members)
+    }
+}
+
 impl Default for Roster {
     /// The roster of a node that is alone.
     fn default() -> Roster {

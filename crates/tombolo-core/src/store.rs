@@ -65,6 +65,9 @@ pub trait Store {
     /// Restricts readers to the records of these owners; `None` shows all records. This affects
     /// only concurrent readers: the table's own steps track the owners themselves.
     fn show_owners(&mut self, _up: Option<&BTreeSet<Incarnation>>) {}
+
+    /// Tells concurrent readers if the table is catching up (rule 16).
+    fn show_catching_up(&mut self, _is_catching_up: bool) {}
 }
 
 /// The reference store: ordered, single-threaded, obviously right.

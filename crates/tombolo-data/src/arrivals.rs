@@ -1,6 +1,6 @@
 //! Arrivals under watched keys: for WATCH, and for clients that wait for an element.
 
-use crate::subject::Subject;
+use crate::subject::{Aspect, StreamPart, Subject};
 use std::collections::BTreeMap;
 
 /// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch. The
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 #[derive(Default, Debug)]
 pub struct Arrivals {
     watched: BTreeMap<Box<[u8]>, Watched>,
-    /// The watched keys with arrivals that were not taken yet.
+    /// The watched keys whose waiting clients have news, and that were not taken yet.
     fresh: Vec<Box<[u8]>>,
 }
 
@@ -44,21 +44,28 @@ impl Arrivals {
         self.watched.get(key).map_or(0, |watched| watched.arrivals)
     }
 
-    /// Notes that the store takes in `value` for `record`.
+    /// Notes that the store takes in `value` for `record`, or removes the record.
     #[inline]
-    pub fn note(&mut self, record: &[u8], value: &[u8]) {
+    pub fn note(&mut self, record: &[u8], value: Option<&[u8]>) {
         if self.watched.is_empty() {
             return;
         }
-        let Some(key) = Subject::arrival(record, value) else { return };
-        let Some(watched) = self.watched.get_mut(key) else { return };
-        watched.arrivals += 1;
+        let subject = Subject::of(record);
+        let is_arrival = value.is_some_and(|value| Subject::arrival(record, value).is_some());
+        // The consumers of a group also stop waiting when the group is gone.
+        let may_end_group = matches!(subject.aspect, Aspect::Lifetime | Aspect::Cleared)
+            || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
+        if !is_arrival && !may_end_group {
+            return;
+        }
+        let Some(watched) = self.watched.get_mut(subject.key) else { return };
+        watched.arrivals += u64::from(is_arrival);
         if !std::mem::replace(&mut watched.is_fresh, true) {
-            self.fresh.push(key.into());
+            self.fresh.push(subject.key.into());
         }
     }
 
-    /// Takes the next key that has had arrivals since it was taken last.
+    /// Takes the next key that has had arrivals since it was taken last, or may have lost a group.
     #[inline]
     pub fn take(&mut self) -> Option<Box<[u8]>> {
         let key = self.fresh.pop()?;

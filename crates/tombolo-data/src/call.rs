@@ -146,7 +146,8 @@ impl<'a> Call<'a> {
         transaction: &mut Transaction<'_>,
         procedure: &Procedure<'_>,
     ) -> Result<Vec<u8>, Refused> {
-        if !transaction.requires(&self.condition) {
+        let is_for_me = self.condition.allows(transaction.start.committer());
+        if !is_for_me || !transaction.requires(&self.condition) {
             return Err(Refused::Changed);
         }
         procedure(transaction, self.argument)

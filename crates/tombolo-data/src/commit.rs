@@ -6,7 +6,7 @@ use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
 use crate::records::Records;
 use crate::rules::{Order, Pressure};
-use crate::subject::Subject;
+use crate::subject::{StreamPart, Subject};
 use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, sync::Arc};
@@ -108,7 +108,11 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             now: stamp.millis(),
             stamp,
             writer,
+            leader: if rules.is_strict { writer } else { self.table.leader() },
+            is_proposal: false,
             members: self.table.roster().members,
+            has_all_members: rules.is_strict || !self.table.lacks_members(),
+            has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
             unique,
             room: Some(self.room),
             few,
@@ -197,15 +201,24 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let grown =
             writes.iter().filter_map(|(record, write)| member_of(record, write.change(None)));
         let grown: BTreeSet<&[u8]> = grown.collect();
-        let records = grown.into_iter().map(|key| PartKey::lifetime(key).to_bytes());
-        for record in records.filter(|it| writes.get(it).is_none()).collect::<Vec<_>>() {
+        let mut repeated = Vec::new();
+        for key in grown {
+            let record = PartKey::lifetime(key).to_bytes();
+            let mut newest = None;
             self.records.read(&record, self.now, &mut |entry| {
-                let expires = |value: &&[u8]| Lifetime::parse(value).and_then(Lifetime::expires);
-                let value = entry.value.filter(|value| expires(value).is_some());
-                if let Some(value) = value.filter(|_| self.table.absent_may_have(entry.dot)) {
-                    writes.set(&record, true, Kind::Put(None), value, None);
-                }
+                newest = Some((entry.dot, entry.value.and_then(Lifetime::parse)));
             });
+            let Some((dot, newest)) = newest.filter(|_| writes.get(&record).is_none()) else {
+                continue;
+            };
+            // Of concurrent lifetimes the greatest counts. The newest may only repeat an old one.
+            let counts = self.records.collection(key, self.now).and_then(|found| found.lifetime());
+            let is_due = counts != newest || self.table.absent_may_have(dot);
+            let due = counts.filter(|lifetime| is_due && lifetime.expires().is_some());
+            repeated.extend(due.map(|lifetime| (record, lifetime)));
+        }
+        for (record, lifetime) in repeated {
+            writes.set(&record, true, Kind::Put(None), &lifetime.to_bytes(), None);
         }
     }
 
@@ -354,7 +367,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Ok(());
         }
         let grows = |(record, value): &(&[u8], &[u8])| {
-            grows(record, value, self.table.largest_value(record))
+            grows(record, value, self.table.largest_value(record), self.pressure)
         };
         let bytes = values.filter(grows).map(size).sum();
         if bytes == 0 || self.evict_for(bytes, is_spared) {
@@ -492,11 +505,15 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
 }
 
 /// Returns true if a value needs more memory than the one of `held` bytes that it replaces.
-pub(crate) fn grows(record: &[u8], value: &[u8], held: Option<usize>) -> bool {
+pub(crate) fn grows(record: &[u8], value: &[u8], held: Option<usize>, pressure: Pressure) -> bool {
     let is_free = PartKey::parse(record).is_some_and(|part| {
         part.role.of().is_none() || part.is_reset(value) || part.is_sealed(value)
     });
-    !is_free && held.is_none_or(|held| held < value.len())
+    // Consumers must be able to empty a stream that has filled the memory. They use the headroom.
+    let part = Subject::of(record).stream_part().filter(|_| pressure < Pressure::Over);
+    let is_read =
+        matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
+    !is_free && !is_read && held.is_none_or(|held| held < value.len())
 }
 
 fn changes_of<'c>(

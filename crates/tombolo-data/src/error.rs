@@ -48,4 +48,13 @@ pub enum TransactionError {
     /// The transaction may only read.
     #[error("the transaction may only read")]
     ReadOnly,
+    /// The id is not above those that the stream has.
+    #[error("the id must be higher than the last one of the stream")]
+    IdTooLow,
+    /// An entry of a stream has no field, or a name without a value.
+    #[error("an entry of a stream needs at least one field, with a name and a value")]
+    NoFields,
+    /// The stream has no consumer group with this name, or does not exist.
+    #[error("there is no such stream or consumer group; create the group first")]
+    NoGroup,
 }

@@ -1,6 +1,7 @@
 //! Operations on keys of any type.
 
 use crate::editor::Editor;
+use crate::encoding::stream::copied;
 use crate::encoding::{CollectionType, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
@@ -130,6 +131,12 @@ impl Transaction<'_> {
         let mut copy = Editor::open(self, to, members.of())?;
         if members.of() == CollectionType::List {
             copy.push(crate::list::End::Right, members.iter().map(|member| member.value()))?;
+        } else if members.of() == CollectionType::Stream {
+            let salt = copy.transaction.new_name();
+            for record in members.iter() {
+                let (name, value) = copied(record.name(), record.value(), salt);
+                copy.put(&name, &value, None)?;
+            }
         } else {
             for member in members.iter() {
                 let stored = members.of().stored(member.position, member.value());

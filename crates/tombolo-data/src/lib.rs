@@ -1,7 +1,7 @@
 //! The data types of Tombolo, its transactions and its upkeep, as pure rules.
 //!
 //! The core replicates records. This crate says what they mean: a key holds one [`Value`], which
-//! is a string, a hash, a set, a sorted set or a list (`docs/types.md`).
+//! is a string, a hash, a set, a sorted set, a list or a stream (`docs/types.md`).
 //!
 //! Every write takes the same way. A [`Transaction`] reads the table's [`Records`] at one given
 //! time, and gathers writes. [`Writer::commit`] validates what was read, makes room, writes to the
@@ -41,6 +41,7 @@ mod set;
 mod slots;
 mod sorted_set;
 pub mod stored;
+mod stream;
 mod string;
 mod subject;
 mod survey;
@@ -56,7 +57,7 @@ mod written_keys;
 pub use arrivals::Arrivals;
 pub use call::{Call, Procedure};
 pub use commit::{Outbox, Refusal, Writer};
-pub use encoding::{CollectionType, Merged};
+pub use encoding::{CollectionType, Merged, StreamId};
 pub use error::TransactionError;
 pub use eviction::{Neighbours, Victim};
 pub use hash::HashMut;
@@ -71,7 +72,9 @@ pub use records::{Collection, Member, PLACES, Records, Sampled};
 pub use rules::{Order, Pressure, Rules};
 pub use set::SetMut;
 pub use sorted_set::SortedSetMut;
-pub use subject::{Aspect, Subject};
+pub use stream::{Claimed, Consumer, Fields, Group, GroupMut, Keep, NewId, Pending};
+pub use stream::{Stream, StreamEntry, StreamMut};
+pub use subject::{Aspect, StreamPart, Subject};
 pub use transaction::{Draft, Start, Transaction};
 pub use upkeep::Upkeep;
 pub use usage::Usage;

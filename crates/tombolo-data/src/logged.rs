@@ -193,7 +193,7 @@ fn has_room(transaction: &Transaction<'_>, step: &Step<'_>, pressure: Pressure) 
     let grows = |(record, change): (&[u8], Change<'_>)| {
         let mut held = None;
         records.read(record, start.now, &mut |entry| held = entry.value.map(<[u8]>::len));
-        change.value().is_some_and(|value| crate::commit::grows(record, value, held))
+        change.value().is_some_and(|value| crate::commit::grows(record, value, held, pressure))
     };
     pressure < Pressure::Full && records.bytes().saturating_add(pending) <= start.rules.max_bytes
         || !step.writes.iter().map(Logged::change).any(grows)

@@ -1,4 +1,4 @@
-//! The members of a hash, a set, a sorted set or a list, for reading.
+//! The members of a hash, a set, a sorted set or a list, and the records of a stream, for reading.
 
 use crate::counter::as_integer;
 use crate::encoding::CollectionType;
@@ -101,6 +101,24 @@ impl Members {
     /// Number of members of a sorted set that sort before `score` and `name`.
     pub fn count_before(&self, score: f64, name: &[u8]) -> usize {
         self.found.as_ref().map_or(0, |found| found.count_before(score, name))
+    }
+
+    /// See [`Collection::count_below`].
+    pub(crate) fn count_below(&self, name: &[u8]) -> usize {
+        self.charge(LOOKUP, 0);
+        self.found.as_ref().map_or(0, |found| found.count_below(name))
+    }
+
+    /// See [`Collection::filed`].
+    pub(crate) fn filed<'m>(
+        &'m self,
+        number: u64,
+        from: &[u8],
+        to: &[u8],
+    ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m>) {
+        let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, 0));
+        let (count, all) = found.map(|found| found.filed(number, from, to)).unzip();
+        (count.unwrap_or(0), all.into_iter().flatten().take_while(|member| self.visits(member)))
     }
 
     /// The members with these ranks, in the order in which Redis lists them. Ranks count expired

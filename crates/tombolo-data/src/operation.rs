@@ -1,8 +1,10 @@
 //! Operations as data, so that a program can send them to the leader.
 
 use crate::bytes;
+use crate::encoding::StreamId;
 use crate::error::TransactionError;
 use crate::list::End;
+use crate::stream::{GroupMut, Keep, NewId, StreamEntry};
 use crate::time::moment;
 use crate::transaction::Transaction;
 use crate::value::Value;
@@ -39,7 +41,8 @@ pub enum Expect {
 
 /// The change that an operation makes to a key, and the result that it returns.
 ///
-/// Numbers are returned in decimal digits. A missing number counts as 0.
+/// Numbers are returned in decimal digits. A missing number counts as 0. The changes of streams
+/// need the leader, and return their results in the format of the crate `postcard`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Edit {
@@ -85,6 +88,38 @@ pub enum Edit {
     MoveTo(#[serde(with = "bytes")] Box<[u8]>),
     /// Removes the leftmost equal element of a list. Returns 1 if there was one, else 0.
     RemoveElement(#[serde(with = "bytes")] Box<[u8]>),
+    /// Adds an entry with these names and values, alternating, to a stream. Returns its id.
+    AddEntry(Vec<Box<[u8]>>),
+    /// Removes an entry of a stream. Returns true if it was there.
+    RemoveEntry(StreamId),
+    /// Leaves this many of a stream's last entries. Returns the number of the others.
+    TrimEntries(usize),
+    /// Creates a consumer group at the beginning of a stream. Returns true if it is new.
+    CreateGroup(String),
+    /// Removes a consumer group. Returns true if it was there.
+    RemoveGroup(String),
+    /// Delivers new entries to a consumer. Returns the id, names and values of each.
+    Deliver {
+        /// The consumer group.
+        group: String,
+        /// The consumer.
+        consumer: String,
+        /// Maximum number of entries.
+        count: usize,
+    },
+    /// Delivers pending entries to a consumer, and returns them as [`Edit::Deliver`] does.
+    Claim {
+        /// The consumer group.
+        group: String,
+        /// The consumer.
+        consumer: String,
+        /// Maximum number of entries.
+        count: usize,
+        /// Minimum time since the last delivery of an entry.
+        idle: Duration,
+    },
+    /// Ends a group's delivery of an entry. Returns true if it was pending.
+    Acknowledge(String, StreamId),
 }
 
 /// The expiry of a string that an operation writes.
@@ -238,7 +273,65 @@ impl Transaction<'_> {
                 let found = elements.iter().find(|it| *it.value() == **element);
                 flag(found.map(|found| list.remove(found)).transpose()?.is_some())
             }
+            of_stream => return self.edit_stream(key, of_stream).map(Some),
         };
         Ok(Some(digits.into_bytes()))
     }
+
+    fn edit_stream(&mut self, key: &[u8], edit: &Edit) -> Result<Vec<u8>, TransactionError> {
+        let mut stream = self.stream_mut(key)?;
+        let mut entries = Vec::new();
+        let mut see = |entry: StreamEntry<'_>| {
+            entries.push((entry.id, entry.fields().map(<[u8]>::to_vec).collect::<Vec<_>>()));
+        };
+        Ok(match edit {
+            Edit::AddEntry(words) => {
+                packed(&stream.add(NewId::Generated, words.iter().map(|word| &word[..]))?)
+            }
+            Edit::RemoveEntry(id) => packed(&stream.remove(*id)?),
+            Edit::TrimEntries(count) => packed(&stream.trim(Keep::Last(*count), None)?),
+            Edit::CreateGroup(group) => {
+                packed(&stream.create_group(group.as_bytes(), StreamId::MIN, None)?)
+            }
+            Edit::RemoveGroup(group) => packed(&stream.destroy_group(group.as_bytes())?),
+            Edit::Acknowledge(group, id) => {
+                packed(&stream.group_mut(group.as_bytes())?.acknowledge(*id)?)
+            }
+            Edit::Deliver { group, consumer, count } => {
+                let mut group = stream.group_mut(group.as_bytes())?;
+                group.deliver(consumer.as_bytes(), *count, true, see)?;
+                packed(&entries)
+            }
+            Edit::Claim { group, consumer, count, idle } => {
+                let mut group = stream.group_mut(group.as_bytes())?;
+                claim(&mut group, consumer.as_bytes(), *count, *idle, &mut see)?;
+                packed(&entries)
+            }
+            _ => unreachable!("`edit` makes the changes of the other types"),
+        })
+    }
+}
+
+fn packed(result: &impl Serialize) -> Vec<u8> {
+    crate::encoding::stream::encode(result, Vec::new())
+}
+
+/// Claims up to `count` entries, however many others are pending before them.
+fn claim(
+    group: &mut GroupMut<'_, '_, '_>,
+    consumer: &[u8],
+    mut count: usize,
+    idle: Duration,
+    see: &mut impl FnMut(StreamEntry<'_>),
+) -> Result<(), TransactionError> {
+    let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
+    let mut from = Some(StreamId::MIN);
+    while let Some(id) = from.filter(|_| count > 0) {
+        let claimed = group.claim_idle(consumer, (id, idle), count, true, |entry| {
+            count -= 1;
+            see(entry);
+        })?;
+        from = Some(claimed.next).filter(|next| *next > StreamId::MIN);
+    }
+    Ok(())
 }

@@ -15,6 +15,8 @@ pub struct Reads {
     is_torn: bool,
     /// For watched keys: for each origin, the last write that the watcher's node has checked.
     checked: Option<BTreeMap<u64, u64>>,
+    /// For a proposal that writes in the name of its leader: that leader.
+    leader: Option<u64>,
 }
 
 /// The fingerprints of one key. `None` for what was not read, 0 for what was missing.
@@ -56,6 +58,16 @@ impl Reads {
         Some(self.checked.as_ref()?.get(&origin.0).copied().unwrap_or(0))
     }
 
+    /// Requires also that `leader` makes the writes.
+    pub(crate) fn note_leader(&mut self, leader: Incarnation) {
+        self.leader = Some(leader.0);
+    }
+
+    /// Returns true if `leader` may make the writes.
+    pub(crate) fn allows(&self, leader: Incarnation) -> bool {
+        self.leader.is_none_or(|required| required == leader.0)
+    }
+
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.keys.keys().map(|key| &key[..])
     }
@@ -73,6 +85,7 @@ impl Reads {
     /// Adds reads that were validated when a transaction began, and must hold at its commit too.
     pub(crate) fn note_all(&mut self, other: &Reads) {
         other.keys.iter().for_each(|(key, seen)| self.note(key, *seen));
+        self.leader = self.leader.or(other.leader);
         let Some(theirs) = &other.checked else { return };
         for (origin, seq) in self.checked.get_or_insert_with(|| theirs.clone()) {
             *seq = theirs.get(origin).map_or(0, |their| (*seq).min(*their));

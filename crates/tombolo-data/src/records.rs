@@ -93,6 +93,10 @@ pub trait Records {
     /// A number that changes whenever a record does. `None` during a change, or if unknown.
     fn version(&self) -> Option<u64>;
 
+    /// Returns true while the table is catching up (rule 16): it may lack earlier writes of those
+    /// that it has.
+    fn is_catching_up(&self) -> bool;
+
     /// Number of keys that hold a value. One that has expired counts until it is removed.
     fn keys(&self) -> usize;
 
@@ -134,6 +138,18 @@ pub trait Collection: Send + Sync {
 
     /// Number of members of a sorted set that sort before `score` and `name`.
     fn count_before(&self, score: f64, name: &[u8]) -> usize;
+
+    /// Number of the records of a stream whose names sort before `name`.
+    fn count_below(&self, name: &[u8]) -> usize;
+
+    /// The records of a stream that are [filed](crate::encoding::stream_filing) under `number`,
+    /// from the name `from` to just before `to`, with their count.
+    fn filed(
+        &self,
+        number: u64,
+        from: &[u8],
+        to: &[u8],
+    ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>);
 
     /// The members with these ranks, from the first to the last.
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;

@@ -3,7 +3,9 @@
 //! A key is saved in pieces. A string or a small collection is one piece; a large collection is
 //! several, in the order of its members.
 
+use crate::editor::Editor;
 use crate::encoding::CollectionType;
+use crate::encoding::stream::is_name;
 use crate::error::TransactionError;
 use crate::list::End;
 use crate::members::Members;
@@ -50,6 +52,8 @@ enum Type {
     Set,
     SortedSet,
     List,
+    /// The items are the records of `encoding/stream.rs`: one id cannot tell what a group has read.
+    Stream,
 }
 
 /// A field with its value and expiry, a member with its score, or an element, which has no name.
@@ -95,6 +99,7 @@ impl Remaining {
             CollectionType::Set => Type::Set,
             CollectionType::SortedSet => Type::SortedSet,
             CollectionType::List => Type::List,
+            CollectionType::Stream => Type::Stream,
             CollectionType::Counter => unreachable!("readers see a counter as a string"),
         };
         Some(Remaining { of, members, rank: 0 })
@@ -165,6 +170,7 @@ impl<'a> Piece<'a> {
         let is_valid = match &piece.content {
             Content::Missing | Content::String(_) => piece.is_first && piece.is_last,
             Content::Members(Type::SortedSet, items) => items.iter().all(|it| it.score().is_some()),
+            Content::Members(Type::Stream, items) => items.iter().all(|it| is_name(it.name)),
             Content::Members(..) => true,
         };
         is_valid.then_some((piece, rest))
@@ -215,6 +221,10 @@ impl<'a> Piece<'a> {
             }
             Type::List => {
                 transaction.list_mut(key)?.push(End::Right, items.map(|it| it.value)).map(drop)
+            }
+            Type::Stream => {
+                let mut stream = Editor::open(transaction, key, CollectionType::Stream)?;
+                items.try_for_each(|item| stream.put(item.name, item.value, None))
             }
         }?;
         // Every piece sets the expiry. If that passes between two pieces, the second would

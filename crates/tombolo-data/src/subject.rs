@@ -1,6 +1,7 @@
 //! The meaning of a stored record, for code that reports changes and must not know the encoding.
 
-use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role};
+use crate::encoding::stream::Section;
+use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId};
 use crate::time::moment;
 use std::time::SystemTime;
 
@@ -29,6 +30,21 @@ pub enum Aspect<'a> {
     Increments(CollectionType, &'a [u8]),
 }
 
+/// A record of a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StreamPart<'a> {
+    /// An entry, which [`StreamEntry::of`](crate::StreamEntry::of) reads.
+    Entry(StreamId),
+    /// The ids and counts of one writer. Written with each entry, and when the ids are set.
+    Run,
+    /// The group with this name. Written when it is created or moved.
+    Group(&'a [u8]),
+    /// A consumer of the group with this name. Written when it is created, and when it reads.
+    Consumer(&'a [u8]),
+    /// A mark or a pending entry of a group.
+    Delivery,
+}
+
 impl<'a> Subject<'a> {
     /// Returns the subject of the record with this key.
     #[inline]
@@ -48,12 +64,34 @@ impl<'a> Subject<'a> {
         Subject { key: part.key, aspect }
     }
 
+    /// Returns true if a table with collections refuses this key to its clients.
+    pub fn is_reserved(key: &[u8]) -> bool {
+        key.starts_with(&crate::encoding::RESERVED)
+    }
+
     /// Returns the key that gains something when `record` gets `value`: a string, a member, an
-    /// increment or an expiry. `None` for removals and folds, which the upkeep writes.
+    /// increment or an expiry. `None` for removals, for folds, which the upkeep writes, and for
+    /// what the consumers of a stream write when they read.
     #[inline]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
         let subject = Subject::of(record);
-        (!subject.is_removal(value) && !subject.is_fold(value)).then_some(subject.key)
+        // Consumers that wait for an entry would wake each other for ever.
+        let is_read =
+            matches!(subject.stream_part(), Some(StreamPart::Consumer(_) | StreamPart::Delivery));
+        (!subject.is_removal(value) && !subject.is_fold(value) && !is_read).then_some(subject.key)
+    }
+
+    /// Returns the part of a stream that the record holds, if it belongs to one.
+    #[inline]
+    pub fn stream_part(self) -> Option<StreamPart<'a>> {
+        let Aspect::Member(CollectionType::Stream, name) = self.aspect else { return None };
+        Some(match name {
+            name if Section::Entries.has(name) => StreamPart::Entry(StreamId::ending(name)),
+            name if Section::Runs.has(name) => StreamPart::Run,
+            name if Section::Groups.has(name) => StreamPart::Group(&name[1..]),
+            name if Section::Consumers.has(name) => StreamPart::Consumer(Section::split(name).0),
+            _ => StreamPart::Delivery,
+        })
     }
 
     /// Returns true if the record holds increments of an ended process, which the upkeep moves

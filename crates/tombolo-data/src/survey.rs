@@ -6,7 +6,7 @@ use crate::members::Members;
 use crate::transaction::Transaction;
 
 impl Transaction<'_> {
-    /// Continues a scan of the hashes, sets, sorted sets and lists at `cursor`, or starts one at 0.
+    /// Continues a scan of the collections at `cursor`, or starts one at 0.
     /// Passes about `count` keys with their members to `see`. Returns the next cursor, which is 0
     /// at the end.
     pub fn survey(&self, cursor: u64, count: usize, mut see: impl FnMut(&[u8], Members)) -> u64 {

@@ -12,7 +12,7 @@ use crate::time::moment;
 use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, fmt, mem, sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
 #[derive(Clone, Copy, Debug)]
@@ -24,8 +24,16 @@ pub struct Start {
     pub(crate) stamp: Stamp,
     /// The id under which increments are summed and elements are placed.
     pub(crate) writer: Incarnation,
+    /// The leader, for all this node knows. In a strict table it equals `writer`.
+    pub(crate) leader: Incarnation,
+    /// True if `leader` is to make the writes.
+    pub(crate) is_proposal: bool,
     /// Number of members of the cluster, which sums record.
     pub(crate) members: u16,
+    /// True if no other node can be writing as the leader, for all this node knows.
+    pub(crate) has_all_members: bool,
+    /// True if a former member may be writing as a leader, because it was forgotten.
+    pub(crate) has_forgotten: bool,
     /// The last number that `writer` has used for a sum or a place in this table.
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
@@ -47,7 +55,11 @@ impl Start {
             now,
             stamp: Stamp(0),
             writer,
+            leader: writer,
+            is_proposal: false,
             members: 0,
+            has_all_members: false,
+            has_forgotten: false,
             unique: 0,
             room: None,
             few: 0,
@@ -59,7 +71,12 @@ impl Start {
     /// own: this process extends its usual ones meanwhile, which would lose an increment.
     #[must_use]
     pub fn proposing(self) -> Start {
-        Start { writer: Incarnation(!self.writer.0), ..self }
+        Start { writer: Incarnation(!self.writer.0), is_proposal: true, ..self }
+    }
+
+    /// Returns the writer that commits the transaction.
+    pub(crate) fn committer(&self) -> Incarnation {
+        if self.is_proposal { self.leader } else { self.writer }
     }
 }
 
@@ -255,7 +272,7 @@ impl<'a> Transaction<'a> {
         moment(self.start.now)
     }
 
-    /// Returns true if the table can have hashes, sets, sorted sets and lists.
+    /// Returns true if the table can have hashes, sets, sorted sets, lists and streams.
     pub fn takes_collections(&self) -> bool {
         self.start.rules.has_collections
     }
@@ -396,6 +413,11 @@ impl<'a> Transaction<'a> {
     pub(crate) fn unique_above(&mut self, floor: u64) -> u64 {
         self.start.unique = self.start.unique.max(floor).saturating_add(1);
         self.start.unique
+    }
+
+    /// Returns bytes that no writer has got before, except by a collision of 64-bit hashes.
+    pub(crate) fn new_name(&mut self) -> [u8; 8] {
+        xxh3_64_with_seed(&self.unique_above(0).to_be_bytes(), self.start.writer.0).to_be_bytes()
     }
 
     /// Writes a record. In a table with collections, its key tells if it belongs to one.

@@ -28,6 +28,8 @@ pub enum Value<'a> {
     SortedSet(Members),
     /// Elements in the order that their writers chose.
     List(Members),
+    /// The records of a stream, which [`Stream::from`](crate::Stream::from) reads.
+    Stream(Members),
 }
 
 /// A string with its expiry.
@@ -69,7 +71,8 @@ impl Value<'_> {
             Value::Hash(members)
             | Value::Set(members)
             | Value::SortedSet(members)
-            | Value::List(members) => Some(members),
+            | Value::List(members)
+            | Value::Stream(members) => Some(members),
         }
     }
 
@@ -85,7 +88,8 @@ impl Value<'_> {
             Value::Hash(members)
             | Value::Set(members)
             | Value::SortedSet(members)
-            | Value::List(members) => {
+            | Value::List(members)
+            | Value::Stream(members) => {
                 members.meter = Some(meter.clone());
             }
         }
@@ -127,6 +131,7 @@ pub(crate) fn show<R>(
         CollectionType::Set => Value::Set,
         CollectionType::SortedSet => Value::SortedSet,
         CollectionType::List => Value::List,
+        CollectionType::Stream => Value::Stream,
     };
     look(value(Members::new(of, Some(found), now)))
 }

@@ -46,6 +46,11 @@ impl Watched {
         self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
     }
 
+    /// Returns true if the keys hold what they held when the watch began.
+    pub fn holds(&self, records: &dyn Records, now: Millis) -> bool {
+        self.reads.hold(records, now)
+    }
+
     /// Returns the condition for a request. `None` if this node knows already that a key has
     /// changed or expired.
     pub fn condition<S: Store + AsMut<Arrivals>>(
@@ -54,7 +59,7 @@ impl Watched {
         records: &dyn Records,
         now: Millis,
     ) -> Option<Reads> {
-        if self.has_arrivals(table) || !self.reads.hold(records, now) {
+        if self.has_arrivals(table) || !self.holds(records, now) {
             return None;
         }
         // A sync does not bring a key that came and went. So the leader checks those writes too.

@@ -25,4 +25,5 @@ pub use execute::{
 pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
 pub use spec::Executed;
 pub use table::CommandTable;
-pub use tombolo_core::glob;
+pub use tombolo_core::{MAX_RECORD, glob};
+pub use tombolo_data::Subject;

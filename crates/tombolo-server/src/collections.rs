@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use tombolo::raw::RawTable;
-use tombolo_data::{CollectionType, Member, Members};
+use tombolo_data::{CollectionType, Member, Members, Stream, StreamEntry, StreamId};
 
 /// Returns the name that Redis has for a type.
 pub(crate) fn type_name(of: CollectionType) -> &'static str {
@@ -12,6 +12,7 @@ pub(crate) fn type_name(of: CollectionType) -> &'static str {
         CollectionType::SortedSet => "zset",
         CollectionType::Set => "set",
         CollectionType::List => "list",
+        CollectionType::Stream => "stream",
     }
 }
 
@@ -25,8 +26,11 @@ pub(crate) fn value_of(of: CollectionType, member: Member<'_>) -> Value {
 }
 
 /// Returns about `most` bytes of members as JSON, and the number of omitted members. Hashes and
-/// sorted sets become objects; sets and lists become arrays.
+/// sorted sets become objects; sets, lists and streams become arrays.
 pub(crate) fn to_json(members: &Members, most: usize) -> (String, usize) {
+    if members.of() == CollectionType::Stream {
+        return entries_to_json(&members.clone().into(), most);
+    }
     let mut bytes = 0;
     let fits = |member: &Member<'_>| {
         let before = bytes;
@@ -47,6 +51,24 @@ pub(crate) fn to_json(members: &Members, most: usize) -> (String, usize) {
         }
     };
     (json.to_string(), left)
+}
+
+fn entries_to_json(stream: &Stream, most: usize) -> (String, usize) {
+    let mut bytes = 0;
+    let fits = |entry: &StreamEntry<'_>| {
+        let before = bytes;
+        bytes += size_of::<StreamId>() + entry.fields().map(<[u8]>::len).sum::<usize>();
+        before < most
+    };
+    let shown = stream.range(StreamId::MIN..=StreamId::MAX).take_while(fits);
+    let shown: Vec<Value> = shown.map(|it| json!([it.id.to_string(), fields_of(it)])).collect();
+    let left = stream.len() - shown.len();
+    (Value::Array(shown).to_string(), left)
+}
+
+/// Returns the names and values of an entry, alternating: a name may occur twice.
+pub(crate) fn fields_of(entry: StreamEntry<'_>) -> Value {
+    entry.fields().map(text).collect()
 }
 
 fn text(bytes: &[u8]) -> Value {

@@ -1,6 +1,7 @@
 //! The state of a simulated database's clients, and of its oracle.
 
-use crate::model::{Command, Content, History, Known};
+use crate::model::{Command, Content, History, Known, StreamHistory};
+use crate::stream_clients::StreamClients;
 use crate::workload::Workload;
 use std::collections::BTreeMap;
 use tombolo_core::Dot;
@@ -51,6 +52,9 @@ pub(crate) struct Shown {
 pub(crate) struct Clients {
     pub(crate) workload: Workload,
     pub(crate) history: History,
+    /// The source of the commands, and their history, if the keys are streams.
+    pub(crate) of_streams: StreamClients,
+    pub(crate) stream_history: StreamHistory,
     /// The writes of each transaction of the history.
     pub(crate) writes: Vec<Vec<Dot>>,
     /// The transaction of each of these writes.

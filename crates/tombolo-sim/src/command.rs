@@ -14,7 +14,8 @@ use std::time::Instant;
 pub const USAGE: &str = "\
 simulate [--seeds N] [--first SEED] [--every E] [--steps K] [--threads T] [--keep-going yes|no]
     plays N schedules (default 2000) from seed SEED (default 1) on, E seeds apart (default 1);
-    stops at a violation unless told to keep going. The multiples of 4 have a database
+    stops at a violation unless told to keep going. The multiples of 4 have a database,
+    and 2, 18, 34 and so on have streams
 simulate --seed S [--steps K]
     plays one schedule and prints everything that happened in it";
 

@@ -77,6 +77,8 @@ pub struct Config {
     pub shipped_walks: bool,
     /// Makes the only table a database, whose clients send the commands of Redis.
     pub database: bool,
+    /// Makes the keys of the database streams.
+    pub streams: bool,
     /// Keeps the cluster whole: messages are delayed and clocks differ, but nothing breaks.
     pub calm: bool,
     /// Enables shortages of the nodes' memory.
@@ -120,6 +122,7 @@ impl Config {
             one_step_bytes: [0, 600, 600, 1 << 20][rng.clone().below(4)],
             shipped_walks: rng.chance(8),
             database: false,
+            streams: false,
             calm: false,
             short_of_memory: false,
         };
@@ -159,6 +162,22 @@ impl Config {
             short_of_memory,
             waiting_bytes: *[0, 1_000].get(rng.clone().below(8)).unwrap_or(&faults.waiting_bytes),
             ..faults
+        }
+    }
+
+    /// Draws the parameters of a random schedule with a database of two streams.
+    pub fn with_streams(rng: &mut Rng, steps: usize) -> Config {
+        let config = Config::with_database(rng, steps);
+        let tables = vec![Declaration::database(config.tables[0].consistency)];
+        Config {
+            keys: 2,
+            tables,
+            // Some steps are whole episodes.
+            steps: if config.calm { config.steps } else { config.steps * 2 / 3 },
+            one_step_bytes: if config.calm || rng.chance(25) { config.one_step_bytes } else { 0 },
+            streams: true,
+            short_of_memory: false,
+            ..config
         }
     }
 
@@ -208,6 +227,7 @@ impl Config {
             dropping: true,
             shipped_walks: false,
             database: false,
+            streams: false,
             calm: false,
             short_of_memory: false,
         }

@@ -43,6 +43,7 @@ mod settle;
 mod sight;
 mod snapshots;
 mod store;
+mod stream_clients;
 mod tables;
 mod trace;
 mod violation;

@@ -26,10 +26,15 @@ pub struct Outcome {
     pub failure: Option<Failure>,
 }
 
-/// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database.
+/// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database,
+/// and every sixteenth a database of streams.
 pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let draw = if seed.is_multiple_of(4) { Config::with_database } else { Config::of };
+    let draw = match seed % 16 {
+        0 | 4 | 8 | 12 => Config::with_database,
+        2 => Config::with_streams,
+        _ => Config::of,
+    };
     let config = draw(&mut rng, steps);
     run_in(World::new(config, rng, traced), seed)
 }

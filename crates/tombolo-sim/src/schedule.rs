@@ -149,6 +149,7 @@ impl World {
             return self.some_snapshot(process);
         }
         match self.rng.below(1000) {
+            0..190 if self.config.streams => self.some_stream_step(process),
             0..190 if self.config.database => self.some_client(process),
             0..90 if self.config.serial => self.some_request(process),
             0..190 => self.some_write(process),

@@ -134,6 +134,12 @@ listed! {
     Folded,
     /// The upkeep dropped members, because their key had another type.
     TypeLost,
+    /// A node that was catching up wrote to a stream.
+    StreamWithHoles,
+    /// A writer folded the runs of a stream that had no entries left.
+    RunsFolded,
+    /// At the end, a group delivered an entry below one that it had delivered before.
+    DeliveredLate,
 }
 
 /// Number of times that each situation occurred, and number of schedules in which it did.

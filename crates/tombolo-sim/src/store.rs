@@ -88,4 +88,8 @@ impl Store for SimStore {
     fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
         self.shipped.show_owners(up);
     }
+
+    fn show_catching_up(&mut self, is_catching_up: bool) {
+        self.shipped.show_catching_up(is_catching_up);
+    }
 }

@@ -11,6 +11,7 @@ use crate::process::Process;
 use crate::requests::Requests;
 use crate::rng::Rng;
 use crate::sight::{Sight, SightCounts};
+use crate::stream_clients::StreamClients;
 use crate::trace::Trace;
 use crate::violation::Violation;
 use crate::watcher::Watcher;
@@ -131,6 +132,7 @@ impl World {
             }
         }
         let workload = Workload::new(&mut rng.clone(), config.keys, config.expiry);
+        let of_streams = StreamClients::new(&mut rng.clone());
         World {
             now: 0,
             procs: Vec::new(),
@@ -147,7 +149,7 @@ impl World {
             ending: false,
             resolver: None,
             requests: Requests::new(),
-            clients: Clients { workload, ..Clients::default() },
+            clients: Clients { workload, of_streams, ..Clients::default() },
             watchers: Vec::new(),
             // Draw the seed from a clone, so that `rng` itself does not advance.
             watch_rng: Rng::new(rng.clone().bits()),

@@ -14,8 +14,7 @@ use crate::record::Record;
 use std::cmp::Ordering;
 use std::iter;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
-use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet};
-use tombolo_data::encoding::{Lifetime, PartKey, Role, Sum};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role, Sum};
 
 /// Size limit of a page in bytes. Larger collections have a record for each member.
 const MOST: usize = 2048;
@@ -132,7 +131,7 @@ impl<'a> Page<'a> {
     /// Type of the members. `None` if the page has only events of the lifetime.
     pub(crate) fn members_of(self) -> Option<CollectionType> {
         let number = self.bytes.first().copied();
-        [Hash, SortedSet, Set, List, Counter].into_iter().find(|of| Some(*of as u8 + 1) == number)
+        Role::ALL.into_iter().filter_map(Role::of).find(|of| Some(*of as u8 + 1) == number)
     }
 
     /// Number of members that have a value.
@@ -210,6 +209,13 @@ impl<'a> Page<'a> {
             first.name,
             values.fold(self.entry(first), |newest, it| newer(newest, self.entry(it))),
         ))
+    }
+
+    /// Number of the members that have a value, and whose names sort before `name`.
+    pub(crate) fn count_below(self, name: &[u8]) -> usize {
+        let mut last = None;
+        let values = self.packed().filter(Packed::is_value).take_while(|event| event.name < name);
+        values.filter(|event| last.replace(event.name) != Some(event.name)).count()
     }
 
     /// True if a member has an expiry of its own.
@@ -466,6 +472,7 @@ fn unfolded(number: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use CollectionType::{Hash, Set};
 
     fn event(origin: u64, seq: u64, at: u64, value: Option<&[u8]>) -> EntryRef<'_> {
         let dot = Dot { origin: Incarnation(origin), seq };

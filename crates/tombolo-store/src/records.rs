@@ -7,7 +7,7 @@ use crate::record::Record;
 use crate::uses::Uses;
 use crate::view::Lens;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
 /// The memory of one table, shared by both ends.
 pub struct Records {
@@ -29,6 +29,8 @@ pub struct Records {
     pub(crate) changes: AtomicU64,
     /// Sequence lock of batches: increased before and after each becomes visible.
     pub(crate) commits: AtomicU64,
+    /// True while the table is catching up. Set before the first change that makes it so.
+    pub(crate) is_catching_up: AtomicBool,
     pub(crate) uses: Uses,
 }
 

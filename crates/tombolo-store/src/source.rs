@@ -79,6 +79,10 @@ impl data::Records for Reader {
         Some(self.changes()? + self.batches()?)
     }
 
+    fn is_catching_up(&self) -> bool {
+        self.records.is_catching_up.load(std::sync::atomic::Ordering::SeqCst)
+    }
+
     fn keys(&self) -> usize {
         self.strings() + self.collections().len()
     }

@@ -75,6 +75,7 @@ impl Records {
         let index = (order == Order::Ordered).then(Index::default);
         let records = Arc::new(Records {
             commits: 0.into(),
+            is_catching_up: false.into(),
             strings: 0.into(),
             changes: 0.into(),
             collections: Collections::new(Arc::clone(&pages)),
@@ -410,9 +411,7 @@ impl Store for ConcurrentStore {
 
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
         self.captures.keep(&self.records, key);
-        if let Some(value) = new.and_then(|entry| entry.value) {
-            self.arrivals.note(key, value);
-        }
+        self.arrivals.note(key, new.and_then(|entry| entry.value));
         if let Some(mut batch) = self.batch.take() {
             batch
                 .entry(key.into())
@@ -516,6 +515,10 @@ impl Store for ConcurrentStore {
         // A `BTreeSet` iterates in sorted order, which `show_owners` requires.
         let up = up.map(|up| up.iter().copied().collect::<Arc<[Incarnation]>>());
         self.records.lens.show_owners(up);
+    }
+
+    fn show_catching_up(&mut self, is_catching_up: bool) {
+        self.records.is_catching_up.store(is_catching_up, std::sync::atomic::Ordering::SeqCst);
     }
 
     fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64> {

@@ -27,6 +27,14 @@ pub enum TlsError {
         /// The cause.
         error: pem::Error,
     },
+    /// The certificate of an authority is of an unknown kind.
+    #[error("{}: {error}", .file.display())]
+    Authority {
+        /// The file.
+        file: PathBuf,
+        /// The cause.
+        error: rustls::Error,
+    },
     /// The files do not fit together, or are of an unknown kind.
     #[error("{} and {} cannot be used together: {error}", .certificate.display(), .key.display())]
     Unfit {

@@ -226,11 +226,9 @@ impl<C> Current<C> {
         let Files { certificate: file, key, authority } = files;
         // `Files::read` returns the certificate first, then the key, and the authority last.
         let chain = certificates(file, &bytes[0])?;
-        let private = PrivateKeyDer::from_pem_slice(&bytes[1]);
-        let wrong = |error| TlsError::Pem { file: key.to_owned(), what: "private key", error };
         let content = Content {
             chain,
-            key: private.map_err(wrong)?,
+            key: private_key(key, &bytes[1])?,
             authority: match authority {
                 Some(authority) => certificates(authority, &bytes[2])?,
                 None => Vec::new(),
@@ -251,6 +249,11 @@ impl<C> Current<C> {
 
 pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(file).map_err(|error| TlsError::Read { file: file.to_owned(), error })
+}
+
+pub(crate) fn private_key(file: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let wrong = |error| TlsError::Pem { file: file.to_owned(), what: "private key", error };
+    PrivateKeyDer::from_pem_slice(bytes).map_err(wrong)
 }
 
 /// Parses the certificates in a file. There is at least one.

@@ -118,7 +118,7 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
 /// Accepts every valid certificate of an authority, whichever name it is for. Its errors have the
 /// name.
 #[derive(Debug)]
-struct ByAuthority {
+pub(crate) struct ByAuthority {
     roots: Arc<RootCertStore>,
     /// The part of rustls for one of the roles. It has none for the other that ignores names.
     clients: Arc<dyn ClientCertVerifier>,
@@ -133,7 +133,7 @@ struct Refused {
 }
 
 impl ByAuthority {
-    fn new(authority: Vec<CertificateDer<'static>>) -> Result<ByAuthority, rustls::Error> {
+    pub(crate) fn new(authority: Vec<CertificateDer<'static>>) -> Result<Self, rustls::Error> {
         let mut roots = RootCertStore::empty();
         for certificate in authority {
             roots.add(certificate)?;
@@ -178,7 +178,6 @@ impl ServerCertVerifier for ByAuthority {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        // The trait demands this method. It is never called, because nodes use TLS 1.3 only.
         self.clients.verify_tls12_signature(message, certificate, signed)
     }
 

@@ -34,8 +34,8 @@ pub use builder::start_error::StartError;
 pub use callback::events::{EventStream, NodeEvent};
 pub use codec::{Compact, DecodeError, EncodeError, EncodesAs};
 pub use database::{
-    Counter, Database, DatabaseTransaction, List, Lock, LockGuard, Map, Set, SortedSet, Value,
-    Within,
+    Counter, Database, DatabaseTransaction, List, Lock, LockGuard, Map, Set, SortedSet, Stream,
+    Value, Within,
 };
 pub use model::error::{ReadError, StopReason, WriteError};
 pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
@@ -48,6 +48,7 @@ pub use tombolo_core::{
     Consistency, Declaration, DeclarationError, DeclarationMismatch, Encoding, Evict, Kind, Merge,
     OwnerDown, Policy, Refused, UnknownWord, Versioned,
 };
+pub use tombolo_data::StreamId;
 pub use tombolo_discovery as discovery;
 pub use tombolo_status as status;
 #[doc(no_inline)]
@@ -82,6 +83,7 @@ pub mod conflict {
 ///
 /// A table stores times in whole milliseconds, and rounds an expiry down to them.
 pub mod raw {
+    pub use crate::backup::capture::TableCapture;
     pub use crate::clock::cluster_time;
     pub use crate::memory::{Account, OverBudget};
     pub use crate::model::record::RawRecord;
@@ -93,6 +95,7 @@ pub mod raw {
     pub use crate::table::pause::Turn;
     pub use crate::table::transact::Call;
     pub use crate::table::{RawTable, Value, Version};
+    pub use crate::topics::LocalTopics;
     pub use crate::watch::{Filter, Watch};
     pub use tombolo_data::{
         AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,

@@ -4,6 +4,7 @@ mod captures;
 mod catching_up;
 mod data;
 mod records;
+mod streams;
 mod tables;
 
 /// A change of the core or of the data types that breaks one rule.
@@ -14,7 +15,7 @@ pub(super) struct Mutant {
     /// to catch it, because the simulator's schedules do not show the mistake, or too seldom.
     pub(super) seeds: u64,
     /// File to change, in the source of the core. That of a mutant whose name begins with `data:`
-    /// or `store:` is in the source of that crate.
+    /// or `store:` is in the source of that crate; `stream:` is like `data:`.
     pub(super) file: &'static str,
     /// The text to replace, which must occur exactly once.
     pub(super) right: &'static str,
@@ -28,6 +29,7 @@ pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
         .iter()
         .chain(tables::MUTANTS)
         .chain(data::MUTANTS)
+        .chain(streams::MUTANTS)
         .chain(captures::MUTANTS)
         .chain(catching_up::MUTANTS)
 }

@@ -32,7 +32,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
         ],
     ),
     ("tombolo-server", &["tombolo", "tombolo-data", "tombolo-redis", "tombolo-tls"]),
-    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-tls"]),
+    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-redis", "tombolo-tls"]),
     (
         "tombolo-sim",
         &["tombolo-core", "tombolo-wire", "tombolo-data", "tombolo-store", "tombolo-redis"],

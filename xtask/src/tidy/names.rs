@@ -44,7 +44,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
     let names: Names = files.iter().filter(is_source).flat_map(|it| defined(&it.text)).collect();
     let is_page = |file: &&File| {
         let page = file.path.strip_prefix("docs/from/");
-        page.is_some_and(|page| page != "README.md" && page != "redis.md")
+        page.is_some_and(|page| !["README.md", "redis.md", "keydb.md"].contains(&page))
     };
     let mut violations = Vec::new();
     for file in files.iter().filter(is_page) {

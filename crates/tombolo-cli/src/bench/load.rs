@@ -51,8 +51,8 @@ impl Load<'_> {
     }
 
     fn requests(&self) -> io::Result<Times> {
-        let BenchArgs { resp, table, keys, pipeline, .. } = self.args;
-        let mut connection = Client::connect(&dialled(resp), PATIENCE)?;
+        let BenchArgs { node, table, keys, pipeline, .. } = self.args;
+        let mut connection = Client::connect(&dialled(&node.resp), PATIENCE)?;
         if let Some((user, password)) = credentials() {
             accepted(connection.call(&["AUTH", user, &password])?)?;
         }

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 use crate::args::BenchArgs;
-use crate::exit::{Exit, Misuse};
+use crate::exit::Exit;
+use crate::misuse::Misuse;
 use crate::terminal::{Page, print_line, wants_colours};
 use crate::text::{Grid, grouped, measured};
 use load::Load;
@@ -29,7 +30,7 @@ pub fn run(args: &BenchArgs) -> Exit {
     for client in ended {
         // The thread's panic message has already been printed.
         let Ok(times) = client else { return Ok(ExitCode::FAILURE) };
-        let times = times.map_err(|error| advised(&error, &args.resp))?;
+        let times = times.map_err(|error| advised(&error, &args.node.resp))?;
         reads += times.reads;
         writes += times.writes;
     }

@@ -9,5 +9,5 @@ mod socket;
 pub use api::{Api, ApiError, DEFAULT_HTTP, STATUS_WITHIN, dialled, escaped};
 pub use http::{Answer, request};
 pub use login::{credentials, log_in_as};
-pub use resp::{Client, Reply};
+pub use resp::{Batch, Client, NodeAddress, Reply};
 pub use socket::use_tls;

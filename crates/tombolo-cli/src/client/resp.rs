@@ -1,10 +1,28 @@
+//! A client of the Redis protocol, for nodes and for other servers.
+
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
 
-use super::socket::Socket;
+use anyhow::bail;
+use clap::Args;
+use tombolo_tls::Trust;
 
-/// Longest bulk string that is accepted. The demo tour's strings have only a few bytes.
-const LARGEST: usize = 16 * 1024 * 1024;
+use super::socket::{self, Socket};
+use super::{credentials, dialled};
+use crate::misuse::Misuse;
+
+/// Longest line that is accepted, because any program may answer at an address.
+const LONGEST_LINE: u64 = 1 << 20;
+/// Deepest nesting of arrays that is accepted.
+const DEEPEST: usize = 32;
+
+/// Option of every subcommand that uses a node as Redis clients do.
+#[derive(Args, Clone, Debug)]
+pub struct NodeAddress {
+    /// Redis address of the node.
+    #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
+    pub resp: String,
+}
 
 /// A reply of the Redis protocol, version 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,25 +33,211 @@ pub enum Reply {
     Error(String),
     /// An integer reply, such as `:1`.
     Integer(i64),
-    /// A bulk string, or `None` for null.
+    /// A bulk string in UTF-8, or `None` for null.
     Bulk(Option<String>),
+    /// Any other bulk string.
+    Bytes(Vec<u8>),
     /// An array of replies.
     Array(Vec<Reply>),
 }
 
-/// A connection to the Redis port of a node.
+impl Reply {
+    /// Reads the next reply, or the next command that a primary sends to its replica.
+    pub(crate) fn read(input: &mut impl BufRead) -> io::Result<Reply> {
+        Reply::read_within(input, DEEPEST)
+    }
+
+    fn read_within(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
+        let line = line(input)?;
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| no_reply(&line))?;
+        let number = || rest.parse::<i64>().map_err(|_| no_reply(&line));
+        match kind {
+            "+" => Ok(Reply::Simple(rest.to_owned())),
+            "-" => Ok(Reply::Error(rest.to_owned())),
+            ":" => Ok(Reply::Integer(number()?)),
+            "_" => Ok(Reply::Bulk(None)),
+            "$" => bulk(input, number()?),
+            // A null array has the length -1, and is taken for an empty one.
+            "*" if depth > 0 => (0..number()?)
+                .map(|_| Reply::read_within(input, depth - 1))
+                .collect::<io::Result<_>>()
+                .map(Reply::Array),
+            _ => Err(no_reply(&line)),
+        }
+    }
+
+    /// The content of a bulk string that is not null.
+    pub fn bytes(&self) -> Option<&[u8]> {
+        match self {
+            Reply::Bulk(text) => text.as_deref().map(str::as_bytes),
+            Reply::Bytes(bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+
+    /// The elements of an array. Other replies have none.
+    pub fn elements(&self) -> &[Reply] {
+        if let Reply::Array(elements) = self { elements } else { &[] }
+    }
+
+    /// The first error in this reply, at any depth.
+    pub fn error(&self) -> Option<&str> {
+        match self {
+            Reply::Error(error) => Some(error),
+            _ => self.elements().iter().find_map(Reply::error),
+        }
+    }
+}
+
+fn no_reply(line: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("no reply of Redis: {line:.80}"))
+}
+
+/// Reads a line. Skips the empty ones by which a busy primary keeps its replica waiting.
+fn line(input: &mut impl BufRead) -> io::Result<String> {
+    let mut line = b"\n".to_vec();
+    while line == b"\n" {
+        line.clear();
+        input.by_ref().take(LONGEST_LINE).read_until(b'\n', &mut line)?;
+    }
+    let line = line.strip_suffix(b"\r\n").ok_or_else(closed)?;
+    Ok(String::from_utf8_lossy(line).into_owned())
+}
+
+fn closed() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")
+}
+
+fn bulk(input: &mut impl BufRead, length: i64) -> io::Result<Reply> {
+    // The null bulk string has the length -1.
+    let Ok(length) = u64::try_from(length) else {
+        return Ok(Reply::Bulk(None));
+    };
+    // An announced length reserves little memory.
+    let mut bytes = Vec::with_capacity(length.min(LONGEST_LINE) as usize);
+    input.by_ref().take(length).read_to_end(&mut bytes)?;
+    // This fails too if the string was cut short.
+    input.read_exact(&mut [0; 2])?;
+    let text = String::from_utf8(bytes);
+    Ok(text.map_or_else(|error| Reply::Bytes(error.into_bytes()), |text| Reply::Bulk(Some(text))))
+}
+
+/// Commands that are sent together.
+#[derive(Debug, Default)]
+pub struct Batch {
+    bytes: Vec<u8>,
+    count: usize,
+}
+
+impl Batch {
+    /// Makes a batch of one command.
+    pub fn of<W: AsRef<[u8]>>(words: impl IntoIterator<Item = W, IntoIter: Clone>) -> Batch {
+        let mut batch = Batch::default();
+        batch.push(words);
+        batch
+    }
+
+    /// Appends a command.
+    pub fn push<W: AsRef<[u8]>>(&mut self, words: impl IntoIterator<Item = W, IntoIter: Clone>) {
+        let words = words.into_iter();
+        // Writing to a vector cannot fail.
+        let _ = write!(self.bytes, "*{}\r\n", words.clone().count());
+        for word in words {
+            let _ = write!(self.bytes, "${}\r\n", word.as_ref().len());
+            self.bytes.extend_from_slice(word.as_ref());
+            self.bytes.extend_from_slice(b"\r\n");
+        }
+        self.count += 1;
+    }
+
+    /// Puts the commands between MULTI and EXEC.
+    pub fn into_transaction(self) -> Batch {
+        let mut whole = Batch::of(["MULTI"]);
+        whole.bytes.extend(self.bytes);
+        whole.count += self.count;
+        whole.push(["EXEC"]);
+        whole
+    }
+
+    /// Number of commands.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Number of bytes.
+    pub fn size(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+/// A connection to the Redis port of a server. Reading gives the bytes behind the last reply.
 pub struct Client {
     stream: BufReader<Socket>,
 }
 
 impl Client {
-    /// Connects to `address`. `timeout` also limits every later wait.
+    /// Connects to a node. `timeout` also limits every later wait.
     ///
     /// # Errors
     ///
     /// If nobody listens there.
     pub fn connect(address: &str, timeout: Duration) -> io::Result<Self> {
-        Ok(Self { stream: BufReader::new(super::socket::connect(address, timeout)?) })
+        Ok(Self { stream: BufReader::new(socket::connect(address, timeout)?) })
+    }
+
+    /// Connects to a server that the TLS options for nodes do not apply to.
+    pub(crate) fn connect_with(
+        address: &str,
+        timeout: Duration,
+        trust: Option<&Trust>,
+    ) -> io::Result<Self> {
+        Ok(Self { stream: BufReader::new(socket::connect_with(address, timeout, trust)?) })
+    }
+
+    /// Connects to a node, and logs in as the user of this process.
+    ///
+    /// # Errors
+    ///
+    /// If no node answers there, or it refuses the user.
+    pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
+        let unanswered = |error| {
+            Misuse(format!(
+                "no answer from {address}: {error}. Is `tombolo serve` running, and is that its \
+                 --resp address?"
+            ))
+        };
+        let mut client = Client::connect(&dialled(address), timeout).map_err(unanswered)?;
+        let reply = match credentials() {
+            Some((user, password)) => client.call(&["AUTH", user, &password]),
+            None => client.call(&["PING"]),
+        };
+        match reply.map_err(unanswered)? {
+            // A user without this right has logged in all the same.
+            Reply::Error(error) if !error.starts_with("NOPERM") => bail!(Misuse(format!(
+                "{address} answers: {error}\nThe password is taken from the variable \
+                 TOMBOLO_PASSWORD, and the user from --user"
+            ))),
+            _ => Ok(client),
+        }
+    }
+
+    /// Changes the limit of every later wait for input.
+    pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.stream.get_ref().set_read_timeout(timeout)
+    }
+
+    /// Sends one command, and does not wait for a reply.
+    ///
+    /// # Errors
+    ///
+    /// If the connection breaks or the time runs out.
+    pub fn send<S: AsRef<str>>(&mut self, command: &[S]) -> io::Result<()> {
+        self.write(&Batch::of(command.iter().map(S::as_ref)))
+    }
+
+    fn write(&mut self, batch: &Batch) -> io::Result<()> {
+        self.stream.get_mut().write_all(&batch.bytes)?;
+        self.stream.get_mut().flush()
     }
 
     /// Sends one command and waits for its reply.
@@ -42,12 +246,11 @@ impl Client {
     ///
     /// If the connection breaks or the time runs out.
     pub fn call<S: AsRef<str>>(&mut self, command: &[S]) -> io::Result<Reply> {
-        let mut replies = self.pipeline(&[command])?;
-        replies.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
+        self.send(command)?;
+        Reply::read(&mut self.stream)
     }
 
-    /// Sends all `commands` at once and waits for their replies. They should be a few thousand at
-    /// most: replies are only read after everything is sent, and could block the server until then.
+    /// Sends commands of text as [`Client::exchange`] does.
     ///
     /// # Errors
     ///
@@ -56,54 +259,79 @@ impl Client {
         &mut self,
         commands: &[C],
     ) -> io::Result<Vec<Reply>> {
-        let mut bytes = Vec::new();
-        for command in commands {
-            let words = command.as_ref();
-            bytes.extend(format!("*{}\r\n", words.len()).into_bytes());
-            for word in words {
-                let word = word.as_ref();
-                bytes.extend(format!("${}\r\n{word}\r\n", word.len()).into_bytes());
-            }
-        }
-        self.stream.get_mut().write_all(&bytes)?;
-        // Replies come in the order of the commands.
-        commands.iter().map(|_| self.reply()).collect()
+        let mut batch = Batch::default();
+        commands.iter().for_each(|words| batch.push(words.as_ref().iter().map(S::as_ref)));
+        self.exchange(&batch)
     }
 
-    fn reply(&mut self) -> io::Result<Reply> {
-        let mut line = String::new();
-        // Limit the line's length, because any program may answer at the address.
-        self.stream.by_ref().take(LARGEST as u64).read_line(&mut line)?;
-        let line = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("no reply: {line:?}"));
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(wrong)?;
-        let number = || rest.parse::<i64>().map_err(|_| wrong());
-        match kind {
-            "+" => Ok(Reply::Simple(rest.to_owned())),
-            "-" => Ok(Reply::Error(rest.to_owned())),
-            ":" => Ok(Reply::Integer(number()?)),
-            "_" => Ok(Reply::Bulk(None)),
-            "$" => self.bulk(number()?),
-            "*" => {
-                // A null array has the length -1, and is taken for an empty one.
-                (0..number()?).map(|_| self.reply()).collect::<io::Result<_>>().map(Reply::Array)
-            }
-            _ => Err(wrong()),
-        }
+    /// Sends all commands at once and waits for their replies. These are only read after everything
+    /// is sent. So either the commands or the replies must fit into the buffers of the sockets.
+    ///
+    /// # Errors
+    ///
+    /// If the connection breaks or the time runs out.
+    pub fn exchange(&mut self, batch: &Batch) -> io::Result<Vec<Reply>> {
+        self.write(batch)?;
+        (0..batch.count).map(|_| Reply::read(&mut self.stream)).collect()
     }
 
-    fn bulk(&mut self, length: i64) -> io::Result<Reply> {
-        // The null bulk string has the length -1.
-        let Ok(length) = usize::try_from(length) else {
-            return Ok(Reply::Bulk(None));
-        };
-        if length > LARGEST {
-            return Err(io::Error::other("the reply is too long"));
+    /// Waits for the RDB file that follows SYNC or PSYNC. Reading it fails if it is cut short.
+    ///
+    /// # Errors
+    ///
+    /// If the connection breaks, or the server refuses.
+    pub fn snapshot(&mut self) -> anyhow::Result<impl Read + '_> {
+        let line = line(&mut self.stream)?;
+        if let Some(error) = line.strip_prefix('-') {
+            bail!("{error}");
         }
-        let mut bytes = vec![0; length + 2];
-        self.stream.read_exact(&mut bytes)?;
-        bytes.truncate(length);
-        String::from_utf8(bytes).map(Some).map(Reply::Bulk).map_err(io::Error::other)
+        let input = &mut self.stream;
+        if let Some(mark) = line.strip_prefix("$EOF:") {
+            return Ok(Snapshot::Marked { input, mark: mark.into(), held: Vec::new() });
+        }
+        let length = line.strip_prefix('$').and_then(|length| length.parse().ok());
+        Ok(Snapshot::Counted(input.take(length.ok_or_else(|| no_reply(&line))?)))
+    }
+}
+
+impl Read for Client {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer)
+    }
+}
+
+/// The two ways in which a server sends a file.
+enum Snapshot<R> {
+    /// From its disk, with the length in front.
+    Counted(io::Take<R>),
+    /// From its memory, with a random mark at the end. `held` is read and not yet handed out.
+    Marked { input: R, mark: Vec<u8>, held: Vec<u8> },
+}
+
+impl<R: BufRead> Read for Snapshot<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Snapshot::Counted(input) => match input.read(buffer)? {
+                0 if input.limit() > 0 && !buffer.is_empty() => Err(closed()),
+                count => Ok(count),
+            },
+            Snapshot::Marked { input, mark, held } => {
+                // The server sends nothing behind the mark until the file is acknowledged.
+                while held.len() <= mark.len() && held != mark {
+                    let more = input.fill_buf()?;
+                    let count = more.len();
+                    if count == 0 {
+                        return Err(closed());
+                    }
+                    held.extend_from_slice(more);
+                    input.consume(count);
+                }
+                let count = buffer.len().min(held.len() - mark.len());
+                buffer[..count].copy_from_slice(&held[..count]);
+                held.drain(..count);
+                Ok(count)
+            }
+        }
     }
 }
 

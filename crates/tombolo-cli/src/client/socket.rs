@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tombolo_tls::{TlsError, Trust};
+use tombolo_tls::{Secured, TlsError, Trust};
 
 /// Trusted certificate authorities, if this command uses TLS. All its connections then use TLS,
 /// including those to nodes that it discovers.
@@ -27,9 +27,27 @@ pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
 /// Connection to a node.
 pub(super) struct Socket(Box<dyn Stream>);
 
-trait Stream: Read + Write + Send {}
+impl Socket {
+    pub(super) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.0.tcp().set_read_timeout(Some(timeout))
+    }
+}
 
-impl<T: Read + Write + Send> Stream for T {}
+trait Stream: Read + Write + Send {
+    fn tcp(&self) -> &TcpStream;
+}
+
+impl Stream for TcpStream {
+    fn tcp(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl Stream for Secured {
+    fn tcp(&self) -> &TcpStream {
+        self.get_ref()
+    }
+}
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -53,8 +71,17 @@ fn clear(error: io::Error) -> io::Error {
     if is_timeout { io::ErrorKind::TimedOut.into() } else { error }
 }
 
-/// Connects to `address` (HOST:PORT). Tries each IP address that the name resolves to.
+/// Connects to a node at `address` (HOST:PORT).
 pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
+    connect_with(address, timeout, TRUST.get())
+}
+
+/// Tries each IP address that the name in `address` resolves to. Uses TLS if there is a `trust`.
+pub(super) fn connect_with(
+    address: &str,
+    timeout: Duration,
+    trust: Option<&Trust>,
+) -> io::Result<Socket> {
     let mut last = None;
     for resolved in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&resolved, timeout) {
@@ -65,7 +92,7 @@ pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
                 stream.set_write_timeout(Some(timeout))?;
                 // Otherwise Nagle's algorithm may hold back the end of a request for some 40 ms.
                 stream.set_nodelay(true)?;
-                return secured(address, stream);
+                return secured(address, stream, trust);
             }
             Err(error) => last = Some(error),
         }
@@ -73,8 +100,8 @@ pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
     Err(last.unwrap_or_else(|| io::Error::other("the name stands for no address")))
 }
 
-fn secured(address: &str, stream: TcpStream) -> io::Result<Socket> {
-    let Some(trust) = TRUST.get() else { return Ok(Socket(Box::new(stream))) };
+fn secured(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {
+    let Some(trust) = trust else { return Ok(Socket(Box::new(stream))) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     // A certificate names an IPv6 address without the brackets.
     let host = host.trim_start_matches('[').trim_end_matches(']');

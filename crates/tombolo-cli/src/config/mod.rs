@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tombolo::{Consistency, Evict};
 
-use crate::exit::Misuse;
+use crate::misuse::Misuse;
 
 pub use setting::Setting;
 pub use settings::{Config, SETTINGS};
@@ -87,6 +87,23 @@ impl Config {
         Ok(())
     }
 
+    /// Refuses a Sentinel that would send the clients of other machines to their own.
+    fn check_sentinel(&self) -> Result<(), Misuse> {
+        let Some(sentinel) = self.sentinel.filter(|address| !address.ip().is_loopback()) else {
+            return Ok(());
+        };
+        let resp = self.resp.ip();
+        let tells_loopback = resp.is_loopback()
+            || resp.is_unspecified() && self.advertise.is_none() && self.listen.ip().is_loopback();
+        if tells_loopback && self.advertise_resp.is_none() {
+            return Err(Misuse(format!(
+                "--sentinel: the clients of {sentinel} would be sent to a loopback address. Give \
+                 --resp an address that they reach, or add --advertise-resp HOST:PORT"
+            )));
+        }
+        Ok(())
+    }
+
     /// Checks values that are valid alone, but may contradict each other.
     fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
         self.check_doors()?;
@@ -114,7 +131,9 @@ impl Config {
                 self.listen
             )));
         }
-        let sockets = [("resp", self.resp), ("http", self.http), ("listen", self.listen)];
+        self.check_sentinel()?;
+        let mut sockets = vec![("resp", self.resp), ("http", self.http), ("listen", self.listen)];
+        sockets.extend(self.sentinel.map(|address| ("sentinel", address)));
         for (index, (first, one)) in sockets.iter().enumerate() {
             for (second, other) in &sockets[index + 1..] {
                 // Port 0 means any free port, so two such addresses do not collide.

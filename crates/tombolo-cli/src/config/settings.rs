@@ -17,7 +17,7 @@ use super::value::{
     SIZE, SOCKET, THREADS, TRUTH,
 };
 use super::{Setting, Sources};
-use crate::exit::Misuse;
+use crate::misuse::Misuse;
 
 /// Makes [`Config`] and [`SETTINGS`] of rows `"key" field: Type = VALUES, default "text";`.
 ///
@@ -78,6 +78,14 @@ settings! {
 
     /// Address for Redis clients.
     "resp" resp: SocketAddr = SOCKET, default "127.0.0.1:7379";
+
+    /// Address on which the node answers as a Redis Sentinel. The master has the name of the
+    /// cluster [default: no such port].
+    "sentinel" sentinel: Option<SocketAddr> = SOCKET;
+
+    /// Address that Sentinels tell clients for this node [default: that of --resp; if that is every
+    /// address, with the host that other nodes dial].
+    "advertise-resp" advertise_resp: Option<String> = HOST_PORT;
 
     /// Address for health, metrics and status over HTTP.
     "http" http: SocketAddr = SOCKET, default "127.0.0.1:7380";

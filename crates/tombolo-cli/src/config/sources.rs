@@ -8,7 +8,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use super::setting::{CONFIDENTIAL, Parse, Value, alias, variable as variable_of};
 use super::{SETTINGS, Setting};
-use crate::exit::Misuse;
+use crate::misuse::Misuse;
 
 /// Settings that take further values from numbered variables, such as `TOMBOLO_SECRET_2`. Their
 /// values may contain any character, so no separator would be safe.

@@ -14,7 +14,8 @@ use tombolo_server::http::view::ConflictsView;
 
 use crate::args::{ChoiceArgs, ConflictsArgs, ResolveArgs, UndoArgs};
 use crate::client::{Api, ApiError, escaped};
-use crate::exit::{Exit, Misuse};
+use crate::exit::Exit;
+use crate::misuse::Misuse;
 use crate::terminal::{print_error, print_json, print_line, wants_colours};
 
 pub use render::render;

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 use tombolo::Status;
 use tombolo::status::{MemberState, Verdict};
 
-use super::interrupt::Interrupt;
 use super::node::{Node, Plan};
+use crate::interrupt::Interrupt;
 
 /// Time limit for every condition that the demo waits for.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);

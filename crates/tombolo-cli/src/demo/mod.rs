@@ -1,7 +1,6 @@
 //! `tombolo demo`: a cluster of real node processes on this machine.
 
 mod cluster;
-mod interrupt;
 mod node;
 mod tour;
 
@@ -14,10 +13,10 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::args::DemoArgs;
 use crate::exit::Exit;
+use crate::interrupt::{INTERRUPTED, Interrupt};
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::measured;
 use cluster::Cluster;
-use interrupt::{INTERRUPTED, Interrupt};
 use node::{Node, Plan, program};
 
 /// Interval for checking that the processes still run.
@@ -34,7 +33,7 @@ pub fn run(args: &DemoArgs) -> Exit {
     let plans = Plan::all(args.nodes, args.base_port);
     // Check all ports first. Otherwise one node could fail while others are already running.
     check_ports(&plans)?;
-    let interrupt = Interrupt::listen().context("cannot listen to signals")?;
+    let interrupt = Interrupt::listen(true).context("cannot listen to signals")?;
     let began = Instant::now();
     let mut cluster = Cluster::start(plans, interrupt)?;
     print_line(format!(

@@ -13,7 +13,8 @@ use serde_json::json;
 
 use crate::args::{JoinArgs, TableArgs};
 use crate::client::{Api, STATUS_WITHIN};
-use crate::exit::{Exit, Misuse};
+use crate::exit::Exit;
+use crate::misuse::Misuse;
 use crate::terminal::{print_line, wants_colours};
 
 pub use progress::run as progress;

@@ -12,6 +12,7 @@ const BACKLOG: u32 = 4096;
 /// The sockets for clients.
 pub(super) struct Listeners {
     pub(super) resp: TcpListener,
+    pub(super) sentinel: Option<TcpListener>,
     pub(super) http: TcpListener,
 }
 
@@ -20,7 +21,11 @@ pub(super) struct Listeners {
 pub(super) fn open(config: &Config) -> anyhow::Result<Listeners> {
     let open =
         |flag, address| listen(address).map_err(|error| cannot_listen(flag, address, &error));
-    Ok(Listeners { resp: open("resp", config.resp)?, http: open("http", config.http)? })
+    Ok(Listeners {
+        resp: open("resp", config.resp)?,
+        sentinel: config.sentinel.map(|address| open("sentinel", address)).transpose()?,
+        http: open("http", config.http)?,
+    })
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -4,6 +4,7 @@ mod limits;
 mod listen;
 mod log;
 mod memory;
+mod sentinel;
 mod signals;
 
 use std::num::NonZeroUsize;
@@ -120,7 +121,8 @@ async fn serve(
         node.status().address,
     );
     let shutdown = CancellationToken::new();
-    let mut servers = spawn_servers(listeners, &node, config, (tls, users), connections, &shutdown);
+    let mut servers =
+        spawn_servers(listeners, &node, config, (tls, users), connections, &shutdown)?;
     let ended = tokio::select! {
         () = signals.next() => Ok(()),
         reason = node.stopped() => Err(anyhow::Error::new(reason).context("this node had to stop")),
@@ -231,7 +233,9 @@ fn spawn_servers(
     (tls, acl_file): (Option<Tls>, Option<AclFile>),
     connections: Connections,
     shutdown: &CancellationToken,
-) -> JoinSet<anyhow::Result<()>> {
+) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
+    let data = listeners.resp.local_addr()?;
+    let sentinel = listeners.sentinel.map(|listener| sentinel::port(listener, data, node, config));
     if let Some(tls) = tls.clone() {
         let shutdown = shutdown.clone();
         tokio::spawn(async move { tls.follow(shutdown, || {}).await });
@@ -264,12 +268,13 @@ fn spawn_servers(
         // The Redis server measures these times, and the metrics over HTTP show them.
         ack_latencies: Arc::clone(&resp.ack_latencies),
     };
-    let resp = resp::run(listeners.resp, node.clone(), resp, shutdown.clone());
+    let resp =
+        resp::run(listeners.resp, sentinel.transpose()?, node.clone(), resp, shutdown.clone());
     let http = http::run(listeners.http, node.clone(), http, shutdown.clone());
     let mut servers = JoinSet::new();
     servers.spawn(async { resp.await.context("RESP ended") });
     servers.spawn(async { http.await.context("HTTP ended") });
-    servers
+    Ok(servers)
 }
 
 /// Explains the end of a server that ended by itself, which is always an error.

@@ -114,6 +114,7 @@ async function browseTypes(page, redis) {
   await redis.rpush("shape:list", "first", "second");
   await redis.sadd("shape:set", "member");
   await redis.zadd("shape:zset", 1.5, "ranked");
+  await redis.xadd("shape:stream", "7-1", "event", "opened");
   await redis.set("shape:string", "text");
   await visit(page, "Data");
   await page.getByLabel("Table").fill("default");
@@ -124,6 +125,7 @@ async function browseTypes(page, redis) {
     ["list", "second"],
     ["set", "member"],
     ["zset", "ranked"],
+    ["stream", "opened"],
     ["string", "text"],
   ]) {
     const row = page.getByRole("row", { name: new RegExp(`shape:${type} ${type} .*${content}`) });

@@ -9,10 +9,12 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::common::{Node, Process, tombolo, trio, wait_until, wait_until_equal};
+use crate::common::{
+    Node, Process, free_ports, tombolo, trio, wait_until, wait_until_equal, wait_until_whole,
+};
 
 /// True if a test should run that needs the client named by `variable`.
-fn wanted(variable: &str) -> bool {
+pub fn wanted(variable: &str) -> bool {
     let told = std::env::var_os(variable).is_some_and(|value| !value.is_empty());
     let all = std::env::var("TOMBOLO_TEST_CLIENTS").is_ok_and(|value| value == "1");
     if !told && !all {
@@ -40,16 +42,22 @@ fn ports(nodes: &[Node]) -> Vec<String> {
     nodes.iter().map(|node| node.ports.to_string()).collect()
 }
 
-/// Starts three nodes with a certificate. Returns them with the file of its authority.
-fn trio_with_tls(folder: &Path) -> ([Node; 3], PathBuf) {
+/// Makes a certificate. Returns the flags that give it to a node, and the file of its authority.
+fn certify(folder: &Path) -> ([String; 2], PathBuf) {
     for words in [&["init"][..], &["issue", "node"]] {
         let mut command = tombolo();
         command.arg("certs").args(words).arg("--dir").arg(folder);
         run(command);
     }
     let file = |name: &str| folder.join(name).display().to_string();
-    let nodes = trio(&["--tls-cert", &file("node.pem"), "--tls-key", &file("node-key.pem")]);
-    (nodes, folder.join("ca.pem"))
+    let certificate = format!("--tls-cert={}", file("node.pem"));
+    ([certificate, format!("--tls-key={}", file("node-key.pem"))], folder.join("ca.pem"))
+}
+
+/// Starts three nodes with a certificate. Returns them with the file of its authority.
+fn trio_with_tls(folder: &Path) -> ([Node; 3], PathBuf) {
+    let (flags, authority) = certify(folder);
+    (trio(&flags.each_ref().map(String::as_str)), authority)
 }
 
 fn python(name: &str, nodes: &[Node]) -> Command {
@@ -86,6 +94,29 @@ fn redis_py_works_over_tls() {
     let mut command = python("redis_py.py", &nodes);
     command.env("CA", authority);
     assert!(run(command).contains("redis-py: all checks passed"));
+}
+
+#[test]
+fn redis_py_asks_the_sentinels_over_tls_and_goes_on_when_the_master_is_killed() {
+    if !wanted("TOMBOLO_TEST_PYTHON") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let ([certificate, key], authority) = certify(folder.path());
+    let ports = [free_ports(4), free_ports(4), free_ports(4)];
+    let join = format!("--join=127.0.0.1:{}", ports[0] + 2);
+    let nodes = [0, 1, 2].map(|at| {
+        let sentinel = format!("--sentinel=127.0.0.1:{}", ports[at] + 3);
+        let told = format!("--advertise-resp=localhost:{}", ports[at]);
+        let own = [&certificate, &key, &join, &sentinel, &told].map(String::as_str);
+        let flags = [&own[..], &["--cluster-name=shop", "--password=word"]].concat();
+        Node::start_on(ports[at], &format!("n{}", at + 1), &flags)
+    });
+    wait_until_whole(&nodes);
+    let mut command = python("sentinel.py", &[]);
+    command.args(ports.map(|port| (port + 3).to_string()));
+    command.arg(nodes[0].process.id().to_string()).arg(authority).arg("word");
+    run(command);
 }
 
 #[test]

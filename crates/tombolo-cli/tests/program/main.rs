@@ -8,6 +8,8 @@ mod data;
 mod demo;
 mod discovery;
 mod eviction;
+mod export;
+mod import;
 mod membership;
 mod operate;
 mod overload;

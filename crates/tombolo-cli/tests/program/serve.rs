@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::net::TcpListener;
 use std::process::Stdio;
 
-use crate::common::{Node, addresses, free_ports, tombolo, wait_until};
+use crate::common::{Node, PATIENCE, Process, addresses, free_ports, tombolo, wait_until};
 use rustix::process::Signal;
 use tombolo_cli::client::{Client, Reply};
 
@@ -56,6 +56,25 @@ fn every_command_has_a_manual_page() {
     let page = std::fs::read_to_string(folder.path().join("man/man1/tombolo-serve.1")).unwrap();
     assert!(page.contains("cluster\\-name"), "{page}");
     assert!(folder.path().join("bash-completion/completions/tombolo.bash").exists());
+}
+
+#[test]
+fn a_sentinel_of_a_node_on_every_address_names_the_host_that_other_nodes_dial() {
+    let ports = free_ports(4);
+    let mut command = tombolo();
+    command.args(["serve", "--insecure"]).args(&addresses(ports)[2..]);
+    command.arg(format!("--resp=0.0.0.0:{ports}"));
+    command.arg(format!("--advertise=localhost:{}", ports + 2));
+    command.arg(format!("--sentinel=0.0.0.0:{}", ports + 3));
+    let process = Process::start(command);
+    process.wait_for_output("serves RESP");
+    let named = ["localhost".to_owned(), ports.to_string()].map(|word| Reply::Bulk(Some(word)));
+    let sentinel = format!("127.0.0.1:{}", ports + 3);
+    let mut client = Client::connect(&sentinel, PATIENCE).unwrap();
+    wait_until("the node is named", || {
+        let reply = client.call(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "tombolo"]).unwrap();
+        reply == Reply::Array(named.to_vec())
+    });
 }
 
 #[test]
@@ -115,6 +134,7 @@ fn values_that_contradict_each_other_are_refused_like_invalid_ones() {
     let names = (0..9).map(|number| format!("c{number}")).collect::<Vec<_>>().join(",");
     for (flag, value, reason) in [
         ("--silence-timeout", "600ms", "at least twice ping_interval"),
+        ("--sentinel", "0.0.0.0:7382", "would be sent to a loopback address"),
         ("--cluster-name", &names, "9 cluster names are given"),
     ] {
         let mut arguments = addresses(free_ports(3));

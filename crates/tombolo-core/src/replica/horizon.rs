@@ -33,22 +33,12 @@ impl Horizon {
         !self.ahead.is_empty()
     }
 
-    /// Drops the horizon, and so ends catching up.
-    pub fn clear(&mut self) {
-        *self = Horizon::default();
-    }
-
-    /// Drops the horizon once `expects_more` has been false for `calm` milliseconds. Returns true
-    /// if it is dropped now.
-    pub fn clear_when_calm(&mut self, expects_more: bool, now: Millis, calm: u64) -> bool {
+    /// Returns true once `expects_more` has been false for `calm` milliseconds of catching up.
+    pub(super) fn is_calm(&mut self, expects_more: bool, now: Millis, calm: u64) -> bool {
         if expects_more || !self.is_catching_up() {
             self.calm_since = None;
             return false;
         }
-        let ends = now.since(*self.calm_since.get_or_insert(now)) >= calm;
-        if ends {
-            self.clear();
-        }
-        ends
+        now.since(*self.calm_since.get_or_insert(now)) >= calm
     }
 }

@@ -204,6 +204,7 @@ impl<S: Store> Replica<S> {
             // Only a faulty peer names writes that this process has not made.
             if origin != self.me && seq > self.origins.seen(origin) {
                 self.horizon.raise(Dot { origin, seq });
+                self.store.show_catching_up(true);
                 self.stirred = true;
             }
         }
@@ -224,9 +225,20 @@ impl<S: Store> Replica<S> {
         &self.horizon
     }
 
-    /// Mutable access to the horizon, to drop it.
-    pub fn horizon_mut(&mut self) -> &mut Horizon {
-        &mut self.horizon
+    /// Drops the horizon, and so ends catching up.
+    pub fn drop_horizon(&mut self) {
+        self.horizon = Horizon::default();
+        self.store.show_catching_up(false);
+    }
+
+    /// Drops the horizon once `expects_more` has been false for `calm` milliseconds. Returns true
+    /// if it is dropped now.
+    pub fn drop_horizon_when_calm(&mut self, expects_more: bool, now: Millis, calm: u64) -> bool {
+        let ends = self.horizon.is_calm(expects_more, now, calm);
+        if ends {
+            self.drop_horizon();
+        }
+        ends
     }
 
     /// Number of times that [`Replica::claim`] has advanced `seen`.

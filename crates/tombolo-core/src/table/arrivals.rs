@@ -141,7 +141,7 @@ impl<S: Store> Table<S> {
     pub fn open(&mut self) {
         self.is_open = true;
         if self.is_whole() {
-            self.content.replica_mut().horizon_mut().clear();
+            self.content.replica_mut().drop_horizon();
         }
     }
 
@@ -207,10 +207,6 @@ impl<S: Store> Table<S> {
         let ahead = self.content.replica().ahead();
         let first = |origin| Dot { origin, seq: self.seen_of(origin) + 1 };
         let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
-        self.content
-            .replica_mut()
-            .horizon_mut()
-            .clear_when_calm(expects_more, now, calm)
-            .then_some(ahead)
+        self.content.replica_mut().drop_horizon_when_calm(expects_more, now, calm).then_some(ahead)
     }
 }

@@ -15,6 +15,11 @@ impl<S: Store> Table<S> {
         self.duty.serves && !self.paused
     }
 
+    /// The leader that this node follows, or else this node.
+    pub fn leader(&self) -> Incarnation {
+        self.duty.relay.as_ref().map_or(self.me(), |relay| relay.leader)
+    }
+
     /// Sets this node's part in the leadership. The node machine calls this.
     pub fn set_duty(&mut self, duty: Duty) {
         self.content.replica_mut().set_leads(duty.serves);

@@ -120,6 +120,6 @@ impl<S: Store> Table<S> {
         replica.rewind(Incarnation::LOG);
         replica.claim(Incarnation::LOG, logged);
         replica.observe(stamp);
-        replica.horizon_mut().clear();
+        replica.drop_horizon();
     }
 }

@@ -10,11 +10,13 @@ mod lifetime;
 mod place;
 mod position;
 mod reach;
+pub(crate) mod stream;
 mod sum;
 
 pub use lifetime::Lifetime;
 pub use place::Place;
 pub use reach::{Reach, Tally};
+pub use stream::{StreamId, stream_filing, stream_order};
 pub use sum::{SUM_NAME, Sum, Total};
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
@@ -38,6 +40,8 @@ pub enum CollectionType {
     Set,
     /// Elements in an order that their writers chose.
     List,
+    /// Entries in the order of their ids, and consumer groups.
+    Stream,
 }
 
 /// Role of a record in its collection.
@@ -75,7 +79,7 @@ pub struct PartKey<'a> {
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 9] = [
+    pub const ALL: [Role; 10] = [
         Role::Lifetime,
         Role::Cleared,
         Role::Member(CollectionType::Counter),
@@ -83,6 +87,7 @@ impl Role {
         Role::Member(CollectionType::SortedSet),
         Role::Member(CollectionType::Set),
         Role::Member(CollectionType::List),
+        Role::Member(CollectionType::Stream),
         Role::Increments(CollectionType::Hash),
         Role::Increments(CollectionType::SortedSet),
     ];
@@ -128,6 +133,7 @@ impl Role {
                 CollectionType::Set => 3,
                 CollectionType::List => 4,
                 CollectionType::Counter => 5,
+                CollectionType::Stream => 7,
             }
         }
         match self {

@@ -24,7 +24,6 @@ const NAMES: &[&str] = &[
     "pfdebug",
     "pfselftest",
     "psync",
-    "replconf",
     "replicaof",
     "restore-asking",
     "save",
@@ -32,22 +31,6 @@ const NAMES: &[&str] = &[
     "shutdown",
     "slaveof",
     "swapdb",
-    "sync",
-    "xack",
-    "xadd",
-    "xautoclaim",
-    "xclaim",
-    "xdel",
-    "xgroup",
-    "xinfo",
-    "xlen",
-    "xpending",
-    "xrange",
-    "xread",
-    "xreadgroup",
-    "xrevrange",
-    "xsetid",
-    "xtrim",
 ];
 
 /// True for a command of Redis that this server lacks, or a subcommand of it.
@@ -65,6 +48,6 @@ mod tests {
     fn no_command_of_this_server_is_listed() {
         assert!(NAMES.is_sorted());
         assert_eq!(NAMES.iter().find(|name| named(name.as_bytes()).is_some()), None);
-        assert!(is_known("xinfo|stream") && is_known("debug") && !is_known("get"));
+        assert!(is_known("debug|sleep") && is_known("debug") && !is_known("get"));
     }
 }

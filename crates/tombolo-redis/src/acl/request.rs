@@ -50,20 +50,23 @@ impl Denied {
         }
     }
 
-    /// The refusal in the words of Redis, after "this user has no permissions to".
-    pub fn text(self, spec: &Spec) -> String {
-        match self {
+    /// The refusal in the words of Redis.
+    pub fn text(self, user: &str, spec: &Spec) -> String {
+        let what = match self {
             Denied::Command => format!("run the '{}' command", spec.name),
             Denied::AllKeys => format!("access all keys, which '{}' needs here", spec.name),
             Denied::Database => "access the database".to_owned(),
-            Denied::Key(_) => "access one of the keys used as arguments".to_owned(),
-            Denied::Channel(_) => "access one of the channels used as arguments".to_owned(),
-        }
+            Denied::Key(_) => return "No permissions to access a key".to_owned(),
+            Denied::Channel(_) => return "No permissions to access a channel".to_owned(),
+        };
+        format!("User {user} has no permissions to {what}")
     }
-}
 
-/// Refusal texts for the contexts in which Redis uses different wording.
-impl Denied {
+    /// The error of a command that a script calls.
+    pub fn text_in_script(self, user: &str, spec: &Spec) -> String {
+        format!("ERR ACL failure in script: {}", self.text(user, spec))
+    }
+
     /// The reason for which EXEC refuses a command that was queued.
     pub fn text_in_exec(self) -> &'static str {
         match self {
@@ -71,23 +74,6 @@ impl Denied {
             Denied::Database => "no permission to access the database",
             Denied::AllKeys | Denied::Key(_) => "no permission to touch the specified keys",
             Denied::Channel(_) => "no permission to access one of the channels used as arguments",
-        }
-    }
-
-    /// The error of a command that a script calls.
-    pub fn text_in_script(self) -> &'static str {
-        match self {
-            Denied::Command | Denied::Database => {
-                "ERR The user executing the script can't run this command or subcommand"
-            }
-            Denied::AllKeys | Denied::Key(_) => {
-                "ERR The user executing the script can't access at least one of the keys \
-                 mentioned in the command arguments"
-            }
-            Denied::Channel(_) => {
-                "ERR The user executing the script can't publish to the channel mentioned in the \
-                 command"
-            }
         }
     }
 }

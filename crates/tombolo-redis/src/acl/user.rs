@@ -32,9 +32,8 @@ pub struct User {
     is_on: bool,
     /// True if any password is accepted (`nopass`).
     is_open: bool,
-    /// The flag `sanitize-payload` or its opposite, which are accepted without effect: payloads of
-    /// RESTORE are always checked.
-    sanitizes: Option<bool>,
+    /// The flag `skip-sanitize-payload`, which has no effect: RESTORE always checks its payload.
+    skips_sanitizing: bool,
     passwords: Vec<Hash>,
     /// The selector that rules outside of brackets change.
     root: Selector,
@@ -113,8 +112,8 @@ impl User {
             b"" => {}
             b"on" => self.is_on = true,
             b"off" => self.is_on = false,
-            b"skip-sanitize-payload" => self.sanitizes = Some(false),
-            b"sanitize-payload" => self.sanitizes = Some(true),
+            b"skip-sanitize-payload" => self.skips_sanitizing = true,
+            b"sanitize-payload" => self.skips_sanitizing = false,
             b"nopass" => {
                 self.is_open = true;
                 self.passwords.clear();
@@ -124,7 +123,7 @@ impl User {
                 self.passwords.clear();
             }
             b"clearselectors" => self.others.clear(),
-            b"reset" => *self = User { sanitizes: Some(true), ..User::default() },
+            b"reset" => *self = User::default(),
             // All other rules begin with a character that identifies their kind.
             _ => return self.apply_more(rule, table),
         }
@@ -239,7 +238,7 @@ impl User {
         let flags = [
             Some(if self.is_on { "on" } else { "off" }),
             self.is_open.then_some("nopass"),
-            self.sanitizes.map(|it| if it { "sanitize-payload" } else { "skip-sanitize-payload" }),
+            Some(if self.skips_sanitizing { "skip-sanitize-payload" } else { "sanitize-payload" }),
         ];
         flags.into_iter().flatten()
     }
@@ -464,7 +463,7 @@ mod tests {
         "(~a +get)",
         "(db=1 &a -@all)",
         "clearselectors",
-        "+xadd",
+        "+swapdb",
         "",
     ];
 

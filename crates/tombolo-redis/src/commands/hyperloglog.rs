@@ -32,6 +32,8 @@ const INDEX_BITS: u32 = 14;
 const REGISTER_BITS: usize = 6;
 /// Magic bytes, encoding, three unused bytes, and eight bytes of a cached count.
 const HEADER: usize = 16;
+/// Position of the cached count.
+const COUNT: usize = 8;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 
@@ -280,7 +282,13 @@ fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
             let (mut registers, expires) = found.unwrap_or_default();
             let changed = registers.merge(added) || is_new;
             if changed {
-                at.put(key, &registers.to_bytes(), expires)?;
+                let mut value = registers.to_bytes();
+                // Redis leaves the cached count, so that its strings and these stay equal.
+                let count = COUNT..HEADER - 1;
+                at.string(key, |old| {
+                    old.map(|old| value[count.clone()].copy_from_slice(&old.bytes()[count.clone()]))
+                })?;
+                at.put(key, &value, expires)?;
             }
             changed
         }

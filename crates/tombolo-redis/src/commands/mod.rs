@@ -19,6 +19,7 @@ mod server;
 mod set;
 mod small;
 mod sorted_set;
+mod stream;
 mod string;
 mod waits;
 
@@ -36,6 +37,7 @@ pub(crate) const GROUPS: &[(Group, &[Spec])] = &[
     (Group::Set, set::ROWS),
     (Group::List, list::ROWS),
     (Group::SortedSet, sorted_set::ROWS),
+    (Group::Stream, stream::ROWS),
     (Group::Bitmap, bitmap::ROWS),
     (Group::HyperLogLog, hyperloglog::ROWS),
     (Group::Geo, geo::ROWS),

@@ -8,7 +8,7 @@ use crate::{
         arguments::parse_integer,
         small::{is_intset, is_listpack},
     },
-    protocol::{Args, Failure, Reply, precise},
+    protocol::{Args, Failure, Reply, shortest},
     spec::Done,
 };
 
@@ -16,6 +16,9 @@ use crate::{
 const DEFAULT_COUNT: usize = 10;
 /// Limit of COUNT. Longer steps would delay other connections, and COUNT is only a hint.
 const MAX_COUNT: usize = 4096;
+
+const ONLY_IN_HSCAN: &str = "ERR NOVALUES option can only be used in HSCAN";
+
 /// The cursor and the options of a scan.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Options<'a> {
@@ -56,6 +59,9 @@ impl<'a> Options<'a> {
                 },
                 b"type" if of.is_none() => options.wanted = Some(value()?),
                 b"novalues" if of == Some(CollectionType::Hash) => options.with_values = false,
+                b"novalues" => return Err(Failure::other(ONLY_IN_HSCAN)),
+                // Valkey has this option.
+                b"noscores" if of == Some(CollectionType::SortedSet) => options.with_values = false,
                 _ => return Err(Failure::Syntax),
             }
         }
@@ -113,7 +119,7 @@ pub(super) fn scan(
         written += 1;
         if with_values {
             match of {
-                CollectionType::SortedSet => reply.text(&precise(member.score())),
+                CollectionType::SortedSet => reply.text(&shortest(member.score())),
                 _ => reply.bulk(member.value()),
             }
             written += 1;

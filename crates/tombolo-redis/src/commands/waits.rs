@@ -1,13 +1,13 @@
-//! The keys that blocking commands wait for, and the positions of their timeouts.
+//! The keys that blocking pops wait for, and their timeouts.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
-use tombolo_data::Transaction;
+use tombolo_data::{Transaction, Value};
 
 use crate::{
     commands::arguments::parse_keys,
-    protocol::{Args, Failure, Reply},
-    spec::{Executed, Nothing, Pop, Run, Waits},
+    protocol::{Args, Failure, Reply, parse_float},
+    spec::{Executed, Nothing, Pop, Run, Wait, Waits},
 };
 
 /// Result of the function of a blocking command.
@@ -23,16 +23,37 @@ pub(super) const fn pop(
 }
 
 /// `key [key ...] timeout`
-pub(super) fn all_keys(args: Args<'_>) -> Result<(Range<usize>, usize), Failure> {
-    Ok((1..args.len() - 1, args.len() - 1))
+pub(super) fn all_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    for_element(1..args.len() - 1, args.at(args.len() - 1))
 }
 
 /// `source destination ... timeout`. A move does not wait for its destination.
-pub(super) fn source(args: Args<'_>) -> Result<(Range<usize>, usize), Failure> {
-    Ok((1..2, args.len() - 1))
+pub(super) fn source(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    for_element(1..2, args.at(args.len() - 1))
 }
 
 /// `timeout numkeys key [key ...] ...`
-pub(super) fn counted_keys(args: Args<'_>) -> Result<(Range<usize>, usize), Failure> {
-    Ok((3..parse_keys(args, 2)?.1, 1))
+pub(super) fn counted_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    for_element(3..parse_keys(args, 2)?.1, args.at(1))
+}
+
+fn for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static>>, Failure> {
+    let seconds = parse_float(seconds).filter(|seconds| *seconds < f64::INFINITY);
+    let text = "ERR timeout is not a float or out of range";
+    let seconds = seconds.ok_or_else(|| Failure::other(text))?;
+    if seconds < 0.0 {
+        return Err(Failure::other("ERR timeout is negative"));
+    }
+    // Redis counts milliseconds in an `i64`, and a longer timeout could overflow the deadline.
+    if seconds * 1e3 >= i64::MAX as f64 {
+        return Err(Failure::other("ERR timeout is out of range"));
+    }
+    let timeout = Duration::try_from_secs_f64(seconds).map_err(|_| Failure::other(text))?;
+    // As in Redis, a timeout of 0 means waiting for ever.
+    let timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
+    Ok(Some(Wait { keys, timeout, line: Some(&[]), may_succeed: has_elements, pin: None }))
+}
+
+fn has_elements(at: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize>) -> bool {
+    keys.any(|key| at.value(args.at(key), |it| matches!(it, Value::List(_) | Value::SortedSet(_))))
 }

@@ -80,8 +80,8 @@ pub(super) struct Executor<'e> {
     pub(super) is_exec: bool,
     /// Number of further commands that may be noted for MONITOR.
     shown: usize,
-    /// Total size of the messages that scripts have published, in bytes.
-    published: usize,
+    /// Total size of the messages and the read keys that are noted for scripts, in bytes.
+    noted: usize,
 }
 
 impl<'e> Executor<'e> {
@@ -106,12 +106,12 @@ impl<'e> Executor<'e> {
             has_begun: false,
             is_exec: false,
             shown,
-            published: 0,
+            noted: 0,
         }
     }
 
     /// Finds the row of a command of a call, and checks that the command may run.
-    pub(super) fn admit(&self, args: Args<'_>) -> Result<&'e Spec, Failure> {
+    pub(super) fn admit(&mut self, args: Args<'_>) -> Result<&'e Spec, Failure> {
         // The client's node has checked the command, but may run a version with more commands.
         let spec =
             self.table.resolve(args)?.ok_or_else(|| Failure::other("ERR unknown command"))?;
@@ -123,6 +123,7 @@ impl<'e> Executor<'e> {
             && !matches!(spec.run, Run::Script(_))
             && let Err(denied) = self.check(spec, args)
         {
+            self.note_refusal(denied, spec, args, false);
             return Err(Failure::Other(format!(
                 "NOPERM ACLs rules changed between the moment the transaction was accumulated and \
                  the EXEC call. This command is no longer allowed for the following reason: {}",
@@ -180,17 +181,16 @@ impl<'e> Executor<'e> {
                 }
                 let before = transaction.hits_and_misses();
                 run(transaction, args, reply)?;
-                if spec.has(READ) && spec.has_keys() {
-                    let after = transaction.hits_and_misses();
-                    self.notes.hits += after.0 - before.0;
-                    self.notes.misses += after.1 - before.1;
-                }
+                self.note_lookups(transaction, spec, before);
             }
             Run::Pop(pop) => {
                 // As in Redis, a bad timeout is an error even if there is an element.
-                pop.wait(args)?;
+                (pop.waits)(args)?;
                 self.has_begun = true;
-                return (pop.run)(transaction, args, reply);
+                let before = transaction.hits_and_misses();
+                let executed = (pop.run)(transaction, args, reply)?;
+                self.note_lookups(transaction, spec, before);
+                return Ok(executed);
             }
             Run::Script(kind) => self.script(transaction, kind, spec, args, reply)?,
             Run::Help => self.table.help(spec, reply),
@@ -200,19 +200,29 @@ impl<'e> Executor<'e> {
                 reply.ok();
             }
             Run::Publish { is_shard } => self.publish(is_shard, args, reply)?,
-            Run::Server(_) => return Err(Failure::NotInside(spec.name)),
+            Run::Server(_) => spec.in_script.ok_or(Failure::NotInside(spec.name))?(args, reply)?,
         }
         Ok(Executed::Replied)
+    }
+
+    /// Notes the hits and misses of a reading command, which began with the counts `before`.
+    #[inline]
+    fn note_lookups(&mut self, transaction: &Transaction<'_>, spec: &Spec, before: (u64, u64)) {
+        if spec.has(READ) && spec.has_keys() {
+            let after = transaction.hits_and_misses();
+            self.notes.hits += after.0 - before.0;
+            self.notes.misses += after.1 - before.1;
+        }
     }
 
     /// Notes a message. It is sent after the commit, so the reply counts no receivers.
     fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> Done {
         // Messages travel to the client's node with the replies, and have the same limit.
-        if self.published > self.header.max_reply {
+        if self.noted > self.header.max_reply {
             return Err(Failure::ReplyTooLarge(self.header.max_reply));
         }
         let message = Message { is_shard, channel: args.at(1).into(), payload: args.at(2).into() };
-        self.published += size_of::<Message>() + message.channel.len() + message.payload.len();
+        self.noted += size_of::<Message>() + message.channel.len() + message.payload.len();
         self.notes.messages.push(message);
         reply.integer(0);
         Ok(())
@@ -222,6 +232,14 @@ impl<'e> Executor<'e> {
         let Some(user) = &self.user else { return Ok(()) };
         // The rights were already narrowed to the transaction's table, so no table name is needed.
         user.check(&Request { spec, args, table: "", database: &|_| String::new() })
+    }
+
+    fn note_refusal(&mut self, denied: Denied, spec: &Spec, args: Args<'_>, is_of_script: bool) {
+        if self.notes.refused.len() < REFUSALS {
+            let reason = denied.reason().to_owned();
+            let object = denied.object(spec, args).to_vec();
+            self.notes.refused.push(Refusal { reason, object, is_of_script });
+        }
     }
 
     fn script(
@@ -308,7 +326,7 @@ impl<'e> Executor<'e> {
         only_reads: bool,
         reply: &mut Reply,
     ) -> Done {
-        let spec = self.admit_from_script(args, only_reads).map_err(Failure::other)?;
+        let spec = self.admit_from_script(args, only_reads).map_err(Failure::Other)?;
         self.notes.count_call(spec.name, self.script_began);
         if self.shown > 0 {
             let words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
@@ -322,33 +340,40 @@ impl<'e> Executor<'e> {
             let elsewhere = self.selected.filter(|_| !self.has_begun);
             return Err(elsewhere.map_or(Failure::OneDatabase, Failure::Elsewhere));
         }
-        self.run(transaction, spec, args, reply).map(drop)
+        if self.header.notes_reads && spec.has(READ) {
+            self.notes.read.extend(spec.keys_of(args).map(<[u8]>::to_vec));
+            self.noted +=
+                spec.keys_of(args).map(|key| size_of::<Vec<u8>>() + key.len()).sum::<usize>();
+            if self.noted > self.header.max_reply {
+                return Err(Failure::ReplyTooLarge(self.header.max_reply));
+            }
+        }
+        // No other client can add an element during a script, so a command does not wait.
+        if self.run(transaction, spec, args, reply)? == Executed::Nothing
+            && let Run::Pop(pop) = &spec.run
+        {
+            (pop.nothing)(reply);
+        }
+        Ok(())
     }
 
     /// Finds the row of a command that a script calls. The refusals are in the words of Redis.
-    fn admit_from_script(
-        &mut self,
-        args: Args<'_>,
-        only_reads: bool,
-    ) -> Result<&'e Spec, &'static str> {
+    fn admit_from_script(&mut self, args: Args<'_>, only_reads: bool) -> Result<&'e Spec, String> {
         let Ok(Some(spec)) = self.table.resolve(args) else {
-            return Err("ERR Unknown Redis command called from script");
+            return Err("ERR Unknown Redis command called from script".to_owned());
         };
         if !spec.takes(args.len()) {
-            return Err("ERR Wrong number of args calling Redis command from script");
+            return Err("ERR Wrong number of args calling Redis command from script".to_owned());
         }
         if !spec.is_for_scripts() {
-            return Err("ERR This Redis command is not allowed from script");
+            return Err("ERR This Redis command is not allowed from script".to_owned());
         }
         if let Err(denied) = self.check(spec, args) {
-            if self.notes.refused.len() < REFUSALS {
-                let object = denied.object(spec, args).to_vec();
-                self.notes.refused.push(Refusal { reason: denied.reason().to_owned(), object });
-            }
-            return Err(denied.text_in_script());
+            self.note_refusal(denied, spec, args, true);
+            return Err(denied.text_in_script(&self.header.user, spec));
         }
         if only_reads && spec.counts_as_write() {
-            return Err("ERR Write commands are not allowed from read-only scripts.");
+            return Err("ERR Write commands are not allowed from read-only scripts.".to_owned());
         }
         Ok(spec)
     }

@@ -15,6 +15,10 @@ pub struct Header<'a> {
     /// Rights of the client, from [`User::rights_in`](crate::acl::User::rights_in). They are
     /// checked for the commands of scripts and of EXEC. Empty if there is no restriction.
     pub rights: &'a [u8],
+    /// Name of the client's user, for refusals. Empty if there is no restriction.
+    pub user: String,
+    /// True if the keys that scripts read are noted, because the client has a cache.
+    pub notes_reads: bool,
     /// Database number of the transaction's table. `None` if the table was selected by name.
     pub here: Option<u8>,
     /// Number of the database that the client has selected, and in which a script begins.
@@ -48,6 +52,8 @@ impl Default for Header<'_> {
         Header {
             protocol: Protocol::Resp2,
             rights: &[],
+            user: String::new(),
+            notes_reads: false,
             here: None,
             selected: None,
             shown: 0,

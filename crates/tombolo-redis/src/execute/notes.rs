@@ -10,13 +10,15 @@ pub struct Notes {
     pub hits: u64,
     /// Number of keys that reading commands have not found.
     pub misses: u64,
-    /// Commands of scripts that the user has no right to, for ACL LOG.
+    /// Commands of scripts and of EXEC that the user has no right to, for ACL LOG.
     pub refused: Vec<Refusal>,
     /// Commands of scripts, for MONITOR.
     pub called: Vec<Called>,
     /// The commands that scripts have called, by name, each with a number of calls. Nodes of
     /// different versions number their commands differently.
     pub ran: Vec<(Cow<'static, str>, u64)>,
+    /// Keys that scripts have read, if the header asks for them.
+    pub read: Vec<Vec<u8>>,
     /// Messages of scripts. They are sent last, so that subscribers find the scripts' writes.
     pub messages: Vec<Message>,
 }
@@ -35,19 +37,21 @@ impl Notes {
     }
 
     pub(super) fn mark(&self) -> Mark {
-        let lengths = [self.refused.len(), self.called.len(), self.ran.len(), self.messages.len()];
+        let Notes { refused, called, ran, read, messages, .. } = self;
+        let lengths = [refused.len(), called.len(), ran.len(), read.len(), messages.len()];
         Mark { hits: self.hits, misses: self.misses, lengths }
     }
 
     /// Forgets what was noted since `mark`.
     #[inline]
     pub(super) fn rewind(&mut self, mark: Mark) {
-        let [refused, called, ran, messages] = mark.lengths;
+        let [refused, called, ran, read, messages] = mark.lengths;
         self.hits = mark.hits;
         self.misses = mark.misses;
         self.refused.truncate(refused);
         self.called.truncate(called);
         self.ran.truncate(ran);
+        self.read.truncate(read);
         self.messages.truncate(messages);
     }
 
@@ -65,16 +69,18 @@ impl Notes {
 pub(super) struct Mark {
     hits: u64,
     misses: u64,
-    lengths: [usize; 4],
+    lengths: [usize; 5],
 }
 
-/// A command of a script that the user has no right to.
+/// A command of a script or of EXEC that the user has no right to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     /// The name of the reason in ACL LOG.
     pub reason: String,
     /// The command, key or channel that was refused.
     pub object: Vec<u8>,
+    /// True if a script has called the command.
+    pub is_of_script: bool,
 }
 
 /// A command that a script has called.

@@ -9,7 +9,7 @@ use super::limit::{self, Limits};
 use super::random::Random;
 use super::{bits, json, msgpack, pack, patterns, value};
 use crate::protocol::{
-    Args, Command, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, precise, quoted,
+    Args, Command, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, quoted, shortest,
 };
 use mlua::{
     Error, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib,
@@ -223,7 +223,7 @@ pub(super) struct Engine {
 
 impl Engine {
     fn new() -> mlua::Result<Engine> {
-        // `io`, `os` and `package` are left out, so that scripts cannot reach the machine.
+        // Lua's `io`, `os` and `package` are left out, so that scripts cannot reach the machine.
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let globals = lua.globals();
@@ -316,6 +316,8 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
     host.raw_set("wrong_name", WRONG_NAME)?;
     host.raw_set("spend", lua.create_function(|_, units: f64| limit::spend(units as u64))?)?;
     host.raw_set("is_stopped", lua.create_function(|_, ()| Ok(limit::is_stopped()))?)?;
+    let clock = |_: &Lua, ()| Ok(limit::processor_time().as_secs_f64());
+    host.raw_set("clock", lua.create_function(clock)?)?;
     let caught = |_: &Lua, failure: Value| {
         // The text of a table could run code of the script.
         if !failure.is_table() {
@@ -397,7 +399,7 @@ fn gather(words: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), 
                 command.push(&text);
             }
             Value::Integer(number) => command.push(itoa::Buffer::new().format(*number).as_bytes()),
-            Value::Number(number) => command.push(precise(*number).as_bytes()),
+            Value::Number(number) => command.push(shortest(*number).as_bytes()),
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
     }

@@ -235,7 +235,7 @@ impl<'a> Limits<'a> {
 
     /// Returns the processor time since the first call.
     fn used_time(&self) -> Duration {
-        let clock = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        let clock = processor_time();
         let first = self.first_reading.get().unwrap_or(clock);
         self.first_reading.set(Some(first));
         clock - first
@@ -316,6 +316,11 @@ pub(super) fn note_failure(text: &str) {
 /// Returns true if the running script must end.
 pub(super) fn is_stopped() -> bool {
     RUNNING.with(|limits| limits.stop.get().is_some())
+}
+
+/// Returns the processor time that this thread has used.
+pub(super) fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Scripts in Lua 5.1, with the functions and libraries that Redis gives them.
 //!
 //! A script is given a function by which it calls commands, so this module knows none of them. It
-//! reads the clock only to enforce a time limit.
+//! reads the clock only to enforce a time limit, and for `os.clock`.
 
 mod bits;
 mod compiler;

@@ -8,7 +8,7 @@ local concat, select, type, tostring = table.concat, select, type, tostring
 local error, pcall_raw, xpcall_raw, resume_raw = error, pcall, xpcall, coroutine.resume
 local setfenv, set_raw, set_meta, collect = setfenv, rawset, setmetatable, collectgarbage
 
--- Tables that scripts can only read.
+-- Tables that scripts can only read, each with the table that has its content.
 local protected = set_meta({}, { __mode = 'k' })
 
 local modified = 'Attempt to modify a readonly table'
@@ -240,10 +240,20 @@ end
 function redis.log(level, ...)
   if select('#', ...) == 0 then
     error({ err = 'ERR redis.log() requires two arguments or more.' })
-  elseif type(level) ~= 'number' or level < 0 or level > 3 then
-    error({ err = 'ERR Invalid debug level.' })
   end
-  host.log(level, concat({ ... }, ' '))
+  level = tonumber(level)
+  if not level then
+    error({ err = 'ERR First argument must be a number (log level).' })
+  elseif not (level > -1 and level < 4) then
+    error({ err = 'ERR Invalid log level.' })
+  end
+  -- As in Redis, what is neither a text nor a number is left out.
+  local given, words = { ... }, {}
+  for at = 1, select('#', ...) do
+    local kind = type(given[at])
+    words[#words + 1] = (kind == 'string' or kind == 'number') and given[at] or nil
+  end
+  host.log((whole(level)), concat(words, ' '))
 end
 
 function redis.setresp(version)
@@ -271,6 +281,8 @@ end
 
 function redis.debug() end
 
+os = { clock = host.clock }
+
 local function refuse()
   error(modified, 2)
 end
@@ -278,7 +290,7 @@ end
 -- Returns a view of a table that cannot be changed, and the metatable that makes it one.
 local function readonly(content)
   local view = {}
-  protected[view] = true
+  protected[view] = content
   local meta = { __index = content, __newindex = refuse, __metatable = protected.meta or false }
   return set_meta(view, meta), meta
 end
@@ -289,6 +301,19 @@ protected.meta = readonly({})
 function setmetatable(of, meta)
   check_writable(of)
   return set_meta(of, meta)
+end
+
+local next = next
+
+function pairs(of)
+  if type(of) ~= 'table' then
+    error("bad argument #1 to 'pairs' (table expected, got " .. type(of) .. ')', 2)
+  end
+  -- The content of a view must not get into the hands of the script.
+  local content = protected[of]
+  return content and function(_, key)
+    return next(content, key)
+  end or next, of, nil
 end
 
 function rawset(of, name, value)
@@ -325,6 +350,8 @@ for name, value in pairs(globals) do
   end
 end
 globals._G = environment
+-- Valkey's name for the same table.
+globals.server = globals.redis
 getmetatable('').__metatable = protected.meta
 
 -- A forgotten `local` is an error, as in Redis.
@@ -403,7 +430,8 @@ local for_libraries = { register_function = register_function }
 for _, name in ipairs({ 'log', 'LOG_DEBUG', 'LOG_VERBOSE', 'LOG_NOTICE', 'LOG_WARNING', 'REDIS_VERSION', 'REDIS_VERSION_NUM' }) do
   for_libraries[name] = host.redis[name]
 end
-local while_loading = set_meta({ redis = (readonly(set_meta(for_libraries, strict))) }, strict)
+for_libraries = readonly(set_meta(for_libraries, strict))
+local while_loading = set_meta({ redis = for_libraries, server = for_libraries }, strict)
 
 -- Returns true and the functions of a library, or false and its failure.
 local function load_library(library)

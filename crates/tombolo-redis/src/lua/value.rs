@@ -132,7 +132,21 @@ fn write_table(
         return Ok(());
     }
     if let Some(number) = table.raw_get::<Value>("double")?.as_f64() {
-        reply.precise_double(number);
+        reply.double(number);
+        return Ok(());
+    }
+    if let Value::String(digits) = table.raw_get("big_number")? {
+        super::limit::take(digits.as_bytes().len())?;
+        reply.big_number(&digits.to_string_lossy());
+        return Ok(());
+    }
+    if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
+        && let Value::String(format) = verbatim.raw_get("format")?
+        && let Value::String(text) = verbatim.raw_get("string")?
+    {
+        super::limit::take(text.as_bytes().len())?;
+        let letter = |at: usize| format.as_bytes().get(at).copied().unwrap_or(b' ');
+        reply.verbatim_as(std::array::from_fn(letter), &text.as_bytes());
         return Ok(());
     }
     if let Value::Table(map) = table.raw_get("map")? {

@@ -22,8 +22,8 @@ pub enum Failure {
     UnknownSubcommand { command: String, got: String },
     #[error("NOAUTH Authentication required.")]
     NotAuthenticated,
-    /// The user lacks a right. Contains the action that was refused.
-    #[error("NOPERM this user has no permissions to {0}")]
+    /// The user lacks a right. Contains the text that names it.
+    #[error("NOPERM {0}")]
     NoPermission(String),
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
     WrongPassword,

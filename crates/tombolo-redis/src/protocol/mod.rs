@@ -13,15 +13,15 @@ pub use args::{Args, Command, Span};
 pub use commands::{Commands, each_command};
 pub use failure::{Failure, quoted, whole_name};
 pub use inline::words;
-pub use number::{parse_float, parse_i64, precise, without_zeros};
+pub use number::{parse_float, parse_i64, shortest, without_zeros};
 pub use parser::{Advance, Limits, Outcome, Parser, ProtocolError};
 pub use reply::{Protocol, Reply};
 pub use upcoming::UpcomingKeys;
 
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
-pub const REDIS_VERSION: &str = "7.0.15";
+pub const REDIS_VERSION: &str = "7.4.1";
 /// The same version as a number, as scripts see it.
-pub const REDIS_VERSION_NUMBER: u32 = 0x0007_000f;
+pub const REDIS_VERSION_NUMBER: u32 = 0x0007_0401;
 /// Number of databases that SELECT accepts.
 pub const DATABASES: u8 = 16;
 

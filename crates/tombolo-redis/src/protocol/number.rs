@@ -39,26 +39,22 @@ pub fn parse_float(text: &[u8]) -> Option<f64> {
     (!number.is_nan() && (number.is_finite() || is_word)).then_some(number)
 }
 
-/// Formats a number with 17 significant digits and no trailing zeros, like C's `%.17g`. Redis
-/// formats scores this way.
-pub fn precise(number: f64) -> String {
-    if !number.is_finite() {
+/// Formats a number with the fewest digits that identify it, in the notation that Redis chooses.
+pub fn shortest(number: f64) -> String {
+    if !number.is_finite() || number == 0.0 {
         return number.to_string().to_lowercase();
     }
     // Most scores are whole numbers, which need no search for the right digits.
-    let is_short = number.fract() == 0.0 && number.abs() < 1e15;
-    if is_short && (number != 0.0 || number.is_sign_positive()) {
+    if number.fract() == 0.0 && number.abs() <= (i64::MAX / 2) as f64 {
         return (number as i64).to_string();
     }
-    // One digit before the point and 16 after it make 17 significant digits.
-    let text = format!("{number:.16e}");
+    let text = format!("{number:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let exponent: i32 = exponent.parse().unwrap_or_default();
-    if !(-4..17).contains(&exponent) {
-        let sign = if exponent < 0 { '-' } else { '+' };
-        return format!("{}e{sign}{:02}", without_zeros(digits), exponent.abs());
-    }
-    without_zeros(&format!("{number:.*}", (16 - exponent) as usize)).to_owned()
+    // The power of ten of the last digit.
+    let last = exponent + 1 - digits.bytes().filter(u8::is_ascii_digit).count() as i32;
+    let is_plain = (-6..8).contains(&last) || last < 0 && exponent.abs() < 4;
+    if is_plain { number.to_string() } else { format!("{digits}e{exponent:+}") }
 }
 
 /// Removes the zeros at the end of a decimal fraction. Those of a whole number stay.
@@ -68,7 +64,7 @@ pub fn without_zeros(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::{parse_float, parse_i64, precise};
+    use super::{parse_float, parse_i64, shortest};
 
     #[test]
     fn valid_integers_are_accepted() {
@@ -99,23 +95,28 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_written_as_c_does() {
+    fn numbers_are_written_as_redis_does() {
         let cases = [
             (0.0, "0"),
             (-0.0, "-0"),
             (3.0, "3"),
-            (0.1, "0.10000000000000001"),
+            (0.1, "0.1"),
             (-1.5, "-1.5"),
             (1e16, "10000000000000000"),
-            (1e17, "1e+17"),
-            (1e-5, "1.0000000000000001e-05"),
+            (1e17, "100000000000000000"),
+            (1e20, "1e+20"),
+            (1.234_567_890_123e19, "12345678901230000000"),
+            (0.1 + 0.2, "0.30000000000000004"),
+            (1e-5, "0.00001"),
+            (-1.5e-7, "-1.5e-7"),
+            (12_345.123_456_7, "1.23451234567e+4"),
             (0.0001, "0.0001"),
             (f64::INFINITY, "inf"),
             (f64::NAN, "nan"),
             (f64::MAX, "1.7976931348623157e+308"),
         ];
         for (number, text) in cases {
-            assert_eq!(precise(number), text);
+            assert_eq!(shortest(number), text);
         }
     }
 

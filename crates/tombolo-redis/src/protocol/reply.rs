@@ -3,7 +3,7 @@
 use itoa::Buffer;
 use serde::{Deserialize, Serialize};
 
-use super::number::precise;
+use super::number::shortest;
 
 /// Protocol version, which the client chooses by HELLO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -276,13 +276,7 @@ impl Reply {
 
     /// A floating-point number with the fewest digits that identify it.
     pub fn double(&mut self, value: f64) {
-        // Rust writes infinity as `inf`, which RESP3 also asks for.
-        self.number(&value.to_string());
-    }
-
-    /// A floating-point number with all its digits, as Redis writes scores.
-    pub fn precise_double(&mut self, value: f64) {
-        self.number(&precise(value));
+        self.number(&shortest(value));
     }
 
     /// A floating-point number as text.
@@ -297,14 +291,27 @@ impl Reply {
         }
     }
 
+    /// An integer of any size, as digits. RESP2 gets a string.
+    pub fn big_number(&mut self, digits: &str) {
+        match self.protocol {
+            Protocol::Resp2 => self.text(&digits.replace(['\r', '\n'], " ")),
+            Protocol::Resp3 => self.text_line(b'(', digits),
+        }
+    }
+
     /// Text for display. RESP3 marks it as such, so that clients print it without quotes.
     pub fn verbatim(&mut self, text: &str) {
+        self.verbatim_as(*b"txt", text.as_bytes());
+    }
+
+    /// Text in a format that three letters name.
+    pub fn verbatim_as(&mut self, format: [u8; 3], text: &[u8]) {
         match self.protocol {
-            Protocol::Resp2 => self.text(text),
+            Protocol::Resp2 => self.bulk(text),
             Protocol::Resp3 => {
-                // The length includes the four bytes of the format.
+                // The length includes the format and its colon.
                 self.header(b'=', text.len() + 4);
-                [b"txt:", text.as_bytes(), b"\r\n"].into_iter().for_each(|part| self.raw(part));
+                [&format[..], b":", text, b"\r\n"].into_iter().for_each(|part| self.raw(part));
             }
         }
     }

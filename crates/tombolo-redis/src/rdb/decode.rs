@@ -1,176 +1,183 @@
-//! Reading dumps. A short one can stand for millions of items, so no item is kept.
+//! Reading values. A few bytes can stand for millions of items, so no item is kept.
 
-use super::{
-    format::{Item, body, damaged, form},
-    packed::{Packed, Packing},
-    strings::{Input, read_length, read_string, take},
-};
-use crate::protocol::{Failure, parse_float, parse_i64};
-use tombolo_data::Meter;
+use std::io::Read;
+
+use super::format::{form, version};
+use super::input::{Input, ReadError};
+use super::item::{Item, See, Type};
+use super::packed::{Element, Packed, Packing};
+use super::stream_decode::read_stream;
+use crate::protocol::{parse_float, parse_i64};
 
 /// Latest time at which a field can expire, in milliseconds since the Unix epoch.
 const LATEST: u64 = i64::MAX as u64;
-/// Maximum total size of the libraries in a dump after decompression, in bytes.
-const LIBRARIES: usize = 64 << 20;
 
-/// Receives an item. `None` ends the decoding.
-type See<'s> = &'s mut dyn FnMut(Item<'_>) -> Option<()>;
-
-/// Calls `see` with each item of a dump.
-///
-/// # Errors
-///
-/// If the dump is damaged, or the first error of `see`. Items may have been seen before.
-pub(crate) fn decode(
-    dump: &[u8],
-    meter: Option<&Meter>,
-
-    mut see: impl FnMut(Item<'_>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let (form, rest) = body(dump)?.split_first().ok_or_else(damaged)?;
-    // These are modules, zipmaps, streams, and numbers that no release writes.
-    if matches!(*form, 6..=9 | 15 | 19 | 21..=23 | 26..) {
-        let text =
-            "ERR Bad data format: streams, modules and values of Redis before 2.6 are not read";
-        return Err(Failure::other(text));
-    }
-    let mut input = Input::new(rest, meter);
-    // An empty collection is damage, too.
-    let mut seen = Err(damaged());
-    let read = read(*form, &mut input, &mut |item| {
-        seen = see(item);
-        seen.is_ok().then_some(())
-    });
-    input.check_size()?;
-    seen?;
-    read.filter(|()| input.rest.is_empty()).ok_or_else(damaged)
-}
-
-/// Returns the sources of the libraries in what FUNCTION DUMP has returned.
-///
-/// # Errors
-///
-/// If the dump is damaged, too large, or holds something else.
-pub fn decode_libraries(dump: &[u8], meter: Option<&Meter>) -> Result<Vec<Vec<u8>>, Failure> {
-    let mut input = Input::new(body(dump)?, meter);
-    let mut size = 0;
-    let mut sources = Vec::new();
-    while let Some(form) = input.rest.split_off_first() {
-        let source = (*form == form::LIBRARY).then(|| read_string(&mut input)).flatten();
-        input.check_size()?;
-        size += source.as_ref().map_or(0, Vec::len);
-        if size > LIBRARIES {
-            return Err(Failure::other(
-                "ERR the dump unpacks to more than 64 MiB; load the libraries one by one",
-            ));
+/// Returns the type of the values that have a form, if [`read_value`] reads them.
+pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
+    let is_valkey = version >= version::VALKEY_9;
+    Some(match form {
+        form::STRING => Type::String,
+        form::LIST | form::LIST_ZIPLIST | form::LIST_OF_ZIPLISTS | form::LIST_OF_LISTPACKS => {
+            Type::List
         }
-        sources.push(source.ok_or_else(|| Failure::other("ERR given type is not a function"))?);
-    }
-    Ok(sources)
+        form::SET | form::SET_INTSET | form::SET_LISTPACK => Type::Set,
+        form::SORTED_SET_OF_TEXT
+        | form::SORTED_SET
+        | form::SORTED_SET_ZIPLIST
+        | form::SORTED_SET_LISTPACK => Type::SortedSet,
+        form::HASH | form::HASH_ZIPMAP | form::HASH_ZIPLIST | form::HASH_LISTPACK => Type::Hash,
+        form::STREAM | form::STREAM_WITH_COUNTS | form::STREAM_WITH_ACTIVITY => Type::Stream,
+        form::HASH_WITH_PLAIN_EXPIRY => Type::Hash,
+        _ if is_valkey => return None,
+        form::HASH_LISTPACK_WITH_PLAIN_EXPIRY
+        | form::HASH_WITH_EXPIRY
+        | form::HASH_LISTPACK_WITH_EXPIRY => Type::Hash,
+        form::STREAM_WITH_PRODUCERS | form::STREAM_WITH_RELEASED => Type::Stream,
+        _ => return None,
+    })
 }
 
-fn read(form: u8, input: &mut Input<'_>, see: See<'_>) -> Option<()> {
-    use Packing::{Intset, Listpack, Ziplist};
+/// Calls `see` with each item of a value whose form has a type. Returns a description of the part
+/// that no item stands for, if there is one.
+pub(super) fn read_value<E: From<ReadError>>(
+    form: u8,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<Option<&'static str>, E> {
+    match type_of(form, input.version).expect("the caller has checked the form") {
+        Type::String => see(Item::String(&input.string()?))?,
+        Type::List => read_list(form, input, see)?,
+        Type::Set => read_set(form, input, see)?,
+        Type::SortedSet => read_sorted_set(form, input, see)?,
+        Type::Hash => read_hash(form, input, see)?,
+        Type::Stream => return read_stream(form, input, see),
+    }
+    Ok(None)
+}
+
+fn read_list<E: From<ReadError>>(
+    form: u8,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let mut see = |element: &[u8]| see(Item::Element(element));
     match form {
-        form::STRING => see(Item::String(&read_string(input)?)),
-        form::LIST => read_many(input, |input| see(Item::Element(&read_string(input)?))),
-        form::LIST_ZIPLIST => read_elements(input, Ziplist, see),
-        form::LIST_OF_ZIPLISTS => read_many(input, |input| read_elements(input, Ziplist, see)),
-        // A part of a list is one long element, or a listpack with several.
-        form::LIST_OF_LISTPACKS => read_many(input, |input| match read_length(&mut input.rest)? {
-            1 => see(Item::Element(&read_string(input)?)),
-            2 => read_elements(input, Listpack, see),
-            _ => None,
-        }),
-        form::SET => read_many(input, |input| see(Item::Member(&read_string(input)?))),
-        form::SET_INTSET => read_packed(input, Intset, |[name]| see(Item::Member(name))),
-        form::SET_LISTPACK => read_packed(input, Listpack, |[name]| see(Item::Member(name))),
-        form::SORTED_SET_OF_TEXT => {
-            read_many(input, |input| see(Item::Scored(&read_string(input)?, read_score(input)?)))
+        form::LIST => input.many(|input| see(&input.string()?)),
+        form::LIST_ZIPLIST => read_packed(input, Packing::Ziplist, |[it]| Some(see(it))),
+        form::LIST_OF_ZIPLISTS => {
+            input.many(|input| read_packed(input, Packing::Ziplist, |[it]| Some(see(it))))
         }
-        form::SORTED_SET => read_many(input, |input| {
-            let name = read_string(input)?;
-            let score = f64::from_le_bytes(*take(&mut input.rest)?);
-            see(Item::Scored(&name, Some(score).filter(|score| !score.is_nan())?))
+        // A part of the list is one long element, or a listpack with several.
+        _ => input.many(|input| match input.length()? {
+            1 => see(&input.string()?),
+            2 => read_packed(input, Packing::Listpack, |[it]| Some(see(it))),
+            _ => Err(input.damaged().into()),
         }),
-        form::SORTED_SET_ZIPLIST => read_scored(input, Ziplist, see),
-        form::SORTED_SET_LISTPACK => read_scored(input, Listpack, see),
-        form::HASH => read_many(input, |input| read_field(input, None, see)),
-        form::HASH_ZIPLIST => read_fields(input, Ziplist, see),
-        form::HASH_LISTPACK => read_fields(input, Listpack, see),
-        form::HASH_WITH_EXPIRY => {
-            let first = u64::from_le_bytes(*take(&mut input.rest)?);
-            read_many(input, |input| {
-                let expires = match read_length(&mut input.rest)? {
-                    0 => None,
-                    after => Some(first.checked_add(after - 1).filter(|at| *at <= LATEST)?),
-                };
-                read_field(input, expires, see)
-            })
+    }
+}
+
+fn read_set<E: From<ReadError>>(
+    form: u8,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let packing = match form {
+        form::SET => return input.many(|input| see(Item::Member(&input.string()?))),
+        form::SET_INTSET => Packing::Intset,
+        _ => Packing::Listpack,
+    };
+    read_packed(input, packing, |[name]| Some(see(Item::Member(name))))
+}
+
+fn read_sorted_set<E: From<ReadError>>(
+    form: u8,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let packing = match form {
+        form::SORTED_SET_ZIPLIST => Packing::Ziplist,
+        form::SORTED_SET_LISTPACK => Packing::Listpack,
+        _ => {
+            return input
+                .many(|input| see(Item::Scored(&input.string()?, read_score(form, input)?)));
         }
-        form::HASH_LISTPACK_WITH_EXPIRY => {
-            // Skip the earliest expiry, which is redundant: each field has its own.
-            take::<8>(&mut input.rest)?;
-            read_packed(input, Listpack, |[name, value, expires]| {
+    };
+    read_packed(input, packing, |[name, score]| Some(see(Item::Scored(name, parse_float(score)?))))
+}
+
+fn read_score(form: u8, input: &mut Input<'_, impl Read>) -> Result<f64, ReadError> {
+    let score = if form == form::SORTED_SET {
+        Some(f64::from_le_bytes(input.array()?))
+    } else {
+        match input.byte()? {
+            // These lengths stand for numbers without digits: NaN and the infinities.
+            253 => None,
+            254 => Some(f64::INFINITY),
+            255 => Some(f64::NEG_INFINITY),
+            length => parse_float(&input.bytes(length.into())?),
+        }
+    };
+    input.valid(score.filter(|score| !score.is_nan()))
+}
+
+fn read_hash<E: From<ReadError>>(
+    form: u8,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let packing = match form {
+        form::HASH_ZIPMAP => Packing::Zipmap,
+        form::HASH_ZIPLIST => Packing::Ziplist,
+        form::HASH_LISTPACK => Packing::Listpack,
+        form::HASH_LISTPACK_WITH_EXPIRY | form::HASH_LISTPACK_WITH_PLAIN_EXPIRY => {
+            if form == form::HASH_LISTPACK_WITH_EXPIRY {
+                // Skip the earliest expiry, which is redundant: each field has its own.
+                input.time()?;
+            }
+            return read_packed(input, Packing::Listpack, |[name, value, expires]| {
                 // An expiry of 0 means that the field does not expire.
                 let expires = u64::try_from(parse_i64(expires)?).ok()?;
-                see(Item::Field(name, value, Some(expires).filter(|at| *at > 0)))
-            })
+                Some(see(Item::Field(name, value, Some(expires).filter(|at| *at > 0))))
+            });
         }
-        _ => None,
-    }
-}
-
-/// Reads a count, followed by that many items.
-fn read_many(
-    input: &mut Input<'_>,
-    mut read: impl FnMut(&mut Input<'_>) -> Option<()>,
-) -> Option<()> {
-    let count = read_length(&mut input.rest)?;
-    // Each item takes at least one byte, so a bogus count fails at the end of the dump.
-    (0..count).try_for_each(|_| read(input))
+        form::HASH_WITH_PLAIN_EXPIRY if input.version >= version::VALKEY_9 => {
+            return input
+                .many(|input| see(Item::Field(&input.string()?, &input.string()?, input.time()?)));
+        }
+        form::HASH_WITH_EXPIRY | form::HASH_WITH_PLAIN_EXPIRY => {
+            // Expiries are stored relative to the first, plus one. 0 stands for none.
+            let is_plain = form == form::HASH_WITH_PLAIN_EXPIRY;
+            let first = if is_plain { 1 } else { u64::from_le_bytes(input.array()?) };
+            return input.many(|input| {
+                let expires = match input.length()? {
+                    0 => None,
+                    after => {
+                        Some(input.valid(first.checked_add(after - 1).filter(|at| *at <= LATEST))?)
+                    }
+                };
+                see(Item::Field(&input.string()?, &input.string()?, expires))
+            });
+        }
+        _ => return input.many(|input| see(Item::Field(&input.string()?, &input.string()?, None))),
+    };
+    read_packed(input, packing, |[name, value]| Some(see(Item::Field(name, value, None))))
 }
 
 /// Reads a string that holds a small collection, and calls `see` with each `N` of its elements.
-fn read_packed<const N: usize>(
-    input: &mut Input<'_>,
+/// That returns `None` if they are damaged.
+fn read_packed<const N: usize, E: From<ReadError>>(
+    input: &mut Input<'_, impl Read>,
     packing: Packing,
-    mut see: impl FnMut(&[Vec<u8>; N]) -> Option<()>,
-) -> Option<()> {
-    let bytes = read_string(input)?;
-    let mut packed = Packed::new(packing, &bytes)?;
-    let mut group = [const { Vec::new() }; N];
+    mut see: impl FnMut(&[Element<'_>; N]) -> Option<Result<(), E>>,
+) -> Result<(), E> {
+    let bytes = input.string()?;
+    let mut packed = input.valid(Packed::new(packing, &bytes))?;
+    let mut group = [const { Element::Borrowed(&[]) }; N];
     while !packed.is_at_end() {
         for element in &mut group {
-            *element = packed.element()?;
+            *element = input.valid(packed.element())?;
         }
-        see(&group)?;
+        input.valid(see(&group))??;
     }
-    Some(())
-}
-
-fn read_elements(input: &mut Input<'_>, packing: Packing, see: See<'_>) -> Option<()> {
-    read_packed(input, packing, |[element]| see(Item::Element(element)))
-}
-
-fn read_scored(input: &mut Input<'_>, packing: Packing, see: See<'_>) -> Option<()> {
-    read_packed(input, packing, |[name, score]| see(Item::Scored(name, parse_float(score)?)))
-}
-
-fn read_fields(input: &mut Input<'_>, packing: Packing, see: See<'_>) -> Option<()> {
-    read_packed(input, packing, |[name, value]| see(Item::Field(name, value, None)))
-}
-
-fn read_field(input: &mut Input<'_>, expires: Option<u64>, see: See<'_>) -> Option<()> {
-    see(Item::Field(&read_string(input)?, &read_string(input)?, expires))
-}
-
-fn read_score(input: &mut Input<'_>) -> Option<f64> {
-    match *input.rest.split_off_first()? {
-        // These lengths stand for numbers without digits: NaN and the infinities.
-        253 => None,
-        254 => Some(f64::INFINITY),
-        255 => Some(f64::NEG_INFINITY),
-        length => parse_float(input.rest.split_off(..usize::from(length))?),
-    }
+    Ok(())
 }

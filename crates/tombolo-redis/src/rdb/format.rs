@@ -1,18 +1,25 @@
-//! The parts of a dump: its forms, its items, its footer and its errors.
+//! The numbers of the format: versions, encodings and opcodes.
 
-use crc::{CRC_64_REDIS, Crc};
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
-use crate::protocol::Failure;
+pub(super) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-pub(super) const CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
-/// Version of the format that Redis 7.0 writes.
-pub(super) const VERSION: u16 = 10;
-/// Format version of Redis 7.4, the first in which hash fields can expire.
-pub(super) const VERSION_WITH_EXPIRY: u16 = 12;
-/// Length of the version and the checksum at the end.
-const FOOTER: usize = 10;
+/// The checksum of the bytes so far.
+pub(super) type Sum = Digest<'static, u64, Table<16>>;
 
-/// Values of a dump's first byte, which gives the value's type and encoding.
+/// Versions of the format.
+pub(super) mod version {
+    /// The first whose files end with a checksum.
+    pub(crate) const CHECKSUM: u16 = 5;
+    pub(crate) const REDIS_7_0: u16 = 10;
+    /// The last that both Redis and Valkey read.
+    pub(crate) const REDIS_7_2: u16 = 11;
+    pub(crate) const REDIS_7_4: u16 = 12;
+    /// From this version on, the forms above 21 and the opcodes below 244 are Valkey's own.
+    pub(crate) const VALKEY_9: u16 = 80;
+}
+
+/// Values of the byte that gives a value's type and encoding.
 pub(super) mod form {
     pub(crate) const STRING: u8 = 0;
     pub(crate) const LIST: u8 = 1;
@@ -21,56 +28,55 @@ pub(super) mod form {
     pub(crate) const SORTED_SET_OF_TEXT: u8 = 3;
     pub(crate) const HASH: u8 = 4;
     pub(crate) const SORTED_SET: u8 = 5;
+    /// A value whose end only its module can find.
+    pub(crate) const MODULE_WITHOUT_END: u8 = 6;
+    pub(crate) const MODULE: u8 = 7;
+    pub(crate) const HASH_ZIPMAP: u8 = 9;
     pub(crate) const LIST_ZIPLIST: u8 = 10;
     pub(crate) const SET_INTSET: u8 = 11;
     pub(crate) const SORTED_SET_ZIPLIST: u8 = 12;
     pub(crate) const HASH_ZIPLIST: u8 = 13;
     pub(crate) const LIST_OF_ZIPLISTS: u8 = 14;
+    pub(crate) const STREAM: u8 = 15;
     pub(crate) const HASH_LISTPACK: u8 = 16;
     pub(crate) const SORTED_SET_LISTPACK: u8 = 17;
     pub(crate) const LIST_OF_LISTPACKS: u8 = 18;
+    /// Adds the numbers of added and of read entries. Each later form of streams adds more.
+    pub(crate) const STREAM_WITH_COUNTS: u8 = 19;
     pub(crate) const SET_LISTPACK: u8 = 20;
+    pub(crate) const STREAM_WITH_ACTIVITY: u8 = 21;
+    /// A hash with expiries, in one layout in Valkey, and in another in the candidates for 7.4.
+    pub(crate) const HASH_WITH_PLAIN_EXPIRY: u8 = 22;
+    pub(crate) const HASH_LISTPACK_WITH_PLAIN_EXPIRY: u8 = 23;
     pub(crate) const HASH_WITH_EXPIRY: u8 = 24;
     pub(crate) const HASH_LISTPACK_WITH_EXPIRY: u8 = 25;
+    pub(crate) const STREAM_WITH_PRODUCERS: u8 = 26;
+    pub(crate) const STREAM_WITH_RELEASED: u8 = 27;
+    pub(crate) const ARRAY: u8 = 28;
+    pub(crate) const CRON_JOB_OF_KEYDB: u8 = 64;
+}
+
+/// Bytes that begin something else than a key in a file.
+pub(super) mod opcode {
+    /// A time of use, which Redis Enterprise notes for keys that it may move to flash memory.
+    pub(crate) const FLASH_USE: u8 = 107;
+    /// Metadata that modules have attached to the next key. In Valkey: a migration of slots.
+    pub(crate) const KEY_METADATA: u8 = 243;
+    pub(crate) const SLOT_SIZE: u8 = 244;
     /// A library of functions.
     pub(crate) const LIBRARY: u8 = 245;
+    /// A function, as the candidates for Redis 7.0 had it.
+    pub(crate) const EARLY_FUNCTION: u8 = 246;
+    pub(crate) const MODULE_DATA: u8 = 247;
+    pub(crate) const IDLE_TIME: u8 = 248;
+    pub(crate) const FREQUENCY: u8 = 249;
+    pub(crate) const AUX: u8 = 250;
+    pub(crate) const DATABASE_SIZE: u8 = 251;
+    pub(crate) const EXPIRY: u8 = 252;
+    pub(crate) const EXPIRY_IN_SECONDS: u8 = 253;
+    pub(crate) const DATABASE: u8 = 254;
+    pub(crate) const END: u8 = 255;
 }
 
-/// A string, or one member of a collection. All items of a dump are of one kind.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Item<'a> {
-    String(&'a [u8]),
-    /// An element of a list.
-    Element(&'a [u8]),
-    /// A member of a set.
-    Member(&'a [u8]),
-    /// A member of a sorted set.
-    Scored(&'a [u8], f64),
-    /// A field of a hash: name, value, and its own expiry in milliseconds since the Unix epoch.
-    Field(&'a [u8], &'a [u8], Option<u64>),
-}
-
-pub(super) fn damaged() -> Failure {
-    Failure::other("ERR Bad data format")
-}
-
-/// Appends the version and the checksum.
-pub(super) fn finish(mut out: Vec<u8>, version: u16) -> Vec<u8> {
-    out.extend(version.to_le_bytes());
-    out.extend(CHECKSUM.checksum(&out).to_le_bytes());
-    out
-}
-
-/// Returns a dump without its footer, which it checks.
-pub(super) fn body(dump: &[u8]) -> Result<&[u8], Failure> {
-    // The checksum also covers the version. The version is not checked: unknown encodings are
-    // refused later.
-    match dump.split_last_chunk() {
-        Some((checked, sum))
-            if dump.len() >= FOOTER && CHECKSUM.checksum(checked).to_le_bytes() == *sum =>
-        {
-            Ok(&dump[..dump.len() - FOOTER])
-        }
-        _ => Err(Failure::other("ERR DUMP payload version or checksum are wrong")),
-    }
-}
+/// The byte after the last element of a packed collection.
+pub(super) const PACKED_END: u8 = 0xff;

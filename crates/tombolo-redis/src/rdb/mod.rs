@@ -1,18 +1,29 @@
-//! Values in the format of Redis's data files (RDB), as DUMP and RESTORE carry them.
+//! The format of Redis's data files (RDB): whole files, and the values of DUMP and RESTORE.
 //!
-//! The decoder reads all encodings of strings, lists, sets, sorted sets and hashes since Redis 2.6.
-//! The encoder writes only the plainest ones, which every later version reads.
+//! One decoder reads the values of files and of dumps, in the encodings of Redis 2.6 to 8, Valkey
+//! and KeyDB. One encoder writes both, in the plainest encodings, which every later version reads.
+//! Both pass a value on [`Item`] by item, so their memory does not grow with a collection.
 
 mod decode;
+mod dump;
 mod encode;
 mod format;
+mod input;
+mod item;
+mod output;
 mod packed;
-mod strings;
+mod reader;
+mod skip;
+mod stream_decode;
+mod stream_encode;
 #[cfg(test)]
 mod tests;
+mod writer;
 
-pub(crate) use decode::decode;
-pub use decode::decode_libraries;
-pub(crate) use encode::encode;
-pub use encode::encode_libraries;
-pub(crate) use format::Item;
+pub use dump::{decode, decode_libraries, encode, encode_libraries};
+pub(crate) use dump::{dump, type_of_dump};
+pub use input::ReadError;
+pub use item::{Item, StreamItem, Type};
+pub use reader::{Entry, Key, Reader, Unsupported};
+pub use tombolo_data::StreamId;
+pub use writer::Writer;

@@ -1,9 +1,12 @@
 //! Small collections, which Redis keeps and dumps as one string.
 
-use super::strings::{Bytes, take};
+use std::borrow::Cow;
 
-/// Byte after the last element of a ziplist or listpack.
-const END: u8 = 0xff;
+use super::format::PACKED_END as END;
+use crate::protocol::parse_i64;
+
+/// The bytes of an element. Those of a number are its digits.
+pub(super) type Element<'a> = Cow<'a, [u8]>;
 
 /// The form of a small collection.
 #[derive(Clone, Copy)]
@@ -12,6 +15,8 @@ pub(super) enum Packing {
     Listpack,
     /// The form of earlier versions.
     Ziplist,
+    /// The form of hashes before Redis 2.6.
+    Zipmap,
     /// Integers of one width.
     Intset,
 }
@@ -22,6 +27,8 @@ pub(super) struct Packed<'a> {
     rest: &'a [u8],
     /// Bytes of each integer of an intset.
     width: usize,
+    /// True if the next element of a zipmap is a value.
+    is_value: bool,
 }
 
 impl<'a> Packed<'a> {
@@ -32,6 +39,7 @@ impl<'a> Packed<'a> {
             Packing::Listpack => rest = rest.get(6..)?.strip_suffix(&[END])?,
             // This header also has the offset of the last element.
             Packing::Ziplist => rest = rest.get(10..)?.strip_suffix(&[END])?,
+            Packing::Zipmap => rest = rest.get(1..)?.strip_suffix(&[END])?,
             Packing::Intset => {
                 width = u32::from_le_bytes(*take(&mut rest)?) as usize;
                 let count = u32::from_le_bytes(*take(&mut rest)?) as usize;
@@ -40,7 +48,7 @@ impl<'a> Packed<'a> {
                 }
             }
         }
-        Some(Packed { packing, rest, width })
+        Some(Packed { packing, rest, width, is_value: false })
     }
 
     pub(super) fn is_at_end(&self) -> bool {
@@ -48,16 +56,26 @@ impl<'a> Packed<'a> {
     }
 
     /// Reads the next element. `None` if it is damaged or missing.
-    pub(super) fn element(&mut self) -> Option<Bytes> {
+    pub(super) fn element(&mut self) -> Option<Element<'a>> {
         match self.packing {
             Packing::Listpack => listpack_element(&mut self.rest),
             Packing::Ziplist => ziplist_element(&mut self.rest),
             Packing::Intset => integer(&mut self.rest, self.width).map(text),
+            Packing::Zipmap => {
+                let element = zipmap_element(&mut self.rest, self.is_value);
+                self.is_value = !self.is_value;
+                element
+            }
         }
+    }
+
+    /// Reads the next element, which must be a number.
+    pub(super) fn number(&mut self) -> Option<i64> {
+        parse_i64(&self.element()?)
     }
 }
 
-fn listpack_element(rest: &mut &[u8]) -> Option<Bytes> {
+fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
     let before = rest.len();
     let first = *rest.split_off_first()?;
     let element = match first {
@@ -83,14 +101,14 @@ fn listpack_element(rest: &mut &[u8]) -> Option<Bytes> {
         _ => return None,
     };
     // Skip the element's trailing size, which serves readers that iterate backwards.
-    let size = before - rest.len();
-    let digits = [127, 16_382, 2_097_150, 268_435_454];
-    let width = 1 + digits.iter().filter(|most| size > **most).count();
+    // It has digits of 7 bits. Redis 7 begins some sizes with a needless 0; later servers do not.
+    let digits = (before - rest.len()).ilog2() as usize / 7 + 1;
+    let width = digits + usize::from(digits > 1 && rest.first() == Some(&0));
     rest.split_off(..width)?;
     Some(element)
 }
 
-fn ziplist_element(rest: &mut &[u8]) -> Option<Bytes> {
+fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
     // Skip the previous element's size, which serves readers that iterate backwards.
     match *rest.split_off_first()? {
         END => return None,
@@ -119,12 +137,29 @@ fn ziplist_element(rest: &mut &[u8]) -> Option<Bytes> {
     })
 }
 
-fn text(number: i64) -> Bytes {
-    number.to_string().into_bytes()
+fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Element<'a>> {
+    let length = match *rest.split_off_first()? {
+        END => return None,
+        0xfe => u32::from_le_bytes(*take(rest)?) as usize,
+        short => short.into(),
+    };
+    // Unused bytes may follow a value. Their number comes before it.
+    let unused = if is_value { *rest.split_off_first()? } else { 0 };
+    let element = bytes(rest, length)?;
+    rest.split_off(..usize::from(unused))?;
+    Some(element)
 }
 
-fn bytes(rest: &mut &[u8], length: usize) -> Option<Bytes> {
-    rest.split_off(..length).map(<[u8]>::to_vec)
+fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N]> {
+    rest.split_off(..N)?.try_into().ok()
+}
+
+fn text(number: i64) -> Element<'static> {
+    Cow::Owned(itoa::Buffer::new().format(number).into())
+}
+
+fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Option<Element<'a>> {
+    rest.split_off(..length).map(Cow::Borrowed)
 }
 
 /// A number whose high bits are `high`, and whose low ones are the next byte.

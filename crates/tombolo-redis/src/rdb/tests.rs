@@ -1,4 +1,4 @@
-use super::format::{CHECKSUM, Item};
+use super::{Item, format::CHECKSUM};
 use crate::protocol::Failure;
 
 const FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
@@ -11,6 +11,8 @@ enum Content {
     Set(Vec<Vec<u8>>),
     SortedSet(Vec<(Vec<u8>, f64)>),
     Hash(Vec<Field>),
+    /// Streams are compared in `tests/commands/files.rs`.
+    Stream,
 }
 
 type Field = (Vec<u8>, Vec<u8>, Option<u64>);
@@ -22,6 +24,7 @@ fn encode(content: &Content) -> Vec<u8> {
         Content::Set(all) => all.iter().map(|it| Item::Member(it)).collect(),
         Content::SortedSet(all) => all.iter().map(|it| Item::Scored(&it.0, it.1)).collect(),
         Content::Hash(all) => all.iter().map(|it| Item::Field(&it.0, &it.1, it.2)).collect(),
+        Content::Stream => Vec::new(),
     };
     super::encode(&items).unwrap()
 }
@@ -35,9 +38,10 @@ fn decode(dump: &[u8]) -> Result<Content, String> {
             Item::Member(_) => Content::Set(Vec::new()),
             Item::Scored(..) => Content::SortedSet(Vec::new()),
             Item::Field(..) => Content::Hash(Vec::new()),
+            Item::Stream(_) => Content::Stream,
         });
         match (content, item) {
-            (Content::String(_), Item::String(_)) => {}
+            (Content::String(_), Item::String(_)) | (Content::Stream, Item::Stream(_)) => {}
             (Content::List(all), Item::Element(it)) | (Content::Set(all), Item::Member(it)) => {
                 all.push(it.into())
             }
@@ -121,6 +125,12 @@ fn dumps_of_redis_are_read() {
 }
 
 #[test]
+fn the_time_that_keydb_appends_to_a_dump_is_skipped() {
+    let plain = decode(&sealed(b"\x00\x01a")).unwrap();
+    assert_eq!(decode(&sealed(b"\x00\x01a\xfa\x0bmvcc-tstamp\x0217")), Ok(plain));
+}
+
+#[test]
 fn ziplists_of_older_versions_are_read() {
     // Elements of each form: a small number, one and three bytes, text, and text after long text.
     let long = "y".repeat(300);
@@ -153,7 +163,7 @@ fn damage_is_refused() {
         assert_eq!(decode(&damaged), Err(FOOTER.into()));
     }
     assert_eq!(decode(&sealed(&[1, 0])), Err("ERR Bad data format".into()));
-    assert!(decode(&sealed(&[15, 0])).unwrap_err().contains("streams"));
+    assert!(decode(&sealed(&[7, 0, 0])).unwrap_err().contains("the module type AAAAAAAAA"));
 }
 
 #[test]
@@ -183,9 +193,9 @@ fn any_bytes_with_a_right_checksum_are_read_or_refused() {
         (state >> 33) as usize
     };
     for _ in 0..200_000 {
-        let mut body = vec![next() as u8 % 27, 1 + next() as u8 % 3, next() as u8 % 64];
+        let mut body = vec![next() as u8 % 30, 1 + next() as u8 % 3, next() as u8 % 64];
         body.extend((0..next() % 60).map(|_| next() as u8));
-        if let Ok(content) = decode(&sealed(&body)) {
+        if let Some(content) = decode(&sealed(&body)).ok().filter(|it| *it != Content::Stream) {
             assert_eq!(decode(&encode(&content)), Ok(content));
         }
     }

@@ -5,9 +5,9 @@ use std::ops::Range;
 use super::{
     category::{Category, Group},
     keys::{Access, Channels, Keys, NONE, ONE, Scope, Store},
-    run::{Route, Run, Wait},
+    run::{Done, Route, Run, Wait},
 };
-use crate::protocol::{Args, Failure, parse_i64};
+use crate::protocol::{Args, Failure, Reply, parse_i64};
 
 /// Flag: the command reads the selected table.
 pub const READ: u16 = 1;
@@ -59,12 +59,16 @@ pub struct Spec {
     flags: u16,
     /// Position of the word that says how many keys follow it.
     count_at: Option<usize>,
+    /// Returns the positions of keys that options name.
+    find_keys: Option<fn(Args<'_>) -> Range<usize>>,
     store: Option<Store>,
     channels: Option<Channels>,
     needs: Needs,
     needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
     route: Option<fn(Args<'_>) -> Route>,
+    /// Answers a script that calls this command of the server.
+    pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> Done>,
 }
 
 /// The rights that a command needs on its first key, and on its other keys.
@@ -98,12 +102,14 @@ pub(crate) const fn row(
         categories: None,
         flags,
         count_at: None,
+        find_keys: None,
         store: None,
         channels: None,
         needs: Needs::Always([access; 2]),
         needs_on_all: None,
         scope: None,
         route: None,
+        in_script: None,
     }
 }
 
@@ -139,6 +145,11 @@ impl Spec {
     /// Says that the word at `position` is a number of keys, which follow it.
     pub(crate) const fn counted_at(self, position: usize) -> Spec {
         Spec { count_at: Some(position), ..self }
+    }
+
+    /// Says that the positions of the keys follow from the options.
+    pub(crate) const fn keys_found_by(self, find: fn(Args<'_>) -> Range<usize>) -> Spec {
+        Spec { find_keys: Some(find), ..self }
     }
 
     /// Says that the command writes only with an option that names a destination.
@@ -186,6 +197,11 @@ impl Spec {
         Spec { route: Some(route), ..self }
     }
 
+    /// Lets scripts call a command of the server. They get their reply from `answer`.
+    pub const fn in_script(self, answer: fn(Args<'_>, &mut Reply) -> Done) -> Spec {
+        Spec { in_script: Some(answer), ..self }
+    }
+
     /// Lists the command in these categories instead of its group's category.
     pub const fn listed_in(self, categories: &'static [Category]) -> Spec {
         Spec { categories: Some(categories), ..self }
@@ -225,7 +241,7 @@ impl Spec {
 
     /// True if scripts may call the command.
     pub fn is_for_scripts(&self) -> bool {
-        matches!(self.run, Run::Data(_) | Run::Ping | Run::Select | Run::Publish { .. })
+        !matches!(self.run, Run::Script(_) | Run::Help | Run::Server(_)) || self.in_script.is_some()
     }
 
     /// Returns the place where the command has to run. The number of words must be right.
@@ -240,24 +256,25 @@ impl Spec {
         }
     }
 
-    /// Returns the wait of a blocking command, and `None` for any other command.
+    /// Returns the wait of a command that blocks with these arguments, and `None` for any other.
     ///
     /// # Errors
     ///
     /// If the timeout or the number of keys is not valid.
-    pub fn wait(&self, args: Args<'_>) -> Result<Option<Wait>, Failure> {
+    pub fn wait<'a>(&self, args: Args<'a>) -> Result<Option<Wait<'a>>, Failure> {
         let Run::Pop(pop) = &self.run else { return Ok(None) };
-        pop.wait(args).map(Some)
+        (pop.waits)(args)
     }
 
     /// True if the command has keys among its words.
     pub fn has_keys(&self) -> bool {
-        self.fixed_keys() != NONE || self.count_at.is_some()
+        self.fixed_keys() != NONE || self.count_at.is_some() || self.find_keys.is_some()
     }
 
     /// True if arguments besides those at the fixed positions may name keys.
     pub fn has_movable_keys(&self) -> bool {
         self.count_at.is_some()
+            || self.find_keys.is_some()
             || self.store.is_some()
             || self.needs_on_all.is_some() && self.keys != NONE
     }
@@ -275,7 +292,8 @@ impl Spec {
             Some(at + 1..args.len().min((at + 1).saturating_add(count)))
         });
         let stored = self.store.into_iter().flat_map(move |store| store.positions(args));
-        self.fixed_keys().positions(args.len()).chain(counted.unwrap_or_default()).chain(stored)
+        let found = counted.or_else(|| self.find_keys.map(|find| find(args)));
+        self.fixed_keys().positions(args.len()).chain(found.unwrap_or_default()).chain(stored)
     }
 
     /// Returns all keys among the words of a command.

@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use tombolo_data::Transaction;
 
-use crate::protocol::{Args, Failure, Reply, parse_float};
+use crate::protocol::{Args, Command, Failure, Reply};
 
 /// Result of a command that has written its reply, or is refused.
 pub type Done = Result<(), Failure>;
@@ -14,7 +14,7 @@ pub type Done = Result<(), Failure>;
 pub enum Run {
     /// A function on the data of one table.
     Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Done),
-    /// A function that takes an element, for which a client may wait.
+    /// A function that takes an element or reads an entry, for which a client may wait.
     Pop(Pop),
     /// A script in Lua. The first argument is its text or its name.
     Script(ScriptKind),
@@ -58,43 +58,30 @@ pub struct Pop {
 pub enum Executed {
     /// The reply is written.
     Replied,
-    /// A blocking command found no element. Neither the table nor the reply has changed.
+    /// A blocking command found no element. It has written no reply, and may be repeated.
     Nothing,
 }
 
-/// Parses a blocking command. Returns the positions of the keys that it waits for, and the position
-/// of its timeout.
-pub(crate) type Waits = fn(Args<'_>) -> Result<(Range<usize>, usize), Failure>;
+/// Parses the wait of a blocking command. `None` if its arguments ask for none.
+pub(crate) type Waits = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
 
-/// Writes the reply of a blocking command that finds nothing in EXEC, where it does not wait.
+/// Writes the reply of a blocking command that finds nothing in EXEC or a script. It does not wait
+/// there.
 pub(crate) type Nothing = fn(&mut Reply);
 
 /// The wait of a blocking command. Its reply after the timeout is a null array.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wait {
+pub struct Wait<'a> {
     /// Positions of the keys at which an element may arrive.
     pub keys: Range<usize>,
     /// Time limit. `None` means waiting for ever.
     pub timeout: Option<Duration>,
-}
-
-impl Pop {
-    pub(crate) fn wait(&self, args: Args<'_>) -> Result<Wait, Failure> {
-        let (keys, timeout) = (self.waits)(args)?;
-        let seconds = parse_float(args.at(timeout)).filter(|seconds| *seconds < f64::INFINITY);
-        let text = "ERR timeout is not a float or out of range";
-        let seconds = seconds.ok_or_else(|| Failure::other(text))?;
-        if seconds < 0.0 {
-            return Err(Failure::other("ERR timeout is negative"));
-        }
-        // Redis counts milliseconds in an `i64`, and a longer timeout could overflow the deadline.
-        if seconds * 1e3 >= i64::MAX as f64 {
-            return Err(Failure::other("ERR timeout is out of range"));
-        }
-        let timeout = Duration::try_from_secs_f64(seconds).map_err(|_| Failure::other(text))?;
-        // As in Redis, a timeout of 0 means waiting for ever.
-        Ok(Wait { keys, timeout: Some(timeout).filter(|timeout| !timeout.is_zero()) })
-    }
+    /// Name of the line of the clients that compete for the same elements, and so are served in
+    /// turn. `None` if the command takes nothing away from others.
+    pub line: Option<&'a [u8]>,
+    /// Returns true if this copy of the table is worth another attempt. It gets `keys`.
+    pub may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
+    /// Returns the command for all further attempts, if its words refer to the present state.
+    pub pin: Option<fn(&mut Transaction<'_>, Args<'_>) -> Command>,
 }
 
 /// The place where a command has to run, given its arguments.

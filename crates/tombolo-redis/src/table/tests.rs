@@ -47,7 +47,7 @@ fn every_command_is_found_in_any_case() {
 
 #[test]
 fn unknown_names_are_not_found() {
-    for name in ["", "ge", "gett", "xadd", "a name that is far too long to be a command"] {
+    for name in ["", "ge", "gett", "swapdb", "a name that is far too long to be a command"] {
         assert!(TABLE.find(name.as_bytes()).is_none(), "{name}");
     }
     assert!(TABLE.by_number(u16::MAX).is_none());
@@ -99,6 +99,9 @@ fn every_key_is_found() {
         ("georadius k 1 2 3 km store d", &[1, 7]),
         ("sort k alpha store d", &[1, 4]),
         ("object encoding k", &[2]),
+        ("xread count 1 streams a streams 0 0", &[4, 5]),
+        ("xreadgroup group streams streams noack streams a >", &[6]),
+        ("xread streams a b 0", &[]),
     ];
     for (line, expected) in cases {
         let found: Vec<usize> = ask(line, |spec, args| spec.key_positions(args).collect());
@@ -149,13 +152,17 @@ fn the_route_follows_from_the_arguments() {
 
 #[test]
 fn a_blocking_command_names_the_keys_that_it_waits_for() {
-    let wait = |line| ask(line, Spec::wait).unwrap().map(|it| (it.keys, it.timeout));
+    let parse =
+        |line| ask(line, |spec, args| Some(spec.wait(args).ok()?.map(|it| (it.keys, it.timeout))));
+    let wait = |line| parse(line).unwrap();
     let second = Some(std::time::Duration::from_secs(1));
     assert_eq!(wait("lpop a"), None);
     assert_eq!(wait("blpop a b 0"), Some((1..3, None)));
     assert_eq!(wait("blmove a b left left 1"), Some((1..2, second)));
     assert_eq!(wait("bzmpop 1 2 a b min"), Some((3..5, second)));
-    assert!(ask("blpop a -1", Spec::wait).is_err());
+    assert_eq!(wait("xread streams a 0"), None);
+    assert_eq!(wait("xread block 1000 streams a b 0 $"), Some((4..6, second)));
+    assert_eq!(parse("blpop a -1"), None);
 }
 
 #[test]

@@ -165,9 +165,13 @@ fn cve_2021_32672_there_is_no_debugger() {
 
 #[test]
 fn cve_2022_0543_no_library_reaches_the_machine() {
-    for name in ["package", "require", "module", "io", "os", "dofile", "loadfile", "print"] {
+    for name in ["package", "require", "module", "io", "dofile", "loadfile", "print"] {
         fails(&format!("return {name}"), "nonexistent global");
     }
+    assert_eq!(eval("return os.execute or os.exit or os.getenv or os.remove"), "$-1 ");
+    fails("os.clock = 1", "readonly table");
+    fails("select(2, pairs(os)).clock = 1", "readonly table");
+    fails("server.call = 1", "readonly table");
 }
 
 #[test]

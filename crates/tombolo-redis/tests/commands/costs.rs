@@ -79,10 +79,13 @@ pub fn filled(size: usize) -> Database {
         call('rpush', 'biglist', i) call('zadd', 'bigsorted', i, i) \
         call('zadd', 'bignames', 0, i) call('zincrby', 'bigboard', i, i) \
         call('geoadd', 'bigmap', i / 100, i / 100, i) \
+        call('xadd', 'bigstream', i, 'f', i) \
         call('hsetex', 'bigexpired', 'px', 1, 'fields', 1, i, i) \
         call('hsetex', 'bigrenewed', 'px', 1, 'fields', 1, i, i)";
     repeat(&mut database, size, calls);
     database.run(&format!("setrange bigstring {} x", 100 * size));
+    database.run("xgroup create bigstream all 0");
+    database.run("xreadgroup group all bob streams bigstream >");
     database.run("sadd set 100 200 300");
     database.now = database.now.plus(1_000);
     database.run("hset bigrenewed field value");
@@ -134,6 +137,7 @@ fn the_work_does_not_grow_after_writes_of_the_same_transaction() {
             ("biglist", "lset biglist 400 v"),
             ("bigsorted", "zadd bigsorted 400 400"),
             ("bigboard", "zincrby bigboard 1 400"),
+            ("bigstream", "xclaim bigstream all bob 0 500"),
         ];
         let before = writes.iter().filter(|(key, _)| line.contains(key)).map(|(_, write)| *write);
         database.exec(&before.chain([line]).collect::<Vec<_>>()).pop().unwrap()
@@ -148,10 +152,13 @@ fn the_work_of_a_call_does_not_grow_with_the_script_or_with_the_past() {
         "call('rpush', 'l', i) call('lrange', 'l', -1, -1)",
         "call('zincrby', 'z', 1, i) call('zremrangebyrank', 'z', 0, -5)",
         "call('linsert', 'l', 'after', i - 1, i) call('lrem', 'l', 1, i - 1)",
+        "call('xadd', 'x', i, 'f', i) call('xreadgroup', 'group', 'g', 'c', 'streams', 'x', '>')",
+        "call('xadd', 'x', 'maxlen', 150, i, 'f', i) call('xrevrange', 'x', '+', '-', 'count', 1)",
     ] {
         let [small, large] = [200, 2_000].map(|count| {
             let mut database = Database::new();
             database.run("rpush l 0 last");
+            database.run("xgroup create x g 0 mkstream");
             let Work { bytes, visits } = Work::of(|| repeat(&mut database, count, calls));
             Work { bytes: bytes / count, visits: visits / count }
         });

@@ -40,7 +40,7 @@ fn in_exec(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<S
     database.call(&Header { protocol, ..Header::default() }.for_exec(), lines).unwrap().0
 }
 
-/// Runs as many commands as possible in one script. Blocking commands cannot be part of one.
+/// Runs as many commands as possible in one script.
 fn in_scripts(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
     let is_allowed = |line: &&str| spec_of(line).is_for_scripts();
     let run = |lines: &[&str]| {
@@ -130,7 +130,9 @@ fn mixed() -> impl Strategy<Value = Vec<String>> {
         let lines = [&one[..], &one, &one, &other, &generic].concat().into_iter().map(plain);
         let lines = lines.filter(|line| {
             let spec = spec_of(line);
-            spec.is_for_scripts() && !UNPREDICTABLE.contains(&spec.name)
+            // A command that finds nothing waits only outside of EXEC.
+            let waits = spec.wait(command(line).args()).is_ok_and(|wait| wait.is_some());
+            !waits && !UNPREDICTABLE.contains(&spec.name)
         });
         let keys = [select(&["a", "a", "b"][..]), select(&["a", "b", "c"][..])];
         vec((select(lines.collect::<Vec<_>>()), keys).prop_map(with_keys), 1..40)

@@ -58,7 +58,7 @@ fn the_commands_of_a_script_are_checked_and_noted() {
     let header = Header { rights: b"off (~a +get)", shown: 1, ..Header::default() };
     let script = eval("redis.call('get', 'a') redis.call('get', 'a') redis.call('get', 'b')");
     let (replies, notes) = Database::new().call(&header, &[&script]).unwrap();
-    assert!(replies[0].contains("can't access at least one of the keys"));
+    assert!(replies[0].contains("ACL failure in script: No permissions to access a key"));
     assert_eq!((&notes.refused[0].reason[..], &notes.refused[0].object[..]), ("key", &b"b"[..]));
     assert_eq!(notes.called.len(), 1);
     assert_eq!(notes.called[0].words, [&b"get"[..], b"a"]);
@@ -107,4 +107,35 @@ fn the_library_bit_computes_with_32_bits() {
     let script = "return {bit.band(7, 6, 3), bit.lshift(1, 33), bit.arshift(-8, 1), \
                   bit.rshift(-1, 28), bit.ror(1, 1), bit.bnot(0), bit.tobit(2^32 + 5)}";
     assert_eq!(Database::new().run(&eval(script)), "*7 :2 :2 :-4 :15 :-2147483648 :-1 :5 ");
+}
+
+#[test]
+fn a_blocking_command_does_not_wait_in_a_script() {
+    let mut database = Database::new();
+    database.run("rpush l a");
+    let pop = eval("return {redis.call('blpop', 'l', 0), redis.call('blpop', 'l', 0), 1}");
+    assert_eq!(database.run(&pop), "*3 *2 $1 l $1 a $-1 :1 ");
+}
+
+#[test]
+fn scripts_have_what_came_after_redis_7_0() {
+    let mut database = Database::new();
+    let cases = [
+        ("return {server == redis, server.REDIS_VERSION_NUM >= 0x070400}", "*2 :1 :1 "),
+        ("local start = os.clock() while os.clock() == start do end return 1", ":1 "),
+        ("return {redis.call('echo', 0.1), redis.call('echo', 1e20)}", "*2 $3 0.1 $5 1e+20 "),
+        ("redis.call('zadd', 'z', 1.1, 'm') return redis.call('zscore', 'z', 'm')", "$3 1.1 "),
+        ("for name in pairs(os) do return name end", "$5 clock "),
+        ("return {double = 0.1}", "$3 0.1 "),
+        ("return {big_number = '123'}", "$3 123 "),
+        ("return {verbatim_string = {format = 'mkd', string = 'hi'}}", "$2 hi "),
+        ("redis.log(redis.LOG_DEBUG, 'a', nil, true, 1) return 1", ":1 "),
+    ];
+    for (script, reply) in cases {
+        assert_eq!(database.run(&eval(script)), reply, "{script}");
+    }
+    let text = b"#!lua name=l\nserver.register_function('f', function() \
+                 return server.LOG_NOTICE end)";
+    let sources = vec![Source { name: b"f", text, only_reads: false }];
+    assert_eq!(database.execute(&Header { sources, ..Header::default() }, "fcall f 0"), ":2 ");
 }

@@ -131,6 +131,8 @@ struct Demands {
     /// Present if no table may be catching up. Its value means nothing.
     #[serde(rename = "caught-up")]
     caught_up: Option<String>,
+    /// Present if the node must be linked with a majority. Its value means nothing.
+    majority: Option<String>,
 }
 
 async fn ready(State(state): State<Arc<ApiState>>, uri: Uri) -> Result<Response, ApiError> {
@@ -140,6 +142,7 @@ async fn ready(State(state): State<Arc<ApiState>>, uri: Uri) -> Result<Response,
         let tables = state.node.catching_up();
         missing.extend(tables.iter().map(|table| format!("table {table} is catching up")));
     }
+    missing.extend(demands.majority.and_then(|_| state.node.lacks_majority()));
     // Load balancers judge by the status code alone.
     let code = if missing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok(response::json(code, &ReadyView { ready: missing.is_empty(), missing }))

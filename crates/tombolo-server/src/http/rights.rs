@@ -52,8 +52,7 @@ const EVERY_COMMAND: &str = "every command";
 impl Access {
     /// Adds a refusal of the client at `peer` to ACL LOG.
     pub(super) fn log(&self, peer: SocketAddr, user: &str, reason: &'static str, object: &[u8]) {
-        self.refusals.add(log::Entry {
-            count: 1,
+        self.refusals.add(log::Refusal {
             reason,
             context: Context::Http,
             object: object.to_vec(),
@@ -174,6 +173,7 @@ impl Caller {
             CollectionType::Set => "smembers",
             CollectionType::SortedSet => "zrange",
             CollectionType::List => "lrange",
+            CollectionType::Stream => "xrange",
         };
         self.may_call(command, table, key)
     }

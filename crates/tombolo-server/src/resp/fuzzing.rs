@@ -55,7 +55,7 @@ impl Server {
             let address = listener.local_addr().unwrap();
             let password = password.map(Into::into);
             let settings = Settings { password, ..Settings::default() };
-            tokio::spawn(run(listener, node, settings, CancellationToken::new()));
+            tokio::spawn(run(listener, None, node, settings, CancellationToken::new()));
             (address, treasure)
         });
         Server { runtime, address, treasure }

@@ -17,7 +17,7 @@ use crate::resp::failure;
 use crate::resp::own_tables::{own_table, room};
 
 /// Table of the libraries, by their names.
-const LIBRARIES: &str = "tombolo:functions";
+pub(crate) const LIBRARIES: &str = "tombolo:functions";
 
 /// Maximum number of libraries in a cluster.
 const MOST: usize = 1_000;
@@ -51,7 +51,7 @@ impl Loaded {
         record.into_bytes()
     }
 
-    fn parse(name: &[u8], record: &[u8]) -> Loaded {
+    pub(crate) fn parse(name: &[u8], record: &[u8]) -> Loaded {
         let mut functions = Vec::new();
         let mut source = Vec::new();
         let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();

@@ -13,6 +13,7 @@ mod connection;
 mod data;
 mod dispatch;
 mod eviction;
+mod export;
 mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
@@ -21,6 +22,7 @@ mod libraries;
 mod notify;
 mod numbering;
 mod own_tables;
+mod sentinel;
 mod session;
 mod settings;
 mod shared;
@@ -28,6 +30,7 @@ mod sources;
 mod statistics;
 mod tuning;
 
+use std::future::pending;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -52,11 +55,14 @@ use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
 use self::numbering::save_numbers;
+use self::sentinel::Sentinel;
 use self::shared::Shared;
 use crate::accept::Failures;
 use crate::databases::{DEFAULT_TABLE, open};
 use crate::socket::Socket;
 
+pub use export::LEFT_OUT;
+pub use sentinel::{Address, SentinelPort};
 pub use settings::Settings;
 
 /// Time that connections have to finish their work when the server stops.
@@ -82,7 +88,8 @@ impl AclFile {
     }
 }
 
-/// Serves the tables of `node` on `listener` until `shutdown`.
+/// Serves the tables of `node` on `listener` until `shutdown`. The clients of `sentinel` share the
+/// users, the certificate and the limits of `settings`.
 ///
 /// Creates the table `default`, which clients see as database 0, if the node does not have it.
 ///
@@ -91,6 +98,7 @@ impl AclFile {
 /// If that table cannot be created.
 pub async fn run(
     listener: TcpListener,
+    sentinel: Option<SentinelPort>,
     node: Node,
     settings: Settings,
     shutdown: CancellationToken,
@@ -104,16 +112,19 @@ pub async fn run(
     });
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
-    let opening = open_default(&listener, &node, &settings);
+    let port = listener.local_addr().map_or(0, |address| address.port());
+    let (sentinel, of_sentinel) = sentinel.map(|port| Sentinel::new(&node, port)).unzip();
+    let listeners = Listeners { data: listener, sentinel: of_sentinel };
+    let opening = open_default(&listeners, &node, &settings);
     let Some(table) = shutdown.run_until_cancelled(opening).await.transpose()? else {
         return Ok(());
     };
-    let port = listener.local_addr().map_or(0, |address| address.port());
-    let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port));
+    let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port, sentinel));
 
     let mut connections = JoinSet::new();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
     let _saving = AbortOnDropHandle::new(tokio::spawn(save_numbers(shared.node.clone())));
+    let watching = AbortOnDropHandle::new(tokio::spawn(watch_master(Arc::clone(&shared))));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut commands = 0;
@@ -136,14 +147,14 @@ pub async fn run(
             () = shutdown.cancelled() => break,
             // Reap finished tasks, whose results would otherwise accumulate in the set.
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => admit(stream, &shared, &shutdown, &mut connections),
+            accepted = listeners.accept() => match accepted {
+                Ok(accepted) => admit(accepted, &shared, &shutdown, &mut connections),
                 Err(error) => failures.pause(&error).await,
             },
         }
     }
     // New clients are refused from here on, while the connected ones finish.
-    drop(listener);
+    drop((listeners, watching));
     let drained = async { while connections.join_next().await.is_some() {} };
     if timeout(GRACE, drained).await.is_err() {
         connections.shutdown().await;
@@ -151,10 +162,44 @@ pub async fn run(
     Ok(())
 }
 
+struct Listeners {
+    data: TcpListener,
+    sentinel: Option<TcpListener>,
+}
+
+/// A new connection.
+struct Accepted {
+    stream: TcpStream,
+    /// True if the client has connected to the Sentinel port.
+    is_sentinel: bool,
+}
+
+impl Listeners {
+    async fn accept(&self) -> io::Result<Accepted> {
+        let of_sentinel = async {
+            match &self.sentinel {
+                Some(listener) => listener.accept().await,
+                None => pending().await,
+            }
+        };
+        let (accepted, is_sentinel) = tokio::select! {
+            accepted = self.data.accept() => (accepted, false),
+            accepted = of_sentinel => (accepted, true),
+        };
+        accepted.map(|(stream, _)| Accepted { stream, is_sentinel })
+    }
+}
+
+async fn watch_master(shared: Arc<Shared>) {
+    if let Some(sentinel) = &shared.sentinel {
+        sentinel.watch(&shared.registry).await;
+    }
+}
+
 /// Opens database 0. A strict one may have to wait for more nodes with a data directory, which may
 /// be starting. Clients are told that meanwhile.
 async fn open_default(
-    listener: &TcpListener,
+    listeners: &Listeners,
     node: &Node,
     settings: &Settings,
 ) -> Result<RawTable, CreateError> {
@@ -178,22 +223,31 @@ async fn open_default(
             tracing::warn!("database 0 is not there yet: {why}");
             told = why;
         }
-        while let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await {
-            refuse(stream, &format!("-TRYAGAIN {told}\r\n")).await;
+        while let Ok(Ok(accepted)) = timeout(Duration::ZERO, listeners.accept()).await {
+            // Clients try the next Sentinel after a closed connection, but not all after an error.
+            if !accepted.is_sentinel {
+                refuse(accepted.stream, &format!("-TRYAGAIN {told}\r\n")).await;
+            }
         }
         tokio::time::sleep(OPEN_AGAIN).await;
     }
 }
 
 fn admit(
-    stream: TcpStream,
+    Accepted { stream, is_sentinel }: Accepted,
     shared: &Arc<Shared>,
     shutdown: &CancellationToken,
     connections: &mut JoinSet<()>,
 ) {
     shared.counters.connections.fetch_add(1, Ordering::Relaxed);
-    let client = prepare(&stream)
-        .and_then(|()| ClientInfo::new(shared.registry.next_id(), &stream, &shared.node));
+    // No reply: a closed connection is the one thing after which every client asks for the master.
+    if !is_sentinel && shared.sentinel.as_ref().is_some_and(Sentinel::turns_away) {
+        shared.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+        return;
+    }
+    let client = prepare(&stream).and_then(|()| {
+        ClientInfo::new(shared.registry.next_id(), &stream, is_sentinel, &shared.node)
+    });
     let client = match client {
         Ok(client) => client,
         Err(error) => {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use tokio::sync::Semaphore;
 use tombolo::raw::RawTable;
 use tombolo::{Node, WriteError};
 use tombolo_redis::CommandTable;
@@ -21,6 +22,7 @@ use super::clients::turns::Turns;
 use super::failure;
 use super::libraries::Libraries;
 use super::notify::Notifier;
+use super::sentinel::Sentinel;
 use super::settings::Settings;
 use super::statistics::Statistics;
 use super::tuning::Tuning;
@@ -34,6 +36,7 @@ pub(crate) struct Shared {
     /// off.
     idle_timeout: AtomicU64,
     pub(crate) port: u16,
+    pub(crate) sentinel: Option<Sentinel>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) started: Instant,
     /// Random identifier of this run of the server, as in Redis.
@@ -50,6 +53,8 @@ pub(crate) struct Shared {
     pub(crate) monitors: Monitors,
     pub(crate) turns: Turns,
     pub(crate) libraries: Libraries,
+    /// Limits the exports that are sent at a time. Each has a thread, and keeps replaced values.
+    pub(crate) exports: Arc<Semaphore>,
 }
 
 /// Counters since the start of the server, or since CONFIG RESETSTAT.
@@ -116,6 +121,7 @@ impl Shared {
         default_table: RawTable,
         settings: Settings,
         port: u16,
+        sentinel: Option<Sentinel>,
     ) -> Self {
         let users = Users::new(
             node.clone(),
@@ -134,10 +140,12 @@ impl Shared {
             settings,
             idle_timeout: idle_timeout.into(),
             port,
+            sentinel,
             registry,
             started: Instant::now(),
-            run_id: run_id(),
+            run_id: random_id(),
             counters: Counters::default(),
+            exports: Arc::new(Semaphore::new(4)),
             blocked: Blocked::default(),
 
             statistics: Statistics::new(commands),
@@ -204,7 +212,7 @@ impl Shared {
 }
 
 /// Returns 40 random hexadecimal digits, drawn from the seeds of the standard library's hash maps.
-fn run_id() -> String {
+pub(crate) fn random_id() -> String {
     let state = RandomState::new();
     let [a, b, c] = [1, 2, 3].map(|salt: u64| state.hash_one(salt));
     format!("{a:016x}{b:016x}{:08x}", c >> 32)

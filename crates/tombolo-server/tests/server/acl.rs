@@ -71,14 +71,14 @@ fn a_user_does_what_its_rules_allow() {
     admin.ask("set shared:a 1", "+OK|");
     server.connect().refused("auth app wrong", &["WRONGPASS invalid username-password pair"]);
     let mut app = server.connect_as("app", "secret");
-    app.refused("acl whoami", &["NOPERM this user has no permissions to run the 'acl|whoami'"]);
+    app.refused("acl whoami", &["NOPERM User app has no permissions to run the 'acl|whoami'"]);
     app.ask("set app:a 1", "+OK|");
     app.ask("get shared:a", "$1|1|");
-    let keys = "-NOPERM this user has no permissions to access one of the keys used as arguments|";
+    let keys = "-NOPERM No permissions to access a key|";
     app.ask("set shared:a 2", keys);
     app.ask("mget app:a other", keys);
     app.ask("publish news x", ":0|");
-    app.refused("publish other x", &["NOPERM", "one of the channels used as arguments"]);
+    app.refused("publish other x", &["NOPERM", "access a channel"]);
     app.refused("tombolo range - +", &["NOPERM", "access all keys, which 'tombolo|range' needs"]);
     // A change of the rules counts at once, also for open connections.
     admin.ask("acl setuser app +acl|whoami resetkeys", "+OK|");
@@ -93,7 +93,7 @@ fn pipelines_and_transactions_are_checked_command_by_command() {
     let (server, mut admin) = server();
     admin.ask("acl setuser app on nopass ~a* +incr +multi +exec +get", "+OK|");
     let mut app = server.connect_as("app", "x");
-    let keys = "-NOPERM this user has no permissions to access one of the keys used as arguments|";
+    let keys = "-NOPERM No permissions to access a key|";
     app.send("incr a\r\nincr b\r\nincr a\r\n");
     app.expect(format!(":1|{keys}:2|").replace('|', "\r\n"));
     app.ask("multi", "+OK|");
@@ -160,7 +160,7 @@ fn databases_can_be_limited() {
     admin.ask("tombolo create sessions index 7", "+OK|");
     admin.ask("acl setuser app on nopass ~* +@all db=7,ord*", "+OK|");
     let mut app = server.connect_as("app", "x");
-    let refusal = "-NOPERM this user has no permissions to access the database|";
+    let refusal = "-NOPERM User app has no permissions to access the database|";
     app.ask("get a", refusal);
     app.ask("select 0", refusal);
     app.ask("select 7", "+OK|");
@@ -175,7 +175,7 @@ fn databases_can_be_limited() {
     app.ask("select tombolo:users", refusal);
     app.ask("select 0", "+OK|");
     let list = admin.call("acl list").to_string();
-    assert!(list.contains("user app on nopass ~* resetchannels +@all"), "{list}");
+    assert!(list.contains("user app on nopass sanitize-payload ~* resetchannels +@all"), "{list}");
 }
 
 #[test]
@@ -190,10 +190,10 @@ fn scripts_have_the_rights_of_their_caller_on_every_node() {
         app.ask("eval \"return redis.call('get', KEYS[1])\" 1 a", "$1|1|");
         app.refused(
             "eval \"return redis.call('set', KEYS[1], 2)\" 1 a",
-            &["The user executing the script can't run this command or subcommand"],
+            &["ACL failure in script: User app has no permissions to"],
         );
-        app.refused("eval \"return redis.call('get', 'b')\" 0", &["can't access at least one of"]);
-        app.refused("eval 'return 1' 1 b", &["NOPERM", "one of the keys"]);
+        app.refused("eval \"return redis.call('get', 'b')\" 0", &["in script: No permissions"]);
+        app.refused("eval 'return 1' 1 b", &["NOPERM", "access a key"]);
         let log = server.connect().call("acl log 2");
         let entry = log[0].as_array().unwrap();
         assert_eq!(entry[3], "key", "{log}");
@@ -282,7 +282,9 @@ fn the_file_counts_until_a_user_is_changed() {
     root.ask("acl save", "+OK|");
     let saved = fs::read_to_string(&file.0).unwrap();
     assert!(
-        saved.starts_with("user app on nopass resetchannels -@all\nuser default off"),
+        saved.starts_with(
+            "user app on nopass sanitize-payload resetchannels -@all\nuser default off"
+        ),
         "{saved}"
     );
     assert!(!saved.contains("secret"));

@@ -188,9 +188,16 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
             // Redis guesses rules on commands from the commands that are left. DRYRUN tells if both
             // allow the same.
             "commands" => drop(parts.next()),
-            "age-seconds" | "client-info" | "id" => drop(parts.next()),
+            "age-seconds" | "client-info" | "id" | "version" => drop(parts.next()),
+            // Redis 7.0 lacks these, so the lengths of the lists differ too.
+            "entry-id" | "timestamp-created" | "timestamp-last-updated" => drop(parts.next()),
+            "sanitize-payload" => {}
+            "flags" => drop(parts.next()),
+            "count" => drop(shown.pop()),
+            _ if part.contains("o permissions to ") => shown.push(refused(&part).to_owned()),
             _ if part.starts_with("user ") => {
-                let is_kept = |word: &&str| !word.starts_with(['+', '-']);
+                let is_kept =
+                    |word: &&str| !word.starts_with(['+', '-']) && *word != "sanitize-payload";
                 let words = part.split(' ').filter(is_kept);
                 shown.push(words.map(|word| word.trim_end_matches(')')).collect::<String>());
             }
@@ -200,6 +207,16 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
         }
     }
     shown
+}
+
+/// Returns what a refusal is about. Redis has changed the wording in version 7.2.
+fn refused(text: &str) -> &str {
+    match text.split_once("o permissions to ") {
+        Some((_, "access one of the keys used as arguments")) => "access a key",
+        Some((_, "access one of the channels used as arguments")) => "access a channel",
+        Some((_, what)) => what,
+        None => text,
+    }
 }
 
 /// Cuts the rule that an error quotes where its password begins. Redis repeats the password.
@@ -330,7 +347,8 @@ fn every_command_needs_the_rights_on_keys_that_redis_asks_for() {
                 let [expected, got] = both.each_mut().map(|client| client.call(&line));
                 // An error is about the words, not the rights: some commands take others than in
                 // the Redis that is installed.
-                if expected.get("error").is_none() && got != expected {
+                let is_same = got.as_str().map(refused) == expected.as_str().map(refused);
+                if expected.get("error").is_none() && !is_same {
                     different.push(format!("{line} with {rule}: {got}, Redis {expected}"));
                 }
             }

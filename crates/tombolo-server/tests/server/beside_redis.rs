@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::support::typed::{BITS, HASHES, LISTS, MIXED, SETS, SORTED_SETS};
+use crate::support::typed::{BITS, HASHES, LISTS, MIXED, SETS, SORTED_SETS, STREAMS};
 use crate::support::{
     Client, Server,
     redis::{Redis, is_wanted, reply},
@@ -174,6 +174,8 @@ const BOUNDS: &[&str] = &["-inf", "+inf", "1", "(1", "(2", "3", "-2", "x", "(x"]
 const NAME_BOUNDS: &[&str] = &["-", "+", "[a", "(abc", "[1", "(9", "", "abc"];
 const CONDITIONS: &[&str] = &["nx", "xx", "gt", "lt", "nonsense"];
 
+const IDS: &[&str] = &["1", "2-1", "3", "4-*", "4-1", "5", "6", "7", "0", "-", "+", "(3", "x"];
+
 /// A command, and the node that gets it.
 #[derive(Clone)]
 struct Step {
@@ -205,10 +207,14 @@ fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
                 "OPTION" => OPTIONS,
                 "SCORE" => SCORES,
                 "RANK" => RANKS,
+                // Redis 7.0 overlooks a rank that is no number, unless the key has a string.
+                "PLACE" => &RANKS[..RANKS.len() - 1],
                 "COUNT" => COUNTS,
                 "BOUND" => BOUNDS,
                 "NAMEBOUND" => NAME_BOUNDS,
                 "CONDITION" => CONDITIONS,
+                "ID" => IDS,
+                "GROUP" => &["g", "g", "g", "h"],
                 other => return other,
             };
             list[choices.next().expect("no command has more placeholders") % list.len()]
@@ -291,6 +297,11 @@ fn sorted_sets_are_those_of_redis() {
 #[test]
 fn lists_are_those_of_redis() {
     compare_all(LISTS);
+}
+
+#[test]
+fn streams_are_those_of_redis() {
+    compare_all(STREAMS);
 }
 
 #[test]

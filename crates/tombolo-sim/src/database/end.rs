@@ -19,6 +19,9 @@ impl World {
         let mut alive = self.alive();
         alive.retain(|process| self.procs[*process].look(self.database(), |_| ()).is_some());
         let Some(one) = alive.first() else { return Ok(()) };
+        if self.config.streams {
+            return self.check_streams_at_end(&alive).and_then(|()| self.check_leftovers());
+        }
         let first = self.shown_at(*one, time).content;
         for process in alive {
             let shown = self.shown_at(process, time).content;
@@ -60,6 +63,7 @@ impl World {
         let is_due = self.is_upkeep_due();
         let time = self.clients.latest;
         let shown = self.shown_at(process, time).content;
+        let streams = self.streams_at(process, time).keys;
         let mut left = Vec::new();
         let mut elements: BTreeMap<String, usize> = BTreeMap::new();
         self.procs[process].look(self.database(), |t| {
@@ -68,7 +72,8 @@ impl World {
                 let key = String::from_utf8_lossy(subject.key).into_owned();
                 let item = shown.keys.get(&key);
                 let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
-                if !is_due && (lives_on || self.clients.history.may_hide(&key)) {
+                let may_stay = !is_due && (lives_on || self.clients.history.may_hide(&key));
+                if may_stay || streams.contains_key(&key) {
                     return;
                 }
                 let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));

@@ -3,6 +3,7 @@
 //! The model starts from the content that the executing node showed. So the check holds under all
 //! faults: the replies and the new content must be those of one Redis with that content.
 
+use super::streams::StreamsBefore;
 use crate::clients::{Form, Shown, Watch, Work};
 use crate::model::{Commit, Content, Effect, Item, Known, Reply, Type};
 use crate::oracle::Op;
@@ -17,6 +18,7 @@ use tombolo_data::{Aspect, Pressure, Records, Subject};
 /// The state of a node before it commits.
 pub(crate) struct Before {
     shown: Shown,
+    streams: StreamsBefore,
     knew: Vec<Known>,
     /// The keys of the records that make what is shown, without lifetimes.
     needed: BTreeSet<Vec<u8>>,
@@ -44,6 +46,7 @@ pub(crate) enum Ending<'a> {
 impl World {
     /// Reads the state of a process for a transaction at `time`, or for one that begins now.
     pub(crate) fn before_commit(&mut self, process: usize, time: Option<Millis>) -> Before {
+        let has_run = time.is_some();
         let time = time.map_or_else(|| self.time_of_next(process), |time| time.0);
         let tables = self.procs[process].node.tables();
         let shown = self.shown_at(process, time);
@@ -58,6 +61,7 @@ impl World {
         Before {
             needed: shown.content.keys.iter().flat_map(records).collect(),
             shown,
+            streams: StreamsBefore { shown: self.streams_at(process, time), time, has_run },
             knew: self.knowledge(process),
             bytes: reader.as_ref().map_or(0, Records::bytes),
             pressure: tables.pressure.get(),
@@ -65,7 +69,7 @@ impl World {
     }
 
     /// Returns the time that the next transaction of a process gets.
-    fn time_of_next(&mut self, process: usize) -> u64 {
+    pub(super) fn time_of_next(&mut self, process: usize) -> u64 {
         self.local(process);
         let tables = self.procs[process].node.tables();
         let next = tables.write(self.database(), |writer| millis_at(writer.begin().now()).0);
@@ -85,6 +89,11 @@ impl World {
     ) {
         let has_written = matches!(ending, Ending::Executed { has_written: true, .. });
         let own = packets.pop_if(|_| has_written).unwrap_or_default();
+        if self.config.streams {
+            let judged = self.judge_on_streams(process, work, &before.streams, ending, &own);
+            self.found = self.found.take().or(judged.err());
+            return;
+        }
         let (freed, evictions): (Vec<_>, Vec<_>) =
             packets.into_iter().partition(|dots| self.frees_only(&before, dots));
         self.note_freed(&freed.concat());
@@ -247,7 +256,8 @@ impl World {
         for op in dots.iter().map(|dot| self.op(*dot)) {
             let key = self.clients.workload.key_in(&op.key);
             let is_member = matches!(Subject::of(&op.key).aspect, Aspect::Member(..));
-            let may_expire = self.clients.history.may_expire(&key, self.clients.latest);
+            let history = &self.clients.history;
+            let may_expire = self.config.streams || history.may_expire(&key, self.clients.latest);
             if is_member && !may_expire && !is_noted(op) {
                 let text = format!("{:?} of {key} was dropped, and no ledger says so", op.replaces);
                 return Err(self.broken(process, "the ledger knows", text));

@@ -7,6 +7,8 @@ mod neighbour;
 mod protocol;
 mod reading;
 mod sending;
+mod stream_steps;
+mod streams;
 
 pub(crate) use judging::Ending;
 pub(crate) use protocol::serve;

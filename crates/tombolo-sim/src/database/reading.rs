@@ -68,6 +68,9 @@ impl World {
 
     /// Checks what a process shows at `time` against the history.
     pub(super) fn check_shown(&self, process: usize, time: u64) -> Checked {
+        if self.config.streams {
+            return self.check_streams(process, time);
+        }
         let shown = self.shown_at(process, time);
         let checked = self.clients.history.check(&self.observer(process, time), &shown.content);
         checked.map_err(|(rule, text)| self.broken(process, rule, format!("at {time} {text}")))

@@ -2,15 +2,18 @@
 //! store: it knows commands as words, and replies as bytes.
 //!
 //! [`Content`] is a small sequential Redis. [`History`] applies the merge rules of `docs/types.md`
-//! to the transactions of all nodes.
+//! to the transactions of all nodes. [`Streams`] and [`StreamHistory`] do the same for streams.
 
 mod commands;
 mod content;
 mod facts;
 mod history;
 mod reply;
+mod streams;
 
 pub(crate) use content::{Content, Effect, Item, Member, Type};
 pub(crate) use facts::{Commit, Known};
 pub(crate) use history::{History, Observer};
 pub(crate) use reply::{Command, Reply, encode};
+pub(crate) use streams::{Event, Id, Liberty, Stream, StreamHistory, Streams};
+pub(crate) use streams::{Witness, Writing, ids_read};

@@ -8,12 +8,13 @@ use crate::world::World;
 use tombolo_core::Declaration;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 7] =
-    ["database", "sealed", "send", "exec", "eval", "propose", "read"];
+pub(super) const WORDS: [&str; 8] =
+    ["database", "streams", "sealed", "send", "exec", "eval", "propose", "read"];
 
 pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
-    if words[0] == "database" {
+    if ["database", "streams"].contains(&words[0]) {
         world.config.database = true;
+        world.config.streams = words[0] == "streams";
         world.config.tables[0] = Declaration::database(declaration(&words[1..]).consistency);
         return Ok(());
     }

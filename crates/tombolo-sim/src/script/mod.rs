@@ -35,6 +35,7 @@
 //! | `retract N KEY` | N deletes a key as a clean-up after another node does |
 //! | `claim N KEY VALUE` | sends an atomic insert of a new key as a client of N |
 //! | `database TEXT` | makes the table a database with the keys `k0` to `k3` |
+//! | `streams TEXT` | the same, if the keys are to be streams |
 //! | `send N COMMAND ; …` | a client of N sends commands of Redis; `+MS` is a time from now |
 //! | `exec`, `eval`, `propose` | as `send`: in `MULTI`, in Lua, as a program's transaction |
 //! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |

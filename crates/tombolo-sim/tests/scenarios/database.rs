@@ -99,3 +99,24 @@ fn a_clear_marker_leaves_the_older_sibling_that_it_has_not_seen() {
          read 0 HGET k0 a = unseen",
     );
 }
+
+#[test]
+fn a_new_member_does_not_bring_back_an_expiry_that_another_island_has_repeated() {
+    let split = "cut 0 1 \n unlink 0 1 \n wait 40";
+    scenario(
+        3,
+        &format!(
+            "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60
+             send 0 HSET k0 a 1 ; PEXPIREAT k0 +90000 \n rest
+             crash 2                # so that concurrent lifetimes stay side by side
+             {split}
+             send 0 PERSIST k0 \n pass 5
+             send 1 HSET k0 b 2
+             heal 0 1 \n link 0 1 \n wait 100
+             {split}
+             send 0 HSET k0 c 3
+             read 0 PEXPIRETIME k0 = -1
+             whole"
+        ),
+    );
+}

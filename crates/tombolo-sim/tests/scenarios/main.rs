@@ -16,6 +16,7 @@ mod pausing;
 mod peers;
 mod policies;
 mod renewals;
+mod streams;
 
 use tombolo_sim::play;
 

@@ -230,6 +230,20 @@ impl data::Collection for Collection {
         self.members().map_or(0, |members| members.count_before(score, name))
     }
 
+    fn count_below(&self, name: &[u8]) -> usize {
+        self.members().map_or(0, |members| members.count_below(name))
+    }
+
+    fn filed(
+        &self,
+        number: u64,
+        from: &[u8],
+        to: &[u8],
+    ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
+        let (count, all) = self.members().map(|members| members.filed(number, from, to)).unzip();
+        (count.unwrap_or(0), Box::new(all.into_iter().flatten()))
+    }
+
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
         let Some(members) = self.members() else { return Box::new(iter::empty()) };
         Box::new(members.range(ranks))

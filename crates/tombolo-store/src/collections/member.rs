@@ -9,6 +9,7 @@ use std::ops::Range;
 use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
 use tombolo_data::Member;
 use tombolo_data::encoding::{CollectionType, PartKey, Role, Sum, Total};
+use tombolo_data::encoding::{stream_filing, stream_order};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The record of a member, as an item of a sorted sequence.
@@ -36,10 +37,11 @@ impl Listed {
 }
 
 /// Returns the number of a member in [`Members::by_score`], if it belongs there.
-fn second_order(of: CollectionType, entry: EntryRef<'_>) -> Option<u64> {
+fn second_order(of: CollectionType, name: &[u8], entry: EntryRef<'_>) -> Option<u64> {
     match of {
         CollectionType::SortedSet => Some(order_of_score(Member::new(of, &[], entry).score())),
         CollectionType::Hash => entry.expires.map(|at| at.0),
+        CollectionType::Stream => stream_filing(name, entry.value?),
         _ => None,
     }
 }
@@ -52,11 +54,12 @@ fn order_of_score(score: f64) -> u64 {
 }
 
 /// Returns the number by which members are ordered before their names are compared. Elements of
-/// lists are in the order of their places. Other members are in the order of their hashes, which is
-/// the same on every node. So a scan can continue on any node.
+/// lists, and records of streams, are in the order of their names. Other members are in the
+/// order of their hashes, which is the same on every node. So a scan can continue on any node.
 fn order_of_name(of: CollectionType, name: &[u8]) -> u64 {
     match of {
         CollectionType::List => name.first_chunk().map_or(0, |anchor| u64::from_be_bytes(*anchor)),
+        CollectionType::Stream => stream_order(name),
         _ => xxh3_64(name),
     }
 }
@@ -70,7 +73,8 @@ pub struct Members {
     /// Number of members in the page.
     in_page: usize,
     by_name: Ranked<Listed>,
-    /// The members of a sorted set by score, or the fields of a hash that expire, by that time.
+    /// The members of a sorted set by score, the fields of a hash that expire by that time, or the
+    /// pending entries of a stream by consumer.
     by_score: Ranked<Listed>,
     /// The records of those members that have increments.
     summed: Ranked<Summed>,
@@ -175,6 +179,33 @@ impl Members {
         packed.partition_point(|member| by_score(*member) < spot) + self.by_score.rank(spot)
     }
 
+    /// Number of the records of a stream whose names sort before `name`.
+    pub fn count_below(&self, name: &[u8]) -> usize {
+        match self.page() {
+            Some(page) => page.count_below(name),
+            None => self.by_name.rank((order_of_name(self.of, name), name)),
+        }
+    }
+
+    /// The records of a stream that are filed under `number`, from the name `from` to just before
+    /// `to`, with their count.
+    pub fn filed<'m>(
+        &'m self,
+        number: u64,
+        from: &[u8],
+        to: &[u8],
+    ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m>) {
+        let mut packed = self.packed();
+        packed.retain(|member| {
+            (from..to).contains(&member.name())
+                && stream_filing(member.name(), member.value()) == Some(number)
+        });
+        let ranks = self.by_score.rank((number, from))..self.by_score.rank((number, to));
+        let count = packed.len() + ranks.len();
+        let listed = self.by_score.range(ranks).map(|listed| listed.member(self.of));
+        (count, packed.into_iter().chain(listed))
+    }
+
     /// The members with these ranks, in their order.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let packed = self.packed().into_iter().take(ranks.end).skip(ranks.start);
@@ -214,6 +245,8 @@ impl Members {
             CollectionType::SortedSet => {
                 members.sort_unstable_by(|one, other| by_score(*one).cmp(&by_score(*other)));
             }
+            // A page is in the order of the names already.
+            CollectionType::List | CollectionType::Stream => {}
             of => members.sort_by_cached_key(|member| order_of_name(of, member.name())),
         }
         members
@@ -312,11 +345,11 @@ impl Members {
         let lost = old.as_ref().map_or(0, |old| share(&old.record));
         let gained = record.as_ref().map_or(0, share);
         self.fingerprint = self.fingerprint.wrapping_add(gained).wrapping_sub(lost);
-        if let Some(order) = old.and_then(|old| second_order(self.of, old.record.entry())) {
+        if let Some(order) = old.and_then(|old| second_order(self.of, name, old.record.entry())) {
             self.by_score.remove((order, name));
         }
         if let Some(record) = record
-            && let Some(order) = second_order(self.of, record.entry())
+            && let Some(order) = second_order(self.of, name, record.entry())
         {
             self.by_score.insert(Listed { order, record });
         }

@@ -24,6 +24,7 @@
 //! # }
 //! ```
 
+pub(crate) mod capture;
 mod format;
 mod report;
 mod restore;
@@ -31,6 +32,7 @@ mod save;
 mod target;
 
 pub use crate::snapshot::Damage;
+pub use capture::BackupError;
 pub use report::{RestoreError, Restored, RestoredTable};
 pub use restore::{Restore, RestoreOptions};
-pub use save::{Backup, BackupError};
+pub use save::Backup;

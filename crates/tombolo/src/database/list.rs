@@ -7,11 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
 use tombolo_data::{AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Order};
-
-/// Pause between two attempts of a pop that finds no majority.
-const PAUSE: Duration = Duration::from_millis(50);
 
 handle! {
     /// A list, which can serve as a queue. After a split, the elements of both sides are kept.
@@ -146,23 +142,7 @@ impl<T: DeserializeOwned> List<T> {
     where
         F: Future<Output = Result<Option<T>, WriteError>>,
     {
-        let begun = Instant::now();
-        // Watched first, so that no element is missed that comes during an attempt.
-        let mut watch = self.place.raw.watch_keys([&self.place.key[..]]);
-        loop {
-            match attempt().await {
-                Ok(None) => {}
-                Err(WriteError::NoMajority(_)) if begun.elapsed() < limit => {
-                    sleep(PAUSE).await;
-                    continue;
-                }
-                ended => return ended,
-            }
-            let left = limit.saturating_sub(begun.elapsed());
-            // Only the wait has a limit: an attempt that was cut short could lose its element.
-            if left.is_zero() || timeout(left, watch.arrival()).await.is_err() {
-                return Ok(None);
-            }
-        }
+        let is_here = || self.place.raw.look(|at| at.exists(&self.place.key));
+        self.place.wait(limit, Some(b""), is_here, attempt).await
     }
 }

@@ -8,6 +8,7 @@ mod map;
 mod place;
 mod set;
 mod sorted_set;
+mod stream;
 mod transaction;
 mod value;
 
@@ -17,6 +18,7 @@ pub use lock::{Lock, LockGuard};
 pub use map::Map;
 pub use set::Set;
 pub use sorted_set::SortedSet;
+pub use stream::Stream;
 pub use transaction::{DatabaseTransaction, Within};
 pub use value::Value;
 
@@ -27,8 +29,8 @@ use crate::table::RawTable;
 use place::Place;
 use std::time::Duration;
 
-/// A replicated table of values, counters, maps, sets, sorted sets, lists and locks, each under a
-/// key of its own. A handle names a key and its types, and costs no access to the table.
+/// A replicated table of values, counters, maps, sets, sorted sets, lists, streams and locks, each
+/// under a key of its own. A handle names a key and its types, and costs no access to the table.
 ///
 /// In an `ordered` database the leader orders all writes; in an `eventual` one every node writes to
 /// its own copy at once. Both go on during a split. When the split heals, the
@@ -129,6 +131,11 @@ impl Database {
     /// Returns the list under `key`. A new list is empty.
     pub fn list<T>(&self, key: impl Into<Vec<u8>>) -> List<T> {
         List::new(self.place(key))
+    }
+
+    /// Returns the stream under `key`. A new stream is empty.
+    pub fn stream<K, V>(&self, key: impl Into<Vec<u8>>) -> Stream<K, V> {
+        Stream::new(self.place(key))
     }
 
     /// Returns the lock under `key`. A new lock is free.

@@ -8,9 +8,13 @@ use crate::table::RawTable;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
 };
+
+/// Pause between two attempts of a wait that finds no majority.
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// A key of a database, with the options of its writes.
 #[derive(Clone, Debug)]
@@ -115,6 +119,38 @@ impl Place {
     ) -> Result<bool, WriteError> {
         let result = self.apply(order, &[AtomicOp { expect, ..self.op(edit) }]).await?;
         Ok(matches!(result, AtomicResult::Done(_)))
+    }
+
+    /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
+    /// [line](crate::raw::KeyWatch::in_line) `line`. `is_here` says if this node has that.
+    pub(super) async fn wait<T, F>(
+        &self,
+        limit: Duration,
+        line: Option<&[u8]>,
+        is_here: impl Fn() -> bool,
+        attempt: impl Fn() -> F,
+    ) -> Result<Option<T>, WriteError>
+    where
+        F: Future<Output = Result<Option<T>, WriteError>>,
+    {
+        let begun = Instant::now();
+        // Watched first, so that no element is missed that comes during an attempt.
+        let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(line);
+        loop {
+            match attempt().await {
+                Ok(None) => {}
+                Err(WriteError::NoMajority(_)) if begun.elapsed() < limit => {
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                ended => return ended,
+            }
+            let left = limit.saturating_sub(begun.elapsed());
+            // Only the wait has a limit: an attempt that was cut short could lose its element.
+            if left.is_zero() || timeout(left, watch.next_attempt(is_here())).await.is_err() {
+                return Ok(None);
+            }
+        }
     }
 
     pub(super) async fn expire(&self, expiry: Expiry) -> Result<bool, WriteError> {

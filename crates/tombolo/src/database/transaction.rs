@@ -1,7 +1,8 @@
 //! Transactions on databases.
 
 use super::place::{Place, ranks};
-use super::{Counter, Database, List, Map, Set, SortedSet, Value};
+use super::stream::{entry, result_of};
+use super::{Counter, Database, List, Map, Set, SortedSet, Stream, Value};
 use crate::clock::later;
 use crate::codec::{EncodesAs, plain};
 use crate::model::error::WriteError;
@@ -10,7 +11,9 @@ use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::ops::RangeBounds;
 use std::time::{Duration, SystemTime};
-use tombolo_data::{AtomicResult, CollectionType, Edit, End, Member, Members, Text, Transaction};
+use tombolo_data::{
+    AtomicResult, CollectionType, Edit, End, Member, Members, StreamId, Text, Transaction,
+};
 
 impl Database {
     /// Reads and changes several keys in one step, through their handles. The leader of the island
@@ -97,7 +100,7 @@ macro_rules! within {
     )+};
 }
 
-within!(Value<T>, Counter, Map<K, V>, Set<T>, SortedSet<T>, List<T>);
+within!(Value<T>, Counter, Map<K, V>, Set<T>, SortedSet<T>, List<T>, Stream<K, V>);
 
 impl<H> Within<'_, '_, H> {
     /// Returns the time until the key expires. `None` if it holds nothing, or does not expire.
@@ -146,12 +149,17 @@ impl<H> Within<'_, '_, H> {
 
     /// Makes a change of a counter or a collection, and returns its result, if it has one.
     fn change<T: DeserializeOwned>(self, edit: Edit) -> Result<Option<T>, WriteError> {
-        let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) =
-            self.raw.apply(&self.place.op(edit))?;
+        let place = self.place;
+        let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) = self.apply(edit)?;
+        Ok(result.map(|bytes| place.decode(&bytes)).transpose()?)
+    }
+
+    fn apply(self, edit: Edit) -> Result<AtomicResult, WriteError> {
+        let result = self.raw.apply(&self.place.op(edit))?;
         if let Some(expiring) = self.place.expiring() {
             self.raw.apply(&expiring)?;
         }
-        Ok(result.map(|bytes| self.place.decode(&bytes)).transpose()?)
+        Ok(result)
     }
 
     fn number<T: DeserializeOwned + Default>(self, edit: Edit) -> Result<T, WriteError> {
@@ -397,5 +405,26 @@ impl<T: DeserializeOwned> Within<'_, '_, List<T>> {
         let elements = self.members(CollectionType::List)?;
         let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::value))?;
         self.flag(Edit::RemoveElement(bytes))
+    }
+}
+
+impl<K: DeserializeOwned, V: DeserializeOwned> Within<'_, '_, Stream<K, V>> {
+    /// See [`Stream::push`].
+    pub fn push<'f, Q, B>(
+        self,
+        fields: impl IntoIterator<Item = (&'f Q, &'f B)>,
+    ) -> Result<StreamId, WriteError>
+    where
+        K: EncodesAs<Q>,
+        V: EncodesAs<B>,
+        Q: Serialize + ?Sized + 'f,
+        B: Serialize + ?Sized + 'f,
+    {
+        result_of(Some(self.apply(entry::<K, V, _, _>(fields)?)?))
+    }
+
+    /// See [`Stream::acknowledge`].
+    pub fn acknowledge(self, group: &str, id: StreamId) -> Result<bool, WriteError> {
+        result_of(Some(self.apply(Edit::Acknowledge(group.into(), id))?))
     }
 }

@@ -115,6 +115,8 @@ pub(crate) struct Engine {
     pub(crate) detector: Detector,
     /// The time at which the program last asked how old the data is.
     freshness_read: AtomicU64,
+    /// True if this node had no majority when the program last asked.
+    pub(crate) was_cut_off: AtomicBool,
     /// Wakes the ticker when the node machine has work to do.
     roused: Notify,
     swim_timers: UnboundedSender<(Instant, Token)>,
@@ -187,6 +189,7 @@ impl Engine {
             throttle: parts.throttle,
             detector: parts.detector,
             freshness_read: AtomicU64::new(0),
+            was_cut_off: AtomicBool::new(false),
             roused: Notify::new(),
             swim_timers,
             dials,

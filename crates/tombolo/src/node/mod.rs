@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod health;
+mod majority;
 #[cfg(test)]
 mod tests;
 mod topics;

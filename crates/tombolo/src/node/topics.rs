@@ -1,7 +1,7 @@
 //! Publishing and subscribing.
 
 use super::Node;
-use crate::topics::{PublishError, SubscribeError, Subscriber};
+use crate::topics::{LocalTopics, PublishError, SubscribeError, Subscriber};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -70,12 +70,22 @@ impl Node {
     /// Returns each topic that is subscribed to by name, on this node or a linked one, with its
     /// number of subscribers.
     pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census(false)
+        self.topics_beginning("")
+    }
+
+    /// Returns the part of [`Node::topics`] whose names begin with `prefix`.
+    pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().topics.census(false, prefix.as_ref())
     }
 
     /// Returns each pattern that is subscribed to, on this node or a linked one, with its number of
     /// subscribers.
     pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census(true)
+        self.engine().topics.census(true, b"")
+    }
+
+    /// Returns a new set of topics that stay within this process.
+    pub fn local_topics(&self) -> LocalTopics {
+        LocalTopics::beside(&self.engine().topics)
     }
 }

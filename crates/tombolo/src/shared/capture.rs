@@ -1,4 +1,4 @@
-//! Captures of several tables at one moment, for backups.
+//! Captures of several tables at one moment, for backups and exports.
 
 use super::lock::BellGuard;
 use super::{Machine, SharedTable};

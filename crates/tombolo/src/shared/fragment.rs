@@ -119,6 +119,10 @@ impl Records for Fragments<'_> {
         None
     }
 
+    fn is_catching_up(&self) -> bool {
+        self.readers.iter().any(Records::is_catching_up)
+    }
+
     fn keys(&self) -> usize {
         self.whole().iter().map(Records::keys).sum()
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome};
-use tombolo_data::{Aspect, Subject, Transaction, stored};
+use tombolo_data::{Aspect, StreamEntry, StreamPart, Subject, Transaction, stored};
 use tombolo_status::{Conflict, KeyEvent, LedgerStatus, Undecided};
 
 /// Decision about a key in conflict, for [`RawTable::resolve`].
@@ -65,9 +65,13 @@ fn writes(known: &[String]) -> String {
     format!("its values are by {}", known.join(", "))
 }
 
-/// Returns false if two islands gave a member the same value, and only its position has lost.
+/// Returns false if two islands gave a member the same value, and only its position has lost, or
+/// if both have read with one group of a stream.
 fn has_lost(conflict: &CoreConflict) -> bool {
     let subject = Subject::of(&conflict.key);
+    if subject.stream_part().is_some_and(|part| !matches!(part, StreamPart::Entry(_))) {
+        return false;
+    }
     let Some(kept) = conflict.kept.as_ref().and_then(|kept| kept.value.as_deref()) else {
         return true;
     };
@@ -90,7 +94,12 @@ impl Writers<'_> {
     }
 
     fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
-        let value = entry.value.as_deref().map(|value| Subject::of(record).value(value));
+        let subject = Subject::of(record);
+        let value = entry.value.as_deref().map(|value| subject.value(value));
+        let fields = value
+            .and_then(|value| StreamEntry::of(subject, value))
+            .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
+        let value = fields.as_deref().or(value);
         KeyEvent {
             dot: self.dot(entry),
             written: moment(entry.as_ref().original().stamp.millis()),
@@ -298,6 +307,9 @@ impl RawTable {
     /// of a collection's member.
     pub fn key_text(&self, key: &[u8]) -> String {
         let subject = Subject::of(key);
+        if let Some(StreamPart::Entry(id)) = subject.stream_part() {
+            return format!("{} {id}", text(subject.key));
+        }
         match subject.aspect {
             Aspect::String => {}
             Aspect::Lifetime | Aspect::Cleared => return text(subject.key),

@@ -3,13 +3,15 @@
 use crate::model::debug_as;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_data::{Reads, Watched};
 
-/// Time that an element which this node has gets to reach the leader.
-const AHEAD: Duration = Duration::from_millis(5);
+/// The first and the longest pause before another attempt to get an element that this node has.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// Some keys of a table, watched for changes as with WATCH in Redis; from [`RawTable::watch_keys`].
 ///
@@ -20,6 +22,9 @@ pub struct KeyWatch {
     parts: Vec<(Arc<SharedTable>, Watched)>,
     /// The client's place in the lines of the keys, once it has waited.
     place: Option<Arc<Notify>>,
+    /// The number of the client's line at each key. `None` for a line of its own.
+    line: Option<u64>,
+    pause: Duration,
 }
 
 debug_as!(KeyWatch, watch, is_in_line: watch.place.is_some());
@@ -40,11 +45,34 @@ impl RawTable {
                 part.watching(|table, _| Watched::new(table, &part.records, keys, part.now()));
             (part, watched)
         });
-        KeyWatch { parts: parts.collect(), place: None }
+        KeyWatch {
+            parts: parts.collect(),
+            place: None,
+            line: Some(line_of(&[])),
+            pause: FIRST_PAUSE,
+        }
     }
 }
 
+fn line_of(name: &[u8]) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(name)
+}
+
 impl KeyWatch {
+    /// Chooses the line in which the watch waits, before it has waited. Clients that compete for
+    /// the same elements share a name, such as that of their consumer group. The default is the
+    /// empty name. Without a name, the watch is woken by every arrival.
+    #[must_use]
+    pub fn in_line(mut self, name: Option<&[u8]>) -> KeyWatch {
+        assert!(self.place.is_none(), "the watch is in a line already");
+        self.line = name.map(line_of);
+        self
+    }
+
+    fn line(&self, place: &Arc<Notify>) -> u64 {
+        self.line.unwrap_or(Arc::as_ptr(place).addr() as u64)
+    }
+
     /// Returns true if this node knows that one of the keys has changed or expired.
     pub fn has_changed(&self) -> bool {
         self.condition().is_none()
@@ -58,35 +86,45 @@ impl KeyWatch {
         })
     }
 
-    /// Waits until a value or a member may have arrived under one of the keys, or the table is
-    /// dropped. What has arrived since the watch began, or since the last call, counts.
+    /// Waits until a value or a member may have arrived under one of the keys, a stream may have
+    /// lost a group, or the table is dropped. What has arrived since the watch began, or since the
+    /// last call, counts.
     ///
-    /// Of several watches that wait for a key, only the one that has waited longest is woken. The
-    /// next is woken when that one is dropped.
+    /// Of several watches that wait in one [line](KeyWatch::in_line) for a key, only the one that
+    /// has waited longest is woken. The next is woken when that one is dropped.
     pub async fn arrival(&mut self) {
-        let parts = &self.parts;
-        let place = self.place.get_or_insert_with(|| {
-            let place = Arc::new(Notify::new());
-            for (part, watched) in parts {
-                part.watching(|table, lines| {
-                    watched.keys().for_each(|key| lines.join(key, &place));
-                    if watched.has_arrivals(table) {
-                        place.notify_one();
-                    }
-                });
-            }
-            place
-        });
-        let Some((part, _)) = parts.first() else { return std::future::pending().await };
-        let arrival = part.running.run_until_cancelled(place.notified());
-        // In an eventual table an element can be here before the leader has it.
-        let may_be_ahead = parts.iter().any(|(part, watched)| {
-            !part.rules().is_ordered && watched.keys().any(|key| part.look(|at| at.exists(key)))
-        });
-        if may_be_ahead {
-            let _ = tokio::time::timeout(AHEAD, arrival).await;
-        } else {
-            arrival.await;
+        let place = self.place.take().unwrap_or_else(|| self.join());
+        let place = self.place.insert(place);
+        let Some((part, _)) = self.parts.first() else { return std::future::pending().await };
+        part.running.run_until_cancelled(place.notified()).await;
+    }
+
+    fn join(&self) -> Arc<Notify> {
+        let place = Arc::new(Notify::new());
+        for (part, watched) in &self.parts {
+            part.watching(|table, lines| {
+                watched.keys().for_each(|key| lines.join(key, self.line(&place), &place));
+                // A group may be gone without an arrival.
+                if watched.has_arrivals(table) || !watched.holds(&part.records, part.now()) {
+                    place.notify_one();
+                }
+            });
+        }
+        place
+    }
+
+    /// Waits for an [arrival](KeyWatch::arrival) after an attempt that has found nothing.
+    ///
+    /// With `is_here`, this node has what the attempt was for, and the wait also ends after a short
+    /// pause. The leader of an `eventual` table may lack the element, and a table that is catching
+    /// up holds back the entries of streams.
+    pub async fn next_attempt(&mut self, is_here: bool) {
+        if !is_here {
+            return self.arrival().await;
+        }
+        let pause = self.pause;
+        if tokio::time::timeout(pause, self.arrival()).await.is_err() {
+            self.pause = LONGEST_PAUSE.min(2 * pause);
         }
     }
 }
@@ -97,7 +135,7 @@ impl Drop for KeyWatch {
             part.watching(|table, lines| {
                 watched.end(table);
                 if let Some(place) = &self.place {
-                    watched.keys().for_each(|key| lines.leave(key, place));
+                    watched.keys().for_each(|key| lines.leave(key, self.line(place), place));
                 }
             });
         }

@@ -2,7 +2,8 @@
 
 use crate::patience::{PATIENCE, aside};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use tombolo_core::glob;
 
@@ -77,8 +78,8 @@ pub(super) fn write<S>(index: &RwLock<Index<S>>) -> RwLockWriteGuard<'_, Index<S
 
 /// One value of the type `S` for each topic, and for each pattern.
 pub(super) struct Index<S> {
-    topics: HashMap<Arc<[u8]>, S>,
-    patterns: HashMap<Arc<[u8]>, S>,
+    topics: BTreeMap<Arc<[u8]>, S>,
+    patterns: BTreeMap<Arc<[u8]>, S>,
     /// Sum of the weights of the names.
     pub(super) weight: usize,
     /// Sum of the steps of the patterns.
@@ -87,16 +88,26 @@ pub(super) struct Index<S> {
 
 impl<S> Default for Index<S> {
     fn default() -> Index<S> {
-        Index { topics: HashMap::new(), patterns: HashMap::new(), weight: 0, steps: 0 }
+        Index { topics: BTreeMap::new(), patterns: BTreeMap::new(), weight: 0, steps: 0 }
     }
 }
 
 impl<S> Index<S> {
-    pub(super) fn all(&self, pattern: bool) -> &HashMap<Arc<[u8]>, S> {
+    pub(super) fn all(&self, pattern: bool) -> &BTreeMap<Arc<[u8]>, S> {
         if pattern { &self.patterns } else { &self.topics }
     }
 
-    fn all_mut(&mut self, pattern: bool) -> &mut HashMap<Arc<[u8]>, S> {
+    /// Returns the names that begin with `prefix`, without a look at the others.
+    pub(super) fn beginning<'a>(
+        &'a self,
+        pattern: bool,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = (&'a Arc<[u8]>, &'a S)> {
+        let from = self.all(pattern).range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        from.take_while(move |(name, _)| name.starts_with(prefix))
+    }
+
+    fn all_mut(&mut self, pattern: bool) -> &mut BTreeMap<Arc<[u8]>, S> {
         if pattern { &mut self.patterns } else { &mut self.topics }
     }
 

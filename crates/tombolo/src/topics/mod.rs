@@ -11,11 +11,13 @@
 
 mod inbox;
 mod index;
+mod local;
 mod peer;
 mod subscriber;
 
 pub use inbox::Published;
 pub use index::SubscribeError;
+pub use local::LocalTopics;
 pub use subscriber::Subscriber;
 
 use crate::memory::Memory;
@@ -129,14 +131,14 @@ impl Topics {
         count
     }
 
-    /// Returns the topics or patterns that have subscribers on this node or a linked one, each with
-    /// its number of subscribers.
-    pub(crate) fn census(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
+    /// Returns the topics or patterns that begin with `prefix` and have subscribers on this node or
+    /// a linked one, each with its number of subscribers.
+    pub(crate) fn census(&self, patterns: bool, prefix: &[u8]) -> BTreeMap<Arc<[u8]>, usize> {
         let local = read(&self.local);
-        let here = local.all(patterns).iter();
+        let here = local.beginning(patterns, prefix);
         let mut all: BTreeMap<_, _> =
             here.map(|(name, inboxes)| (Arc::clone(name), inboxes.len())).collect();
-        self.peers.read().iter().for_each(|peer| peer.add_to(patterns, &mut all));
+        self.peers.read().iter().for_each(|peer| peer.add_to(patterns, prefix, &mut all));
         all
     }
 

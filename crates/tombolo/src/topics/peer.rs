@@ -48,8 +48,13 @@ impl Peer {
     }
 
     /// Adds the peer's subscribers to those of other nodes.
-    pub(super) fn add_to(&self, patterns: bool, all: &mut BTreeMap<Arc<[u8]>, usize>) {
-        for (name, count) in read(&self.index).all(patterns) {
+    pub(super) fn add_to(
+        &self,
+        patterns: bool,
+        prefix: &[u8],
+        all: &mut BTreeMap<Arc<[u8]>, usize>,
+    ) {
+        for (name, count) in read(&self.index).beginning(patterns, prefix) {
             *all.entry(Arc::clone(name)).or_default() += count;
         }
     }

@@ -39,6 +39,7 @@ mod rolling;
 mod snapshots;
 mod stored_types;
 #[cfg(feature = "strict")]
+mod streams;
 mod strict_api;
 mod topics;
 mod transactions;

@@ -183,8 +183,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: a node misses a watched key that came and went",
         seeds: 4000,
         file: "watched.rs",
-        right: "self.has_arrivals(table) || !self.reads.hold(records, now)",
-        wrong: "!self.reads.hold(records, now)",
+        right: "self.has_arrivals(table) || !self.holds(records, now)",
+        wrong: "!self.holds(records, now)",
     },
     Mutant {
         name: "data: upkeep frees a reset that a member lacks",

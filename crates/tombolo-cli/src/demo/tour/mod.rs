@@ -17,7 +17,7 @@ use std::time::Instant;
 use anyhow::Result;
 
 use super::cluster::Cluster;
-use super::interrupt::INTERRUPTED;
+use crate::interrupt::INTERRUPTED;
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::measured;
 use stage::Tour;

@@ -92,6 +92,8 @@ fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
 }
 
 pub(super) fn bitcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    // Wrong arguments are an error whatever the key holds.
+    counted(0, args)?;
     let used = |length| counted(length, args).map_or(0, |bits| bits.len() / 8);
     let count = |value: &[u8]| counted(value.len(), args).map(|bits| count_ones(value, bits));
     reply.count(
@@ -125,7 +127,10 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
 }
 
 pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    parse_integer(args.at(2))?;
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
+    // Wrong arguments are an error whatever the key holds.
+    find(&[], wanted, args, drop)?;
     let meter = at.meter().cloned();
     // The search mostly ends early, so it is charged afterwards.
     let charge = |bits: usize| meter.iter().for_each(|meter| _ = meter.spend(bits as u64 / 64));
@@ -152,8 +157,9 @@ fn find(
         return Err(Failure::Syntax);
     }
     let start = args.get(3).map_or(Ok(0), parse_integer)?;
+    let count_bits = counts_bits(args.get(5))?;
     let end = args.get(4).map(parse_integer).transpose()?;
-    let within = bits(start, end.unwrap_or(-1), counts_bits(args.get(5))?, value.len());
+    let within = bits(start, end.unwrap_or(-1), count_bits, value.len());
     let is_empty = within.is_empty();
     let end_of_value = within.end;
     let skipped = if wanted { 0 } else { u8::MAX };

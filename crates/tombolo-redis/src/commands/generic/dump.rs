@@ -2,43 +2,28 @@
 
 use std::time::SystemTime;
 
-use tombolo_data::{End, HashMut, ListMut, SetMut, SortedSetMut, Transaction, Value};
+use tombolo_data::{
+    Consumer, End, HashMut, ListMut, NewId, Pending, SetMut, SortedSetMut, StreamMut, Transaction,
+};
 
 use crate::{
     commands::deadline::{millis, moment},
     protocol::{Args, Failure, Reply, parse_i64},
-    rdb::{self, Item},
+    rdb::{self, Item, StreamItem},
     spec::{Done, Route},
 };
 
-/// Returns what DUMP replies for a key. `None` if the key is missing.
-fn dump_of(at: &mut Transaction<'_>, key: &[u8]) -> Option<Vec<u8>> {
-    at.whole_value(key, |value| {
-        let items: Vec<Item<'_>> = match &value {
-            Value::Missing => Vec::new(),
-            Value::String(text) => vec![Item::String(text.bytes())],
-            Value::Hash(fields) => fields
-                .iter()
-                .map(|it| Item::Field(it.name(), it.value(), it.expires().map(millis)))
-                .collect(),
-            Value::Set(members) => members.iter().map(|it| Item::Member(it.name())).collect(),
-            Value::SortedSet(members) => {
-                members.iter().map(|it| Item::Scored(it.name(), it.score())).collect()
-            }
-            Value::List(elements) => elements.iter().map(|it| Item::Element(it.value())).collect(),
-        };
-        rdb::encode(&items)
-    })
-}
-
 pub(super) fn dump(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.bulk_or_null(dump_of(at, args.at(1)).as_deref());
+    let dump = at.whole_value(args.at(1), |value| rdb::dump(&value));
+    reply.bulk_or_null(dump.as_deref());
     Ok(())
 }
 
-/// Without REPLACE the key must be missing, which only the leader can guarantee.
+/// Without REPLACE the key must be missing, which only the leader can guarantee. Streams are
+/// written only by the leader.
 pub(super) fn restore_route(args: Args<'_>) -> Route {
-    if args.has_option(4, "replace") { Route::Write } else { Route::Leader }
+    let is_stream = || args.get(3).and_then(rdb::type_of_dump) == Some(rdb::Type::Stream);
+    if args.has_option(4, "replace") && !is_stream() { Route::Write } else { Route::Leader }
 }
 
 pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -73,6 +58,7 @@ fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8]) -> Done {
                 Item::Member(_) => Open::Set(at.set_mut(key)?),
                 Item::Scored(..) => Open::SortedSet(at.sorted_set_mut(key)?),
                 Item::Element(_) => Open::List(at.list_mut(key)?),
+                Item::Stream(_) => Open::Stream(at.stream_mut(key)?),
             });
         }
         match (open.as_mut(), item) {
@@ -87,10 +73,39 @@ fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8]) -> Done {
             (Some(Open::List(list)), Item::Element(value)) => {
                 _ = list.push(End::Right, [value].into_iter())?
             }
+            (Some(Open::Stream(stream)), Item::Stream(item)) => write_to_stream(stream, item)?,
             _ => unreachable!("all items of a dump are of one kind"),
         }
         Ok(())
     })
+}
+
+fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Done {
+    match item {
+        StreamItem::Entry { id, fields } => {
+            stream.add(NewId::Exact(id), fields.iter().copied())?;
+        }
+        StreamItem::Head { last, max_deleted, added } => {
+            stream.set_last_id(last, Some(added), Some(max_deleted))?;
+        }
+        StreamItem::Group { name, last_delivered, read } => {
+            if !stream.create_group(name, last_delivered, read)? {
+                return Err(Failure::other("ERR Bad data format"));
+            }
+        }
+        StreamItem::Consumer { group, name, seen, active } => {
+            stream.group_mut(group)?.set_consumer(Consumer { name, seen, active })?;
+        }
+        StreamItem::Pending { group, consumer, id, delivered, deliveries } => {
+            stream.group_mut(group)?.set_pending(Pending {
+                id,
+                consumer,
+                delivered,
+                deliveries,
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// The collection that RESTORE writes.
@@ -99,6 +114,7 @@ enum Open<'t, 'a> {
     Set(SetMut<'t, 'a>),
     SortedSet(SortedSetMut<'t, 'a>),
     List(ListMut<'t, 'a>),
+    Stream(StreamMut<'t, 'a>),
 }
 
 #[derive(Default)]

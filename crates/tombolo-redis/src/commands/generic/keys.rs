@@ -37,6 +37,7 @@ pub(super) fn type_name(value: Value<'_>) -> &'static str {
         Value::Set(_) => "set",
         Value::SortedSet(_) => "zset",
         Value::List(_) => "list",
+        Value::Stream(_) => "stream",
     }
 }
 
@@ -56,6 +57,7 @@ pub(super) fn encoding(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
             Value::SortedSet(members) if is_listpack(&members) => "listpack",
             Value::SortedSet(_) => "skiplist",
             Value::List(_) => "quicklist",
+            Value::Stream(_) => "stream",
         })
     });
     reply.bulk_or_null(name.map(str::as_bytes));

@@ -159,7 +159,7 @@ fn elements(at: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
     at.value(key, |value| match value {
         Value::Missing => Ok(Members::none(CollectionType::List)),
         Value::List(all) | Value::Set(all) | Value::SortedSet(all) => Ok(all),
-        Value::String(_) | Value::Hash(_) => Err(Failure::WrongType),
+        Value::String(_) | Value::Hash(_) | Value::Stream(_) => Err(Failure::WrongType),
     })
 }
 

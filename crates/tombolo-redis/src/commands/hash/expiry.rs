@@ -17,6 +17,9 @@ use crate::{
 const NO_FIELD: i64 = -2;
 const NO_EXPIRY: i64 = -1;
 
+/// The latest expiry that Redis allows for a field, in Unix milliseconds.
+const LATEST: u64 = (1 << 46) - 1;
+
 /// Parses `FIELDS count field …`, which begins at the word `from` and ends the command. Each field
 /// has `size` words: two if its value follows it.
 pub(super) fn parse_fields(
@@ -51,7 +54,7 @@ pub(super) fn parse_time(
         return Err(Failure::other("ERR invalid expire time, must be >= 0"));
     }
     let when = kind.resolve(time, now).and_then(|when| u64::try_from(when).ok());
-    when.map(moment).ok_or_else(|| Failure::ExpireTime(args.name()))
+    when.filter(|when| *when <= LATEST).map(moment).ok_or_else(|| Failure::ExpireTime(args.name()))
 }
 
 /// HEXPIRE and its variants.

@@ -110,7 +110,12 @@ impl Request {
             .into_iter()
             .map(|name| (name, None))
             .collect();
-        for (set, weight) in self.sets.iter().zip(&self.weights) {
+        let mut sets: Vec<_> = self.sets.iter().zip(&self.weights).collect();
+        // Redis adds the smallest set first, which decides the last digit of a sum.
+        if !matches!(operation, Operation::Difference) {
+            sets.sort_by_key(|(set, _)| set.len());
+        }
+        for (set, weight) in sets {
             if at.charge(16 * set.len().min(all.len()) as u64, 0).is_err() {
                 break;
             }

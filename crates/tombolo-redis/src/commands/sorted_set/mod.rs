@@ -139,7 +139,7 @@ pub(super) const ROWS: &[Spec] = &[
     row("zintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
         "The number of members that all sorted sets have.", Data(algebra::zintercard))
         .counted_at(1),
-    row("zscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count]",
+    row("zscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
         "Some of the members with their scores, and a cursor.",
         Data(|at, args, reply| paging::scan(at, args, reply, SortedSet))),
 ];

@@ -102,7 +102,7 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         }
     }
     match result {
-        Some(score) if options.increment => reply.precise_double(score),
+        Some(score) if options.increment => reply.double(score),
         None if options.increment => reply.null(),
         _ => reply.count(if options.count_changes { new + changed } else { new }),
     }
@@ -114,7 +114,7 @@ pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     let mut set = at.sorted_set_mut(args.at(1))?;
     // `decide` is called only to refuse a sum that would be NaN.
     Options { increment: true, ..Options::default() }.decide(set.score(args.at(3))?, by)?;
-    reply.precise_double(set.add(args.at(3), by)?);
+    reply.double(set.add(args.at(3), by)?);
     Ok(())
 }
 
@@ -163,7 +163,7 @@ pub(super) fn zcard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
 
 fn score_or_null(members: &Members, name: &[u8], reply: &mut Reply) {
     match members.get(name) {
-        Some(member) => reply.precise_double(member.score()),
+        Some(member) => reply.double(member.score()),
         None => reply.null(),
     }
 }
@@ -202,7 +202,7 @@ pub(super) fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, 
     }
     reply.count(if end == End::Right { members.len() - 1 - rank } else { rank });
     if with_score {
-        reply.precise_double(member.score());
+        reply.double(member.score());
     }
     Ok(())
 }
@@ -224,7 +224,7 @@ pub(super) fn reply_pair(name: &[u8], score: f64, with_score: bool, reply: &mut 
     }
     reply.bulk(name);
     if with_score {
-        reply.precise_double(score);
+        reply.double(score);
     }
 }
 
@@ -273,7 +273,7 @@ pub(super) fn pop_some(
         (None, [(name, score)]) => {
             reply.array(2);
             reply.bulk(name);
-            reply.precise_double(*score);
+            reply.double(*score);
         }
         _ => {
             begin_pairs(popped.len(), true, reply);
@@ -296,7 +296,7 @@ pub(super) fn pop_first(
             reply.array(3);
             reply.bulk(key);
             reply.bulk(name);
-            reply.precise_double(*score);
+            reply.double(*score);
             return Ok(Executed::Replied);
         }
     }
@@ -329,7 +329,7 @@ fn pop_several(
         for (name, score) in popped {
             reply.array(2);
             reply.bulk(&name);
-            reply.precise_double(score);
+            reply.double(score);
         }
         return Ok(Executed::Replied);
     }

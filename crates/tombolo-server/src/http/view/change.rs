@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tombolo::WatchEvent;
 use tombolo::raw::RawTable;
-use tombolo_data::{Aspect, Subject};
+use tombolo_data::{Aspect, Stream, StreamPart, Subject};
 
-use crate::collections::{members, value_of};
+use crate::collections::{fields_of, members, value_of};
 use crate::time::millis;
 
 /// One event of `/api/v1/watch`.
@@ -40,19 +40,29 @@ pub struct ChangedRecord {
 
 impl ChangeView {
     /// Describes a change to a collection's member. Returns `None` for a change of the collection's
-    /// lifetime.
+    /// lifetime, and of a stream's groups.
     pub(in crate::http) fn of_member(table: &RawTable, subject: Subject<'_>) -> Option<ChangeView> {
         let (Aspect::Member(of, name) | Aspect::Increments(of, name)) = subject.aspect else {
             return None;
         };
         // Report the member's current state. If it has changed since this event, another event
         // follows.
-        let found = members(table, subject.key);
-        let member = found.as_ref().and_then(|found| found.get(name));
-        let value = match member.map(|member| value_of(of, member)) {
+        let found = members(table, subject.key).filter(|found| found.of() == of);
+        let (name, member) = match subject.stream_part() {
+            None => {
+                let member = found.and_then(|found| Some(value_of(of, found.get(name)?)));
+                (String::from_utf8_lossy(name).into_owned(), member)
+            }
+            Some(StreamPart::Entry(id)) => {
+                (id.to_string(), found.and_then(|it| Stream::from(it).get(id).map(fields_of)))
+            }
+            Some(_) => return None,
+        };
+        let change = if member.is_some() { "update" } else { "delete" };
+        let value = match member {
             Some(Value::String(text)) => text,
             None | Some(Value::Null) => String::new(),
-            Some(score) => score.to_string(),
+            Some(other) => other.to_string(),
         };
         let record = ChangedRecord {
             key: String::from_utf8_lossy(subject.key).into_owned(),
@@ -60,9 +70,8 @@ impl ChangeView {
             value_base64: BASE64_STANDARD.encode(&value),
             value,
             expires: None,
-            member: Some(String::from_utf8_lossy(name).into_owned()),
+            member: Some(name),
         };
-        let change = if member.is_some() { "update" } else { "delete" };
         Some(ChangeView { change: change.to_owned(), record: Some(record) })
     }
 

@@ -38,8 +38,8 @@ pub struct RecordView {
     pub bytes: usize,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// Redis type name if the record is a hash, set, sorted set or list, and `json` in a typed
-    /// table. The value is then JSON.
+    /// Redis type name if the record is a collection, and `json` in a typed table.
+    /// The value is then JSON.
     #[serde(rename = "type")]
     pub collection: Option<String>,
 }

@@ -184,7 +184,7 @@ mod tests {
         assert!(file.default_needs_password());
         file.write(&file.users).unwrap();
         let text = fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("user a on #2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6"));
+        assert!(text.starts_with("user a on sanitize-payload #2bb80d537b1da3e38bd30361aa855686"));
         assert!(!text.contains("secret"));
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(AclFile::open(&path).unwrap().users, file.users);

@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use tombolo_redis::protocol::quoted;
 
 use crate::lock::lock;
+use crate::time::unix_millis;
 
 /// Default of the maximum number of entries in the log.
 const ENTRIES: usize = 128;
@@ -42,10 +43,24 @@ impl Context {
     }
 }
 
+/// The reasons that INFO counts, each with its name there.
+const COUNTED: [(&str, &str); 4] =
+    [("auth", "auth"), ("command", "cmd"), ("key", "key"), ("channel", "channel")];
+
 /// Refusals of the same kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
+    pub(crate) id: u64,
     pub(crate) count: u64,
+    /// Times of the first and the latest refusal, in Unix milliseconds.
+    pub(crate) created: u64,
+    pub(crate) updated: u64,
+    pub(crate) refusal: Refusal,
+}
+
+/// A command, a request or a login that was refused.
+#[derive(Clone, Debug)]
+pub(crate) struct Refusal {
     /// Reason for the refusal: `command`, `key`, `channel`, `database`, or `auth`.
     pub(crate) reason: &'static str,
     pub(crate) context: Context,
@@ -63,12 +78,21 @@ pub struct Log {
     /// Maximum number of entries: the setting `acllog-max-len`.
     pub(crate) most: AtomicUsize,
     entries: Mutex<VecDeque<Entry>>,
+    next_id: AtomicU64,
+    /// Number of refusals for each reason of [`COUNTED`].
+    totals: [AtomicU64; 4],
     wrong_passwords: Mutex<WrongPasswords>,
 }
 
 impl Default for Log {
     fn default() -> Log {
-        Log { most: ENTRIES.into(), entries: Mutex::default(), wrong_passwords: Mutex::default() }
+        Log {
+            most: ENTRIES.into(),
+            entries: Mutex::default(),
+            next_id: AtomicU64::default(),
+            totals: Default::default(),
+            wrong_passwords: Mutex::default(),
+        }
     }
 }
 
@@ -93,13 +117,16 @@ impl Log {
         }
     }
 
-    pub(crate) fn add(&self, mut new: Entry) {
+    pub(crate) fn add(&self, mut new: Refusal) {
         new.object.truncate(OBJECT_BYTES);
         new.object.shrink_to_fit();
         // A client that fails to authenticate can give any name.
         new.user = quoted(new.user.as_bytes(), OBJECT_BYTES);
+        if let Some(at) = COUNTED.iter().position(|(reason, _)| *reason == new.reason) {
+            self.totals[at].fetch_add(1, Relaxed);
+        }
         let mut entries = lock(&self.entries);
-        let is_same = |old: &Entry| {
+        let is_same = |Entry { refusal: old, .. }: &Entry| {
             old.reason == new.reason
                 && old.context == new.context
                 && old.object == new.object
@@ -108,16 +135,30 @@ impl Log {
         };
         let known = entries.iter().take(LOOKED_THROUGH).position(is_same);
         // An equal entry moves to the front, and keeps its count.
-        if let Some(old) = known.and_then(|place| entries.remove(place)) {
-            new.count += old.count;
-        }
-        entries.push_front(new);
+        let old = known.and_then(|place| entries.remove(place));
+        let updated = unix_millis();
+        entries.push_front(Entry {
+            id: old.as_ref().map_or_else(|| self.next_id.fetch_add(1, Relaxed), |old| old.id),
+            count: old.as_ref().map_or(1, |old| old.count + 1),
+            created: old.map_or(updated, |old| old.created),
+            updated,
+            refusal: new,
+        });
         entries.truncate(self.most.load(Relaxed));
     }
 
     /// The latest entries, at most `most`, the newest first.
     pub(crate) fn latest(&self, most: usize) -> Vec<Entry> {
         lock(&self.entries).iter().take(most).cloned().collect()
+    }
+
+    /// The number of refusals for each reason, by its name in INFO.
+    pub(crate) fn totals(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        COUNTED.iter().zip(&self.totals).map(|((_, name), total)| (*name, total.load(Relaxed)))
+    }
+
+    pub(crate) fn reset_totals(&self) {
+        self.totals.iter().for_each(|total| total.store(0, Relaxed));
     }
 
     pub(crate) fn clear(&self) {
@@ -129,7 +170,7 @@ impl Log {
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::{Context, Entry, Log};
+    use super::{Context, Log, Refusal};
 
     #[test]
     fn equal_refusals_are_counted_together() {
@@ -140,20 +181,21 @@ mod tests {
             let latest = start + Duration::from_secs(seconds);
             let [user, client] = ["u", "c"].map(str::to_owned);
             let context = Context::TopLevel;
-            log.add(Entry { count: 1, reason: "key", context, object, user, client, latest });
+            log.add(Refusal { reason: "key", context, object, user, client, latest });
         };
         refuse(b"a", 0);
         refuse(b"b", 1);
         refuse(b"a", 60);
         refuse(b"b", 62);
         let entries = log.latest(9);
-        let seen: Vec<_> = entries.iter().map(|it| (&it.object[..], it.count)).collect();
-        assert_eq!(seen, [(&b"b"[..], 1), (b"a", 2), (b"b", 1)]);
+        let seen: Vec<_> =
+            entries.iter().map(|it| (&it.refusal.object[..], it.count, it.id)).collect();
+        assert_eq!(seen, [(&b"b"[..], 1, 2), (b"a", 2, 0), (b"b", 1, 1)]);
         let [user, client] = ["ü".repeat(9_999), String::new()];
         let object = Vec::new();
         let context = Context::TopLevel;
-        log.add(Entry { count: 1, reason: "auth", context, object, user, client, latest: start });
-        assert_eq!(log.latest(1)[0].user.len(), 1_024);
+        log.add(Refusal { reason: "auth", context, object, user, client, latest: start });
+        assert_eq!(log.latest(1)[0].refusal.user.len(), 1_024);
         (0..200).for_each(|number: u32| refuse(&number.to_be_bytes(), 0));
         assert_eq!(log.latest(usize::MAX).len(), 128);
         log.clear();

@@ -12,55 +12,58 @@ use crate::lock::lock;
 
 #[derive(Default)]
 pub(crate) struct ClientPause {
-    current: Mutex<Option<Pause>>,
+    ends: Mutex<Ends>,
     /// True if a pause may be active. While false, commands skip the lock.
     may_be: AtomicBool,
     ended: Notify,
 }
 
-#[derive(Clone, Copy)]
-struct Pause {
-    until: Instant,
-    only_writes: bool,
+/// The end of the pause of each mode, if there is one.
+#[derive(Clone, Copy, Default)]
+struct Ends {
+    all: Option<Instant>,
+    writes: Option<Instant>,
 }
 
 impl ClientPause {
     /// True if a command has to wait. `writes` is asked only during a pause of writes.
     pub(crate) fn holds(&self, writes: impl FnOnce() -> bool) -> bool {
-        self.may_be.load(Relaxed)
-            && self.current().is_some_and(|pause| !pause.only_writes || writes())
+        if !self.may_be.load(Relaxed) {
+            return false;
+        }
+        let ends = self.current();
+        ends.all.is_some() || ends.writes.is_some() && writes()
     }
 
-    /// Begins a pause. If two overlap, the later end and the stricter mode apply, as in Redis.
+    /// Begins a pause. Of two in one mode, the later end applies.
     pub(crate) fn begin(&self, time: Duration, only_writes: bool) {
-        let until = Instant::now() + time;
-        let pause = self.current().map_or(Pause { until, only_writes }, |before| Pause {
-            until: until.max(before.until),
-            only_writes: only_writes && before.only_writes,
-        });
-        *lock(&self.current) = Some(pause);
+        let mut ends = lock(&self.ends);
+        let end = if only_writes { &mut ends.writes } else { &mut ends.all };
+        *end = (*end).max(Some(Instant::now() + time));
         self.may_be.store(true, Relaxed);
     }
 
     pub(crate) fn end(&self) {
-        *lock(&self.current) = None;
+        *lock(&self.ends) = Ends::default();
         self.ended.notify_waiters();
     }
 
-    /// Waits for the end of the pause.
-    pub(crate) async fn ended(&self) {
-        loop {
-            // Register before checking, so that a CLIENT UNPAUSE in between is not missed.
-            let ended = self.ended.notified();
-            let Some(pause) = self.current() else { return };
-            let _ = timeout_at(pause.until, ended).await;
+    /// Waits for the end of a pause that holds a command. Another one may hold it then.
+    pub(crate) async fn ended(&self, is_write: bool) {
+        // Register before checking, so that a CLIENT UNPAUSE in between is not missed.
+        let ended = self.ended.notified();
+        let Ends { all, writes } = self.current();
+        if let Some(end) = all.or(writes.filter(|_| is_write)) {
+            let _ = timeout_at(end, ended).await;
         }
     }
 
-    fn current(&self) -> Option<Pause> {
-        let mut current = lock(&self.current);
-        *current = current.filter(|pause| Instant::now() < pause.until);
-        self.may_be.store(current.is_some(), Relaxed);
-        *current
+    fn current(&self) -> Ends {
+        let mut ends = lock(&self.ends);
+        let now = Instant::now();
+        ends.all.take_if(|end| *end <= now);
+        ends.writes.take_if(|end| *end <= now);
+        self.may_be.store(ends.all.or(ends.writes).is_some(), Relaxed);
+        *ends
     }
 }

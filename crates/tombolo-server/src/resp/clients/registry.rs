@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::net::TcpStream;
@@ -26,6 +26,10 @@ use crate::time::unix_millis;
 pub(crate) struct Registry {
     latest_id: AtomicU64,
     connections: Mutex<Connections>,
+    /// Each connection with subscriptions holds a clone, so that INFO need not visit them all.
+    pub(crate) subscribed: Arc<()>,
+    /// Each connection that watches keys holds a clone.
+    pub(crate) watching: Arc<()>,
 }
 
 #[derive(Default)]
@@ -83,6 +87,11 @@ impl Registry {
         lock(&self.connections).all.len()
     }
 
+    /// Counts the connections that have subscriptions, and those that watch keys.
+    pub(crate) fn subscribed_and_watching(&self) -> [usize; 2] {
+        [&self.subscribed, &self.watching].map(|count| Arc::strong_count(count) - 1)
+    }
+
     /// Finds a connection that still serves its client.
     pub(crate) fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
         let connections = lock(&self.connections);
@@ -100,12 +109,18 @@ pub(crate) struct ClientInfo {
     pub(crate) id: u64,
     pub(crate) address: SocketAddr,
     pub(crate) local_address: SocketAddr,
+    /// True if the client has connected to the Sentinel port.
+    pub(crate) is_sentinel: bool,
     descriptor: i32,
     created: u64,
     /// Start time of the latest batch and number of its last command. Updated once per batch, which
     /// keeps the cost away from single commands.
     seen: AtomicU64,
     command: AtomicU16,
+    /// The fields of [`Activity`], which are updated at the same time.
+    queued: AtomicI64,
+    watched: AtomicUsize,
+    held: AtomicUsize,
     /// True once the final reply is being sent. The entry remains until the connection is closed.
     has_ended: AtomicBool,
     details: Mutex<Details>,
@@ -115,6 +130,19 @@ pub(crate) struct ClientInfo {
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Task that serves the connection.
     pub(crate) task: Task,
+}
+
+/// The state of a connection after a batch of commands.
+#[derive(Clone, Copy)]
+pub(crate) struct Activity {
+    /// Number of the last command.
+    pub(crate) command: u16,
+    /// Number of commands since MULTI; `None` outside a transaction.
+    pub(crate) queued: Option<usize>,
+    /// Number of watched keys.
+    pub(crate) watched: usize,
+    /// Memory of the connection in bytes.
+    pub(crate) held: usize,
 }
 
 /// The task of a connection, once it is spawned.
@@ -178,9 +206,11 @@ impl Details {
     }
 
     /// Redis's letters for the state of the connection.
-    fn flags(&self) -> String {
+    fn flags(&self, is_in_multi: bool, is_blocked: bool) -> String {
         let flags = [
             (self.is_subscribed(), 'P'),
+            (is_in_multi, 'x'),
+            (is_blocked, 'b'),
             (self.cache.is_some(), 't'),
             (self.cache.is_some_and(|cache| cache.is_broadcast), 'B'),
         ];
@@ -191,7 +221,12 @@ impl Details {
 }
 
 impl ClientInfo {
-    pub(crate) fn new(id: u64, stream: &TcpStream, node: &Node) -> io::Result<ClientInfo> {
+    pub(crate) fn new(
+        id: u64,
+        stream: &TcpStream,
+        is_sentinel: bool,
+        node: &Node,
+    ) -> io::Result<ClientInfo> {
         let now = unix_millis();
         let details = Details { user: DEFAULT_USER.to_owned(), ..Details::default() };
         let address = stream.peer_addr()?;
@@ -200,11 +235,15 @@ impl ClientInfo {
             id,
             address,
             local_address: stream.local_addr()?,
+            is_sentinel,
             descriptor: stream.as_raw_fd(),
             created: now,
             seen: AtomicU64::new(now),
             // No command has this number, so CLIENT LIST shows `NULL`, as in Redis.
             command: AtomicU16::new(u16::MAX),
+            queued: AtomicI64::new(-1),
+            watched: AtomicUsize::new(0),
+            held: AtomicUsize::new(0),
             has_ended: AtomicBool::new(false),
             details: Mutex::new(details),
             stale: Stale::new(task.open_account(node, address)),
@@ -246,8 +285,11 @@ impl ClientInfo {
         waiting.is_some_and(|waiting| waiting.send(unblock).is_ok())
     }
 
-    /// Records the time of a batch and its last command.
-    pub(crate) fn touch(&self, command: u16) {
+    /// Records the time of a batch, and the state after it.
+    pub(crate) fn touch(&self, Activity { command, queued, watched, held }: Activity) {
+        self.queued.store(queued.map_or(-1, |count| count as i64), Ordering::Relaxed);
+        self.watched.store(watched, Ordering::Relaxed);
+        self.held.store(held, Ordering::Relaxed);
         self.seen.store(unix_millis(), Ordering::Relaxed);
         self.command.store(command, Ordering::Relaxed);
     }
@@ -256,8 +298,8 @@ impl ClientInfo {
         lock(&self.details)
     }
 
-    /// The line of CLIENT LIST. Fields on Redis's memory management are left out. `databases` has
-    /// the names of the tables with a number.
+    /// The line of CLIENT LIST. The fields on Redis's buffers are 0, and are there because clients
+    /// fail without them. `databases` has the names of the tables with a number.
     pub(crate) fn line(&self, databases: &[String], commands: &CommandTable) -> String {
         let ClientInfo { id, address, local_address, descriptor, .. } = self;
         let details = self.details().clone();
@@ -267,15 +309,19 @@ impl ClientInfo {
         let [channels, patterns, shards] = details.subscriptions;
         // As in Redis, -1 means that tracking is off, and 0 means tracking without a redirect.
         let redirect = details.cache.map_or(-1, |cache| cache.redirect.unwrap_or(0) as i64);
+        let queued = self.queued.load(Ordering::Relaxed);
+        let [watched, held] = [&self.watched, &self.held].map(|it| it.load(Ordering::Relaxed));
+        let is_blocked = lock(&self.unblock).as_ref().is_some_and(|wait| !wait.is_closed());
         let _ = write!(
             line,
             " name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
-             ssub={shards} multi=-1 events=r cmd={} user={} redir={redirect} resp={} \
-             lib-name={} lib-ver={} table={}",
+             ssub={shards} multi={queued} watch={watched} qbuf=0 qbuf-free=0 argv-mem=0 \
+             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={held} events=r cmd={} user={} \
+             redir={redirect} resp={} lib-name={} lib-ver={} table={}",
             details.name,
             self.age(),
             seconds_since(self.seen.load(Ordering::Relaxed)),
-            details.flags(),
+            details.flags(queued >= 0, is_blocked),
             commands.by_number(self.command.load(Ordering::Relaxed)).map_or("NULL", |it| it.name),
             details.user,
             details.protocol.number(),

@@ -7,6 +7,7 @@ use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
 
 use super::row::{Row, boxed, help, later, now};
+use crate::resp::acl::log::Entry;
 use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
 use crate::resp::session::Session;
 
@@ -148,15 +149,18 @@ fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     // As in Redis, a negative count returns no entries.
     let entries = log.latest(usize::try_from(count).unwrap_or(0));
     reply.array(entries.len());
-    for entry in entries {
-        reply.map(7);
-        reply.field("count").integer(entry.count as i64);
+    for Entry { id, count, created, updated, refusal: entry } in entries {
+        reply.map(10);
+        reply.field("count").unsigned(count);
         reply.field("reason").text(entry.reason);
         reply.field("context").text(entry.context.name());
         reply.field("object").bulk(&entry.object);
         reply.field("username").text(&entry.user);
         reply.field("age-seconds").double(entry.latest.elapsed().as_millis() as f64 / 1000.0);
         reply.field("client-info").text(&entry.client);
+        reply.field("entry-id").unsigned(id);
+        reply.field("timestamp-created").unsigned(created);
+        reply.field("timestamp-last-updated").unsigned(updated);
     }
     Ok(())
 }
@@ -177,19 +181,19 @@ fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     }
     let database = |number| session.shared.table_name(number);
     let table = session.table.name();
-    let what = match user.check(&Request { spec, args: command, table, database: &database }) {
-        Ok(()) => {
-            reply.ok();
-            return Ok(());
-        }
-        Err(Denied::Key(at)) => format!("access the '{}' key", quoted(command.at(at), 1024)),
-        Err(Denied::Channel(at)) => {
-            format!("access the '{}' channel", quoted(command.at(at), 1024))
-        }
-        Err(denied) => denied.text(spec),
+    let Err(denied) = user.check(&Request { spec, args: command, table, database: &database })
+    else {
+        reply.ok();
+        return Ok(());
     };
     // A denial is a normal result of ACL DRYRUN, so the reply is not an error.
-    reply.text(&format!("This user has no permissions to {what}"));
+    reply.text(&match denied {
+        Denied::Key(at) | Denied::Channel(at) => {
+            let object = quoted(command.at(at), 1024);
+            format!("User {name} has no permissions to access the '{object}' {}", denied.reason())
+        }
+        _ => denied.text(&name, spec),
+    });
     Ok(())
 }
 

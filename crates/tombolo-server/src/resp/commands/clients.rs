@@ -24,6 +24,8 @@ pub(super) const ROWS: &[Row] = &[
         "connection-name", "Names this connection.")),
     now(setinfo, Spec::server("client|setinfo", 4, WHILE_JOINING, Group::Connection,
         "LIB-NAME libname|LIB-VER libver", "Stores the name or version of the client library.")),
+    now(capa, Spec::server("client|capa", -3, WHILE_JOINING, Group::Connection,
+        "capability [capability ...]", "Accepted without effect: no client is redirected.")),
     now(info, Spec::server("client|info", 2, WHILE_JOINING, Group::Connection, "",
         "Details of this connection.")),
     now(list, Spec::server("client|list", -2, ADMIN, Group::Connection,
@@ -91,6 +93,11 @@ fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         let attribute = quoted(attribute, 128);
         return Err(Failure::other(format!("ERR Unrecognized option '{attribute}'")));
     }
+    reply.ok();
+    Ok(())
+}
+
+fn capa(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.ok();
     Ok(())
 }

@@ -102,6 +102,8 @@ const SETTINGS: &[Setting] = &[
             evict.map(Change::Policy).map_err(|error| error.to_string())
         }),
     },
+    fixed("locale-collate", |_| "C".to_owned()),
+    fixed("min-replicas-to-write", |_| "0".to_owned()),
     fixed("cluster-enabled", |_| "no".to_owned()),
     fixed("io-threads", |_| tokio::runtime::Handle::current().metrics().num_workers().to_string()),
     fixed("latency-tracking", |_| "yes".to_owned()),
@@ -302,6 +304,7 @@ fn refusal(name: &str, why: &str) -> Failure {
 fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     session.shared.counters.reset();
     session.shared.statistics.reset();
+    session.shared.settings.refusals.reset_totals();
     reply.ok();
     Ok(())
 }

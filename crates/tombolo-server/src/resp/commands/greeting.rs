@@ -48,7 +48,13 @@ pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Replies as a master without replicas, because every node takes writes.
-fn role(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    if let Some(sentinel) = session.sentinel() {
+        reply.array(2);
+        reply.text("sentinel");
+        reply.strings(sentinel.names.iter());
+        return Ok(());
+    }
     reply.array(3);
     reply.text("master");
     reply.integer(0);
@@ -182,15 +188,18 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 /// Replies to HELLO. The server calls itself `redis`, because clients choose their features by name
 /// and version.
 fn welcome(session: &Session, reply: &mut Reply) {
-    reply.map(7);
+    let is_sentinel = session.client.is_sentinel;
+    reply.map(if is_sentinel { 6 } else { 7 });
     reply.field("server").text("redis");
     reply.field("version").text(REDIS_VERSION);
     let version = reply.protocol.number();
     reply.field("proto").integer(version.into());
     reply.field("id").integer(session.client.id as i64);
     // In cluster mode, clients would ask for slots and for the addresses of other nodes.
-    reply.field("mode").text("standalone");
-    reply.field("role").text("master");
+    reply.field("mode").text(if is_sentinel { "sentinel" } else { "standalone" });
+    if !is_sentinel {
+        reply.field("role").text("master");
+    }
     reply.field("modules").array(0);
 }
 

@@ -12,6 +12,7 @@ use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
 
 use super::census::Census;
 use super::row::{Row, now};
+use super::sentinel;
 use crate::resp::session::Session;
 use crate::resp::session::listening::Listens;
 use crate::resp::shared::Shared;
@@ -53,25 +54,29 @@ const SECTIONS: [(&str, Extent, Section); 13] = [
 ];
 
 fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let mut text = String::new();
-    for (name, group, write) in SECTIONS {
-        let is_wanted = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
+    let is_wanted = |name: &str, group: Extent| {
+        let means = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
             b"default" => group == Extent::Default,
             b"all" => group <= Extent::All,
             b"everything" => true,
             word => name.as_bytes().eq_ignore_ascii_case(word),
         };
-        let wanted =
-            if args.len() == 1 { is_wanted(b"default") } else { args.from(1).any(is_wanted) };
-        if wanted {
-            if !text.is_empty() {
-                text.push_str("\r\n");
-            }
-            text += &format!("# {name}\r\n");
+        if args.len() == 1 { means(b"default") } else { args.from(1).any(means) }
+    };
+    let mut sections = Vec::new();
+    if let Some(sentinel) = session.sentinel() {
+        let all = sentinel::info(session, sentinel).into_iter();
+        sections.extend(all.filter(|(name, _)| is_wanted(name, Extent::Default)));
+    } else {
+        for (name, _, write) in SECTIONS.iter().filter(|(name, group, _)| is_wanted(name, *group)) {
+            let mut lines = String::new();
             // Writing to a string cannot fail.
-            let _ = write(&session.shared, &mut text);
+            let _ = write(&session.shared, &mut lines);
+            sections.push((*name, lines));
         }
     }
+    let sections = sections.iter().map(|(name, lines)| format!("# {name}\r\n{lines}"));
+    let text = sections.collect::<Vec<_>>().join("\r\n");
     reply.verbatim(&text);
     Ok(())
 }
@@ -96,6 +101,8 @@ fn clients(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "connected_clients:{}\r\n", shared.registry.len())?;
     write!(text, "maxclients:{}\r\n", shared.settings.max_connections)?;
     write!(text, "blocked_clients:{}\r\n", shared.blocked.count())?;
+    let [subscribed, watching] = shared.registry.subscribed_and_watching();
+    write!(text, "pubsub_clients:{subscribed}\r\nwatching_clients:{watching}\r\n")?;
     write!(text, "tracking_clients:{}\r\n", shared.notifier.caches.count())
 }
 
@@ -184,6 +191,9 @@ fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
     let [keys, copies] = shared.notifier.cached();
     write!(text, "tracking_total_keys:{keys}\r\ntracking_total_items:{copies}\r\n")?;
     write!(text, "tracking_total_prefixes:{}\r\n", shared.notifier.caches.prefixes())?;
+    for (name, total) in shared.settings.refusals.totals() {
+        write!(text, "acl_access_denied_{name}:{total}\r\n")?;
+    }
     let errors: u64 = shared.statistics.errors().values().sum();
     write!(text, "total_error_replies:{errors}\r\n")
 }

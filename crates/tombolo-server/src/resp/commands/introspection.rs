@@ -22,7 +22,7 @@ pub(super) const ROWS: &[Row] = &[
         "Arity, flags and keys of commands.")),
     now(list, Spec::server("command|list", -2, WHILE_JOINING, Group::Server,
         "[FILTERBY MODULE name|ACLCAT category|PATTERN pattern]", "The names of the commands.")),
-    now(get_keys, Spec::server("command|getkeys", -4, WHILE_JOINING, Group::Server,
+    now(get_keys, Spec::server("command|getkeys", -3, WHILE_JOINING, Group::Server,
         "command [arg [arg ...]]", "The keys in a command.")).takes_mib(1),
     help(Spec::help("command|help", Group::Server)),
 ];

@@ -31,7 +31,7 @@ impl Kind {
         match name.to_ascii_lowercase().as_slice() {
             b"normal" => Ok(Kind::Normal),
             b"pubsub" => Ok(Kind::Pubsub),
-            b"master" | b"replica" | b"slave" => Ok(Kind::Other),
+            b"master" | b"primary" | b"replica" | b"slave" => Ok(Kind::Other),
             _ => {
                 let name = quoted(name, 128);
                 Err(Failure::other(format!("ERR Unknown client type '{name}'")))
@@ -71,10 +71,11 @@ impl Target {
                 b"type" => target.kind = Some(Kind::parse(value)?),
                 b"user" => target.user = Some(text(value)),
                 b"maxage" => {
-                    let age = parse_i64(value).and_then(|age| u64::try_from(age).ok());
+                    let text = "ERR maxage is not an integer or out of range";
+                    let age = u64::try_from(parse_i64(value).ok_or_else(|| Failure::other(text))?);
                     let text = "ERR maxage should be greater than 0";
-                    let age = age.filter(|age| *age > 0).ok_or_else(|| Failure::other(text))?;
-                    target.age = Some(age);
+                    let age = age.ok().filter(|age| *age > 0);
+                    target.age = Some(age.ok_or_else(|| Failure::other(text))?);
                 }
                 b"skipme" if value.eq_ignore_ascii_case(b"yes") => target.with_self = false,
                 b"skipme" if value.eq_ignore_ascii_case(b"no") => target.with_self = true,

@@ -21,6 +21,8 @@ mod pubsub;
 mod receipts;
 pub(super) mod row;
 mod scripts;
+mod sentinel;
+mod sync;
 mod tables;
 mod tracking;
 mod wait;
@@ -33,6 +35,7 @@ use tombolo_redis::{CommandTable, spec};
 use self::row::{Row, Run, boxed, help_text};
 
 pub(super) use greeting::select;
+pub(super) use sentinel::check_on_sentinel;
 
 /// The rows of all files. Subcommands must follow their command.
 static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
@@ -45,6 +48,7 @@ static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
         pubsub::ROWS,
         wait::ROWS,
         flush::ROWS,
+        sync::ROWS,
         info::ROWS,
         introspection::ROWS,
         config::ROWS,
@@ -55,6 +59,7 @@ static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
         conflicts::ROWS,
         receipts::ROWS,
         ordered::ROWS,
+        sentinel::ROWS,
     ];
     files.into_iter().flatten().collect()
 });

@@ -1,5 +1,7 @@
 //! MULTI, DISCARD, WATCH and UNWATCH. The dispatch queues the commands, and runs EXEC.
 
+use std::sync::Arc;
+
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
 
@@ -46,6 +48,7 @@ fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     }
     session.check_has_keys()?;
     session.watches.add(&session.table, args.from(1))?;
+    session.watches.counted = Some(Arc::clone(&session.shared.registry.watching));
     reply.ok();
     Ok(())
 }

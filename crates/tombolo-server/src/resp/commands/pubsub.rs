@@ -74,10 +74,15 @@ fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Repl
     // The subscriber must not hear of writes that came before.
     session.shared.notifier.catch_up_all();
     args.from(1).try_for_each(check_channel)?;
-    let limit = session.shared.settings.max_unread;
+    let shared = &session.shared;
+    let limit = shared.settings.max_unread;
+    let sentinel = shared.sentinel.as_ref().filter(|_| session.client.is_sentinel);
+    let open = || {
+        sentinel.map_or_else(|| shared.node.subscriber(limit), |it| it.channels.subscriber(limit))
+    };
     let mut added = Vec::new();
     for name in args.from(1) {
-        match session.listening.subscribe(kind, name, &session.shared.node, limit) {
+        match session.listening.subscribe(kind, name, open) {
             Ok(true) => added.push(name),
             Ok(false) => {}
             Err(error) => {

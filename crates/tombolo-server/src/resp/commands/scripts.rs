@@ -17,6 +17,8 @@ pub(super) const ROWS: &[Row] = &[
         "Loads a script on every node.")).script_at(2).takes_mib(32),
     now(exists, Spec::server("script|exists", -3, 0, Group::Scripting, "sha1 [sha1 ...]",
         "Tests for each script if it is loaded.")).takes_mib(1),
+    now(show, Spec::server("script|show", 3, 0, Group::Scripting, "sha1",
+        "The text of a loaded script.")),
     now(kill, Spec::server("script|kill", 2, 0, Group::Scripting, "",
         "Ends the scripts that run on any node.")),
     now(flush, Spec::server("script|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
@@ -35,6 +37,11 @@ fn exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     for sha1 in args.from(2) {
         reply.integer(Scripts(&session.shared.node).find(sha1).is_some().into());
     }
+    Ok(())
+}
+
+fn show(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.bulk(&Scripts(&session.shared.node).find(args.at(2)).ok_or(Failure::NoScript)?);
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! WAIT: waits until peers have this connection's writes.
+//! WAIT and WAITAOF: they wait until peers, or their disks, have this connection's writes.
 
 use std::time::Duration;
 
@@ -14,7 +14,10 @@ use crate::resp::session::Session;
 pub(super) const ROWS: &[Row] = &[
     waits(boxed!(wait), Spec::server("wait", 3, 0, Group::Generic, "numreplicas timeout",
         "Waits until peers have acknowledged this connection's writes.")
-        .listed_in(&[Category::Connection])),
+        .listed_in(&[Category::Connection]).in_script(wait_in_script)),
+    waits(boxed!(wait_for_disks), Spec::server("waitaof", 4, 0, Group::Generic,
+        "numlocal numreplicas timeout", "Counts the disks that have this connection's writes.")
+        .listed_in(&[Category::Connection]).in_script(wait_for_disks_in_script)),
 ];
 
 /// Maximum duration of a wait, even if the client asks for no timeout.
@@ -58,6 +61,50 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     }
     reply.count(fewest.unwrap_or_else(|| session.shared.node.status().links.len()));
     Ok(())
+}
+
+/// Replies that no peer has the script's writes: they are sent when it has ended.
+fn wait_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
+    parse(args).map(|_| reply.integer(0))
+}
+
+/// Parses WAITAOF: its number of peers, and its timeout. `is_on_disk` is true if the writes were on
+/// disks when they were answered.
+fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Failure> {
+    let local = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
+    if !(0..=1).contains(&local) {
+        return Err(Failure::other("ERR value is out of range, value must between 0 and 1"));
+    }
+    let peers = parse_i64(args.at(2)).filter(|peers| *peers >= 0);
+    let peers =
+        peers.ok_or_else(|| Failure::other("ERR value is out of range, must be positive"))?;
+    let timeout = parse_timeout(args.at(3))?;
+    if local == 1 && !is_on_disk {
+        return Err(Failure::other(
+            "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled. Use a \
+             strict table, whose writes are on disks when they are answered",
+        ));
+    }
+    Ok((peers, timeout))
+}
+
+/// Executes WAITAOF. Only strict tables write to disks at once. One disk of their majority counts
+/// as the local one.
+async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let is_on_disk = session.table.is_strict()
+        && session.writes.latest_of_each().all(|(table, _)| table.is_strict());
+    let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
+    // A client that asks again and again must not spin.
+    if peers > 0 && !is_on_disk {
+        tokio::time::sleep(timeout).await;
+    }
+    let others = if is_on_disk { rest_of_majority(&session.shared.node) } else { 0 };
+    reply.each([is_on_disk.into(), others], Reply::count);
+    Ok(())
+}
+
+fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
+    parse_for_disks(args, false).map(|_| reply.each([0, 0], Reply::count))
 }
 
 /// Returns the number of peers that are sure to have each answered write to a strict table.

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tombolo::raw::{OverBudget, aside};
-use tombolo_redis::protocol::{Failure, Limits, Outcome, Parser, Reply, UpcomingKeys};
+use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, UpcomingKeys};
 
 use self::input::poll_receive;
 use self::read_buffer::ReadBuffer;
@@ -60,6 +60,8 @@ pub(crate) struct Connection {
     /// Number of further commands that travel to the leader alone, because it has refused them
     /// together.
     singly: usize,
+    /// The words of the current command, once it waits for an element.
+    pinned: Option<Arc<Command>>,
 }
 
 /// Event that wakes a waiting connection.
@@ -103,6 +105,7 @@ impl Connection {
             unfinished: Stall::default(),
             login: None,
             singly: 0,
+            pinned: None,
         }
     }
 
@@ -376,6 +379,11 @@ impl Connection {
         if let Some(monitoring) = &mut self.session.monitoring {
             monitoring.write(&mut self.reply, REPLY_LIMIT);
         }
+        self.write_reply().await
+    }
+
+    /// Writes the reply buffer to the socket, and empties it.
+    async fn write_reply(&mut self) -> io::Result<()> {
         self.hold()?;
         let mut rest = self.reply.bytes();
         let mut stall = Stall::default();

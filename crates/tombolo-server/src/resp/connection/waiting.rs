@@ -1,12 +1,14 @@
 //! The rest of a command that has to wait: for a pause, for the leader, or for an element.
 //!
-//! The command stays at the front of the read buffer until it has ended, so it is never copied.
+//! The command stays at the front of the read buffer until it has ended. Only a blocking
+//! command is copied.
 
 use std::future::ready;
 use std::io;
 use std::iter;
 use std::sync::Arc;
 
+use tokio::io::AsyncWriteExt;
 use tombolo::WriteError;
 use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
 use tombolo_redis::spec::Done;
@@ -18,6 +20,7 @@ use crate::resp::commands::row::Later;
 use crate::resp::data::{Pop, execute_long, read_answer};
 use crate::resp::dispatch;
 use crate::resp::dispatch::{Pipeline, Step};
+use crate::resp::export::Pieces;
 use crate::resp::session::Session;
 use crate::resp::shared::Blocked;
 
@@ -36,8 +39,9 @@ impl Connection {
                 && pop.is_none()
                 && let Ok(Some(wait)) = self.session.spec().wait(args)
             {
-                pop = Some(Pop::join(&mut self.session, wait, args).map_err(io::Error::other)?);
-                step = dispatch::again(&mut self.session, args, false, &mut self.reply);
+                let joined = Pop::join(&mut self.session, wait, args).map_err(io::Error::other)?;
+                self.pinned = Some(pop.insert(joined).command());
+                step = self.again(false);
             }
             step = match (step, &mut pop) {
                 (Step::Done, _) => break,
@@ -55,6 +59,8 @@ impl Connection {
                 (Step::Barrier, _) => self.after_barrier().await,
                 (Step::Long, _) => {
                     let start = self.reply.begin(usize::MAX);
+                    let received = self.parser.args(self.read_buffer.unread());
+                    let args = self.pinned.as_deref().map_or(received, Command::args);
                     let executed = execute_long(&mut self.session, args, &mut self.reply).await;
                     dispatch::conclude(
                         &mut self.session,
@@ -69,14 +75,37 @@ impl Connection {
                 }
                 (Step::Later(run), _) => {
                     let start = self.reply.begin(self.session.shared.max_own_reply());
+                    let args = self.parser.args(self.read_buffer.unread());
                     let done = run(&mut self.session, args, &mut self.reply).await;
                     self.conclude(done, start)
                 }
                 (Step::Waits(run), _) => self.unless_left(run).await?,
             };
         }
+        if let Some(pieces) = self.session.export.pieces.take() {
+            self.send_export(pieces).await?;
+        }
         self.end(size, true);
         Ok(())
+    }
+
+    /// Sends the file that SYNC has begun, with nothing in between. The connection closes then.
+    async fn send_export(&mut self, mut pieces: Pieces) -> io::Result<()> {
+        self.send().await?;
+        while let Some(piece) = pieces.recv().await {
+            let args = self.parser.args(self.read_buffer.unread());
+            let session = &mut self.session;
+            if !session.follows_user() || session.permits(session.spec(), args).is_err() {
+                return Err(io::Error::other("the client has lost its rights during an export"));
+            }
+            self.reply.begin(usize::MAX);
+            self.reply.raw(&piece?);
+            self.write_reply().await?;
+        }
+        self.session.meter.restart();
+        self.session.closes = true;
+        // Clients look for the mark at the very end, so no push message may follow it.
+        self.stream.shutdown().await
     }
 
     fn conclude(&mut self, done: Done, start: usize) -> Step {
@@ -87,6 +116,7 @@ impl Connection {
     fn end(&mut self, size: usize, is_last: bool) {
         dispatch::count(&mut self.session, self.parser.args(self.read_buffer.unread()), is_last);
         self.read_buffer.consume(size);
+        self.pinned = None;
         if is_last {
             self.session.touch();
             self.session.meter.report(&self.session.shared.counters);
@@ -94,7 +124,8 @@ impl Connection {
     }
 
     fn again(&mut self, has_turn: bool) -> Step {
-        let args = self.parser.args(self.read_buffer.unread());
+        let received = self.parser.args(self.read_buffer.unread());
+        let args = self.pinned.as_deref().map_or(received, Command::args);
         dispatch::again(&mut self.session, args, has_turn, &mut self.reply)
     }
 

@@ -40,6 +40,8 @@ pub(crate) fn script_header<'a>(
 ) -> Header<'a> {
     Header {
         rights,
+        user: if rights.is_empty() { String::new() } else { session.login.name.clone() },
+        notes_reads: session.tracking.as_ref().is_some_and(|tracking| tracking.caches()),
         shown: session.shared.monitors.shown_of_script(),
         time_limit: Some(session.shared.script_time()),
         sources: stored.iter().map(Stored::source).collect(),
@@ -168,7 +170,7 @@ pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
 fn take_notes_of_scripts(session: &mut Session, notes: &mut Notes) {
     let shared = &session.shared;
     for refusal in &notes.refused {
-        session.script_was_refused(&refusal.reason, &refusal.object);
+        session.was_refused(refusal);
     }
     for called in &notes.called {
         let words = Words::of(called.words.iter().map(Vec::as_slice), None);

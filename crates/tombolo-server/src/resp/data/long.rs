@@ -1,15 +1,14 @@
 //! A command that has proved to take long. It runs on a thread of its own.
 
-use tombolo::raw::KeyWatch;
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{FLUSHES, READ, ScriptKind, Spec, WRITE};
-use tombolo_redis::{Answer, Call, Ended, Executed, Header, Notes, check_flush_mode, spec};
+use tombolo_redis::spec::{FLUSHES, READ, ScriptKind, WRITE};
+use tombolo_redis::{Answer, Call, Ended, Executed, Header, check_flush_mode, spec};
 
 use super::calls::{ask_leader, pass_on, read_answer, read_long, script_header};
+use super::declared::Declared;
 use super::flush::flush;
 use crate::databases::Selected;
 use crate::resp::session::Session;
-use crate::resp::session::watches::WATCH;
 use crate::resp::sources::{Stored, note_use, writes};
 
 /// Executes the current command as a call of its own.
@@ -62,7 +61,8 @@ async fn attempt(
     let header = script_header(session, reply.protocol, &rights, stored.as_slice());
     let mut call = Call::new(&Header { selected, ..header });
     call.push(args);
-    let declared = Declared::before_script(session, spec, args)?;
+    let mut declared = Declared::default();
+    declared.add(session, spec, args)?;
     let table = session.table.clone();
     let answer = if writes(spec, args, stored.as_ref()) {
         let answer = ask_leader(session, &table, &call, true, &[]).await;
@@ -71,35 +71,8 @@ async fn attempt(
         read_long(session, &table, call).await?
     };
     let Answer { mut replies, notes } = read_answer(session, &answer)?;
-    declared.after_script(session, &notes);
+    declared.track(session, &notes);
     let Some(Ended::Replied(replied)) = replies.next() else { return Ok(Executed::Nothing) };
     pass_on(session, spec, replied, reply);
     Ok(Executed::Replied)
-}
-
-/// The keys that a script of a tracking client names. As in Redis, they all count as read if the
-/// script reads anything, which only its end reveals.
-struct Declared<'a>(Vec<(&'a [u8], KeyWatch)>);
-
-impl<'a> Declared<'a> {
-    fn before_script(
-        session: &mut Session,
-        spec: &Spec,
-        args: Args<'a>,
-    ) -> Result<Declared<'a>, Failure> {
-        let is_script = matches!(spec.run, spec::Run::Script(_));
-        let is_tracked = is_script && session.tracking.as_ref().is_some_and(|it| it.caches());
-        let keys = || spec.keys_of(args).take_while(|_| is_tracked);
-        session.hold(args.size() + keys().map(|key| 2 * key.len() + WATCH).sum::<usize>())?;
-        Ok(Declared(keys().map(|key| (key, session.table.watch_keys([key]))).collect()))
-    }
-
-    fn after_script(self, session: &Session, notes: &Notes) {
-        let Some(tracking) = &session.tracking else { return };
-        let mut ran =
-            notes.ran.iter().map(|(name, _)| session.shared.commands.named(name.as_bytes()));
-        if ran.any(|spec| spec.is_some_and(|spec| spec.has(READ))) {
-            self.0.iter().for_each(|(key, watch)| tracking.has_read(key, || watch.has_changed()));
-        }
-    }
 }

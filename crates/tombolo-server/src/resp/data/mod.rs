@@ -10,6 +10,7 @@
 //! - MOVE and COPY to another database are several such steps (`transfer`).
 
 mod calls;
+mod declared;
 mod flush;
 mod here;
 mod long;
@@ -20,6 +21,7 @@ pub(super) use calls::{
     ask_leader, catch_up, header, pass_on, procedure, read_answer, read_long, read_short,
     script_header,
 };
+pub(super) use declared::Declared;
 pub(super) use flush::flush;
 pub(super) use here::execute_here;
 pub(super) use long::execute_long;

@@ -1,26 +1,31 @@
 //! The wait of a blocking command, such as BLPOP, between its attempts.
 
 use std::future::pending;
+use std::ops::Range;
+use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
 use tombolo::raw::{KeyWatch, RawTable};
-use tombolo_redis::protocol::{Args, Failure};
+use tombolo_data::Transaction;
+use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::Wait;
 
-use crate::collections::members;
 use crate::resp::clients::registry::Unblock;
 use crate::resp::failure::dropped;
 use crate::resp::session::Session;
 
-/// Memory of the place in the line for one key, beside two copies of the key, in bytes.
-const PLACE: usize = 256;
+/// Memory of the place in the line for one key, beside three copies of the key, in bytes.
+const PLACE: usize = 768;
 
 /// A client's place in the line for some keys.
 pub(crate) struct Pop {
     table: RawTable,
-    keys: Vec<Vec<u8>>,
+    /// The words of the command, as they are in every further attempt.
+    command: Arc<Command>,
+    keys: Range<usize>,
+    may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     watch: KeyWatch,
     deadline: Option<Instant>,
     unblocked: oneshot::Receiver<Unblock>,
@@ -29,35 +34,56 @@ pub(crate) struct Pop {
 impl Pop {
     /// Joins the line. An attempt must follow: an element that came before is not announced.
     /// Fails if the client has no room for its places.
-    pub(crate) fn join(session: &mut Session, wait: Wait, args: Args<'_>) -> Result<Pop, Failure> {
-        session.hold(2 * args.size() + PLACE * args.len())?;
-        let keys: Vec<Vec<u8>> = wait.keys.map(|at| args.at(at).to_vec()).collect();
+    pub(crate) fn join(
+        session: &mut Session,
+        wait: Wait<'_>,
+        args: Args<'_>,
+    ) -> Result<Pop, Failure> {
+        session.hold(3 * args.size() + PLACE * wait.keys.len())?;
+        let table = session.table.clone();
+        let watch = table.watch_keys(wait.keys.clone().map(|at| args.at(at))).in_line(wait.line);
+        let command = match wait.pin {
+            Some(pin) => table.look(|at| pin(at, args)),
+            None => args.from(0).collect(),
+        };
         Ok(Pop {
-            table: session.table.clone(),
-            watch: session.table.watch_keys(keys.iter().map(Vec::as_slice)),
-            keys,
+            table,
+            command: Arc::new(command),
+            keys: wait.keys,
+            may_succeed: wait.may_succeed,
+            watch,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
             unblocked: session.client.expect_unblock(),
         })
     }
 
+    /// The words for all further attempts.
+    pub(crate) fn command(&self) -> Arc<Command> {
+        Arc::clone(&self.command)
+    }
+
     /// Waits until another attempt may succeed. Returns false if the command's time is over.
     pub(crate) async fn wait(&mut self) -> Result<bool, Failure> {
+        let deadline = self.deadline;
         let over = async {
-            match self.deadline {
+            match deadline {
                 Some(deadline) => sleep_until(deadline).await,
                 None => pending().await,
             }
         };
+        let Pop { table, command, keys, may_succeed, watch, .. } = self;
+        let may_succeed = || table.look(|at| may_succeed(at, command.args(), keys.clone()));
         let arrived = async {
+            let mut is_here = may_succeed();
             loop {
-                self.watch.arrival().await;
-                if self.table.is_withdrawn() {
-                    return Err(dropped(&self.table));
+                watch.next_attempt(is_here).await;
+                if table.is_withdrawn() {
+                    return Err(dropped(table));
                 }
                 // Neither a string nor an element that is gone already is worth a way to the
                 // leader.
-                if self.keys.iter().any(|key| members(&self.table, key).is_some()) {
+                is_here = may_succeed();
+                if is_here {
                     return Ok(());
                 }
                 // A node that has stopped announces arrivals without end.

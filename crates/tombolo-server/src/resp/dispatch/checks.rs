@@ -7,7 +7,7 @@ use tombolo_redis::protocol::{Args, Failure, Protocol};
 use tombolo_redis::spec::{ADMIN, AT_ONCE, Done, LISTENING, NO_AUTH, READ, Spec, WRITE};
 
 use crate::resp::commands::row::Run;
-use crate::resp::commands::{row_of, run_of};
+use crate::resp::commands::{check_on_sentinel, row_of, run_of};
 use crate::resp::session::Session;
 use crate::resp::shared::Shared;
 use crate::resp::sources::{Stored, writes};
@@ -20,6 +20,9 @@ pub(super) fn check(
     args: Args<'_>,
     protocol: Protocol,
 ) -> Done {
+    if session.client.is_sentinel {
+        check_on_sentinel(spec)?;
+    }
     if !spec.takes(args.len()) {
         return Err(Failure::Arity(spec.name));
     }
@@ -43,14 +46,18 @@ pub(super) fn check(
 }
 
 /// True if a command has to wait for the end of CLIENT PAUSE. An operator's commands never wait, so
-/// that the pause can be ended, and nor do those that end or reset the connection.
+/// that the pause can be ended, and nor do those that end or reset the connection, or ask a
+/// Sentinel.
 #[inline]
 pub(super) fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    let never_waits =
+        || session.client.is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(AT_ONCE);
+    session.shared.client_pause.holds(|| counts_as_write(session, spec, args)) && !never_waits()
+}
+
+fn counts_as_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     // A script counts as a write only if it may write.
-    let counts = || may_write(session, spec, args) || spec.counts_as_write() && !spec.has(WRITE);
-    session.shared.client_pause.holds(counts)
-        && !spec.has(ADMIN)
-        && !(spec.has(NO_AUTH) && spec.has(AT_ONCE))
+    may_write(session, spec, args) || spec.counts_as_write() && !spec.has(WRITE)
 }
 
 /// True if a command has to wait for the end of TOMBOLO PAUSE.
@@ -88,7 +95,7 @@ pub(super) fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>)
 
 /// The pause that holds a command.
 pub(crate) enum Pause {
-    OfClients(Arc<Shared>),
+    OfClients { shared: Arc<Shared>, is_write: bool },
     OfTable(RawTable),
 }
 
@@ -96,7 +103,10 @@ impl Pause {
     /// Returns the pause that holds the current command.
     pub(crate) fn holding(session: &Session, args: Args<'_>) -> Pause {
         match is_client_paused(session, session.spec(), args) {
-            true => Pause::OfClients(Arc::clone(&session.shared)),
+            true => Pause::OfClients {
+                shared: Arc::clone(&session.shared),
+                is_write: counts_as_write(session, session.spec(), args),
+            },
             false => Pause::OfTable(written_table(session).clone()),
         }
     }
@@ -105,8 +115,8 @@ impl Pause {
     /// later wait until it is dropped.
     pub(crate) async fn ended(&self) -> Option<Turn<'_>> {
         match self {
-            Pause::OfClients(shared) => {
-                shared.client_pause.ended().await;
+            Pause::OfClients { shared, is_write } => {
+                shared.client_pause.ended(*is_write).await;
                 None
             }
             // A table that was dropped has no turns. The checks then word the error.

@@ -2,7 +2,6 @@
 //! node once the call has been answered.
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -16,8 +15,8 @@ use super::ending::replace_if_failed;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{
-    ask_leader, catch_up, execute_here, execute_long, header, pass_on, read_answer, read_long,
-    read_short, script_header,
+    Declared, ask_leader, catch_up, execute_here, execute_long, header, pass_on, read_answer,
+    read_long, read_short, script_header,
 };
 use crate::resp::session::Session;
 use crate::resp::session::queue::Queue;
@@ -33,16 +32,20 @@ pub(super) async fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) 
     session.hold(3 * queue.bytes + session.watches.held())?;
     // EXEC ends all watches, whether it succeeds or not.
     let watches = take(&mut session.watches);
+    let mut declared = Declared::default();
     let answer = match queue.is_spoiled {
         true => Err(Failure::other("EXECABORT Transaction discarded because of previous errors.")),
-        false => call(session, &queue, &watches, reply.protocol).await,
+        false => call(session, &queue, &watches, &mut declared, reply.protocol).await,
     };
+    let bytes = answer.as_ref().ok().and_then(Option::as_deref);
+    let read = bytes.map(|bytes| read_answer(session, bytes));
+    // The keys are tracked in the transaction's table, which is still selected.
+    if let Some(Ok(read)) = &read {
+        declared.track(session, &read.notes);
+    }
     session.select(queue.home);
-    let Some(answer) = answer? else {
-        reply.null_array();
-        return Ok(());
-    };
-    let mut replies = read_answer(session, &answer)?.replies;
+    let Some(read) = read else { return answer.map(|_| reply.null_array()) };
+    let mut replies = read?.replies;
     session.empty_outbox().await;
     let own = session.command;
     let start = reply.len();
@@ -72,6 +75,7 @@ async fn call(
     session: &mut Session,
     queue: &Queue,
     watches: &Watches,
+    declared: &mut Declared,
     protocol: Protocol,
 ) -> Result<Option<Arc<[u8]>>, Failure> {
     if let Some(place) = &queue.place {
@@ -83,7 +87,7 @@ async fn call(
         // A script that does not compile fails in its turn.
         let _ = note_use(session, text).await;
     }
-    let stored = prepare(session, queue);
+    let stored = prepare(session, queue, declared)?;
     session.hold(queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>())?;
     let rights = session.rights();
     let header = script_header(session, protocol, &rights, &stored);
@@ -126,22 +130,25 @@ async fn call(
 
 /// Tells the client's cache of the commands on data. Returns the scripts and libraries that they
 /// name.
-fn prepare(session: &Session, queue: &Queue) -> Vec<Stored> {
+fn prepare(
+    session: &mut Session,
+    queue: &Queue,
+    declared: &mut Declared,
+) -> Result<Vec<Stored>, Failure> {
     let mut names = HashSet::new();
     let mut stored = Vec::new();
     let mut specs = queue.order.iter().filter(|(_, own)| own.is_none()).map(|(spec, _)| *spec);
     let is_plain = |spec: &Spec| !spec.has(FLUSHES) && !matches!(spec.run, spec::Run::Script(_));
     if session.tracking.is_none() && specs.clone().all(is_plain) {
-        return stored;
+        return Ok(stored);
     }
-    let Ok(()) = each_command::<Infallible>(queue.on_data.bytes(), |args| {
+    each_command(queue.on_data.bytes(), |args| {
         let spec = specs.next().expect("each queued command has a row");
         let is_script = matches!(spec.run, spec::Run::Script(_));
         if spec.has(FLUSHES) {
             session.shared.notifier.flushes(&session.table);
         }
-        // A script may read the keys that it names.
-        if let Some(tracking) = session.tracking.as_ref().filter(|_| is_script || spec.has(READ)) {
+        if let Some(tracking) = session.tracking.as_ref().filter(|_| !is_script && spec.has(READ)) {
             tracking.reads(spec.keys_of(args));
         }
         if is_script
@@ -150,9 +157,9 @@ fn prepare(session: &Session, queue: &Queue) -> Vec<Stored> {
         {
             stored.push(text);
         }
-        Ok(())
-    });
-    stored
+        declared.add(session, spec, args)
+    })?;
+    Ok(stored)
 }
 
 /// Executes a command that is not on data. The reply of the whole transaction begins at `whole`.

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use tombolo::raw::RawTable;
 use tombolo::{Node, WatchEvent};
-use tombolo_data::{Aspect, CollectionType, Subject};
+use tombolo_data::{Aspect, CollectionType, Stream, StreamPart, Subject};
 
 use crate::collections::members;
 
@@ -126,8 +126,7 @@ pub(super) fn names_of_member(
         aspect => aspect,
     };
     match (aspect, is_gone) {
-        (Aspect::Member(CollectionType::Hash, _), false) => &[(b'h', "hset")],
-        (Aspect::Member(CollectionType::Hash, _), true) => &[(b'h', "hdel")],
+        (Aspect::Member(CollectionType::Hash, _), _) => names_of_field(table, event, is_gone),
         (Aspect::Member(CollectionType::SortedSet, _), false) => &[(b'z', "zadd")],
         (Aspect::Member(CollectionType::SortedSet, _), true) => &[(b'z', "zrem")],
         (Aspect::Member(CollectionType::Set, _), false) => &[(b's', "sadd")],
@@ -136,9 +135,24 @@ pub(super) fn names_of_member(
         (Aspect::Member(CollectionType::List, place), true) => {
             names_of_removal(table, subject, place)
         }
+        (Aspect::Member(CollectionType::Stream, _), _) => names_in_stream(table, subject, event),
         (Aspect::Increments(CollectionType::Hash, _), false) => &[(b'h', "hincrby")],
         (Aspect::Increments(CollectionType::SortedSet, _), false) => &[(b'z', "zincr")],
         _ => &[],
+    }
+}
+
+/// Returns the event names for a change of a field of a hash.
+fn names_of_field(table: &RawTable, event: &WatchEvent, is_gone: bool) -> &'static [Name] {
+    match event {
+        WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => {
+            &[(b'h', "hexpired")]
+        }
+        _ if is_gone => &[(b'h', "hdel")],
+        // The value before is not known, so HSETEX and HEXPIRE look the same.
+        WatchEvent::Insert { expires: Some(_), .. }
+        | WatchEvent::Update { expires: Some(_), .. } => &[(b'h', "hset"), (b'h', "hexpire")],
+        _ => &[(b'h', "hset")],
     }
 }
 
@@ -167,6 +181,31 @@ fn names_of_removal(table: &RawTable, subject: Subject<'_>, place: &[u8]) -> &'s
         None => subject.was_pushed_right() == Some(false),
     };
     if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
+}
+
+/// Returns the event names for a change of a record of a stream.
+fn names_in_stream(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> &'static [Name] {
+    let Some(part) = subject.stream_part() else { return &[] };
+    let WatchEvent::Delete { .. } = event else {
+        let is_new = matches!(event, WatchEvent::Insert { .. });
+        return match part {
+            StreamPart::Entry(_) => &[(b't', "xadd")],
+            StreamPart::Group(_) if is_new => &[(b't', "xgroup-create")],
+            StreamPart::Group(_) => &[(b't', "xgroup-setid")],
+            StreamPart::Consumer(_) if is_new => &[(b't', "xgroup-createconsumer")],
+            _ => &[],
+        };
+    };
+    // The delete of a whole stream is one event, and so is that of a whole group.
+    let left = table.look(|at| at.stream(subject.key));
+    let Some(left) = left.ok().filter(Stream::exists) else { return &[] };
+    match part {
+        StreamPart::Entry(id) if id <= left.max_deleted_id() => &[(b't', "xdel")],
+        StreamPart::Entry(_) => &[(b't', "xtrim")],
+        StreamPart::Group(_) => &[(b't', "xgroup-destroy")],
+        StreamPart::Consumer(of) if left.group(of).is_some() => &[(b't', "xgroup-delconsumer")],
+        _ => &[],
+    }
 }
 
 /// True if the time of the table has reached `expires`.

@@ -5,7 +5,7 @@ use std::io;
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
-use tombolo::{Node, Published, SubscribeError, Subscriber};
+use tombolo::{Published, SubscribeError, Subscriber};
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::Done;
 
@@ -67,15 +67,14 @@ pub(crate) struct Listening {
 }
 
 impl Listening {
-    /// Subscribes to a channel. More than `limit` bytes of unread messages end the connection.
+    /// Subscribes to a channel. `open` is called for the first subscription.
     pub(crate) fn subscribe(
         &mut self,
         kind: Listens,
         name: &[u8],
-        node: &Node,
-        limit: usize,
+        open: impl FnOnce() -> Subscriber,
     ) -> Result<bool, SubscribeError> {
-        let subscriber = self.subscriber.get_or_insert_with(|| Box::new(node.subscriber(limit)));
+        let subscriber = self.subscriber.get_or_insert_with(|| Box::new(open()));
         let topic = kind.topic(name);
         let added = match kind {
             Listens::Pattern => subscriber.subscribe_matching(&topic)?,

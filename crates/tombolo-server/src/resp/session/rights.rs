@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use tombolo_redis::Refusal;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
@@ -73,9 +74,10 @@ impl Session {
         let user = &self.login.user;
         let kinds = [(Listens::Channel, false), (Listens::Pattern, true), (Listens::Shard, false)];
         // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
-        let may_hear = kinds.iter().all(|(kind, is_pattern)| {
-            self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
-        });
+        let may_hear = self.client.is_sentinel
+            || kinds.iter().all(|(kind, is_pattern)| {
+                self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
+            });
         // Until the connection has ended, every further call must give the same answer.
         if may_hear {
             self.login.generation = generation;
@@ -86,7 +88,8 @@ impl Session {
     /// Tests if the client may execute a command.
     pub(crate) fn permits(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Denied> {
         // Most servers have only an unrestricted user, and should not pay for the check.
-        if self.login.is_unrestricted {
+        // Rules are about the data, which the Sentinel port does not reach.
+        if self.login.is_unrestricted || self.client.is_sentinel {
             return Ok(());
         }
         let database = |number| self.shared.table_name(number);
@@ -110,7 +113,7 @@ impl Session {
         self.permits(spec, args).map_err(|denied| {
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
-            Failure::NoPermission(denied.text(spec))
+            Failure::NoPermission(denied.text(&self.login.name, spec))
         })
     }
 
@@ -118,18 +121,20 @@ impl Session {
     pub(crate) fn authorize_database(&self, number: u8) -> Result<(), Failure> {
         let database = |number| self.shared.table_name(number);
         let may_use = self.login.user.may_use(&database(number), &database);
-        if may_use { Ok(()) } else { Err(Failure::other(Denied::Database.text_in_script())) }
+        let refusal = || Denied::Database.text_in_script(&self.login.name, self.spec());
+        if may_use { Ok(()) } else { Err(Failure::Other(refusal())) }
     }
 
     fn context(&self) -> log::Context {
         if self.queue.is_some() { log::Context::Multi } else { log::Context::TopLevel }
     }
 
-    /// Notes that a script of this client called a command that the client has no right to.
-    pub(crate) fn script_was_refused(&self, reason: &str, object: &[u8]) {
+    /// Notes that a script or an EXEC had a command that the client has no right to.
+    pub(crate) fn was_refused(&self, Refusal { reason, object, is_of_script }: &Refusal) {
+        let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
         let reasons = ["key", "channel", "database"];
-        let known = reasons.into_iter().find(|known| *known == reason);
-        self.log_refusal(known.unwrap_or("command"), log::Context::Script, object, None);
+        let known = reasons.into_iter().find(|known| known == reason);
+        self.log_refusal(known.unwrap_or("command"), context, object, None);
     }
 
     /// Adds a refusal to ACL LOG. `user` is the name given in a failed login; `None` means the
@@ -141,8 +146,9 @@ impl Session {
         object: &[u8],
         user: Option<String>,
     ) {
-        self.shared.settings.refusals.add(log::Entry {
-            count: 1,
+        // The entry names the current command.
+        self.touch();
+        self.shared.settings.refusals.add(log::Refusal {
             reason,
             context,
             object: object.to_vec(),

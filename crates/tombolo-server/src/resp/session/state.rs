@@ -19,8 +19,10 @@ use super::writes::Writes;
 use crate::databases::{Selected, has_keys};
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
-use crate::resp::clients::registry::ClientInfo;
+use crate::resp::clients::registry::{Activity, ClientInfo};
+use crate::resp::export;
 use crate::resp::failure::{dropped, typed};
+use crate::resp::sentinel::Sentinel;
 use crate::resp::shared::Shared;
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
@@ -58,11 +60,16 @@ pub(crate) struct Session {
     pub(crate) writes: Writes,
     pub(crate) outbox: Outbox,
     pub(crate) barrier: Barrier,
+    pub(crate) export: export::Request,
     account: Account,
     /// Bytes of the connection's buffers, as of its last report.
     buffers: usize,
     /// The most bytes that the current command has held beside them.
     of_command: usize,
+    /// Bytes that the account holds.
+    held: usize,
+    /// Counts the connection for INFO while it has subscriptions.
+    subscribed: Option<Arc<()>>,
 }
 
 impl Session {
@@ -91,9 +98,17 @@ impl Session {
             writes: Writes::default(),
             outbox: Outbox::default(),
             barrier: Barrier::default(),
+            export: export::Request::default(),
             buffers: 0,
             of_command: 0,
+            held: IDLE,
+            subscribed: None,
         }
+    }
+
+    /// The node's Sentinel, if the client has connected to its port.
+    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
+        self.shared.sentinel.as_ref().filter(|_| self.client.is_sentinel)
     }
 
     /// The row of the command that is running.
@@ -128,6 +143,7 @@ impl Session {
         let state =
             queue + tracking + self.watches.held() + self.writes.held() + self.outbox.held();
         let all = (buffers + self.of_command + state) / IDLE * IDLE + IDLE;
+        self.held = all;
         self.account.hold(all).map_err(|_| Failure::OverBudget)
     }
 
@@ -173,9 +189,14 @@ impl Session {
         }
     }
 
-    /// Records the time and the latest command for CLIENT LIST.
+    /// Records the time and the state of the connection for CLIENT LIST.
     pub(crate) fn touch(&self) {
-        self.client.touch(self.command.map_or(u16::MAX, |spec| spec.number));
+        self.client.touch(Activity {
+            command: self.command.map_or(u16::MAX, |spec| spec.number),
+            queued: self.queue.as_ref().map(|queue| queue.order.len()),
+            watched: self.watches.keys,
+            held: self.held,
+        });
     }
 
     /// The line of CLIENT LIST for this connection.
@@ -183,8 +204,10 @@ impl Session {
         self.client.line(&self.shared.databases(), self.shared.commands)
     }
 
-    /// Records the numbers of subscriptions for CLIENT LIST.
-    pub(crate) fn note_subscriptions(&self) {
+    /// Records the numbers of subscriptions for CLIENT LIST and INFO.
+    pub(crate) fn note_subscriptions(&mut self) {
+        let counted = || Arc::clone(&self.shared.registry.subscribed);
+        self.subscribed = self.listening.is_subscribed().then(counted);
         let kinds = [Listens::Channel, Listens::Pattern, Listens::Shard];
         self.client.details().subscriptions = kinds.map(|kind| self.listening.count(kind));
     }

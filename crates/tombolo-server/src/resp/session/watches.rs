@@ -1,6 +1,7 @@
 //! The keys that a connection watches for its next EXEC.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_redis::protocol::Failure;
@@ -21,8 +22,10 @@ pub(crate) const WATCH: usize = 2_048;
 #[derive(Default)]
 pub(crate) struct Watches {
     tables: Vec<Watched>,
-    keys: usize,
+    pub(super) keys: usize,
     bytes: usize,
+    /// Counts the connection for INFO.
+    pub(crate) counted: Option<Arc<()>>,
 }
 
 /// The watched keys of one table.

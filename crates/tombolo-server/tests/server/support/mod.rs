@@ -19,13 +19,14 @@ use tombolo::status::Verdict;
 use tombolo::{Consistency, Node, NodeBuilder};
 use tombolo_server::{
     http,
-    resp::{self, Settings},
+    resp::{self, Address, SentinelPort, Settings},
 };
 
 /// A node with its Redis and HTTP ports. Dropping it stops all of them.
 pub struct Server {
     pub address: SocketAddr,
     pub http: SocketAddr,
+    pub sentinel: Option<SocketAddr>,
     pub node: Node,
     stop: CancellationToken,
     thread: Option<JoinHandle<()>>,
@@ -48,6 +49,16 @@ impl Server {
     }
 
     pub fn built(builder: NodeBuilder, settings: Settings, drills: bool) -> Server {
+        Server::serving(builder, settings, drills, None)
+    }
+
+    /// With `named_after_loss`, the node is also a Sentinel for the name `shop`.
+    pub fn serving(
+        builder: NodeBuilder,
+        settings: Settings,
+        drills: bool,
+        named_after_loss: Option<Duration>,
+    ) -> Server {
         let stop = CancellationToken::new();
         let (tell, told) = mpsc::channel();
         let token = stop.clone();
@@ -63,35 +74,52 @@ impl Server {
                 // Long enough for ten thousand clients that connect at once.
                 let listener = socket.listen(16_384).unwrap();
                 let web = tokio::net::TcpListener::bind(listen).await.unwrap();
-                let ports = (listener.local_addr().unwrap(), web.local_addr().unwrap());
+                let address = listener.local_addr().unwrap();
+                let sentinel = named_after_loss.map(|time| sentinel_port(address, time));
+                let of_sentinel = sentinel.as_ref().map(|it| it.listener.local_addr().unwrap());
+                let ports = (address, web.local_addr().unwrap(), of_sentinel);
                 tell.send((ports, node.clone())).unwrap();
                 let refusals = settings.refusals.clone();
                 let access = http::Access { refusals, ..http::Access::default() };
                 let settings_of_http =
                     http::Settings { access, drills, ..http::Settings::default() };
                 let web = http::run(web, node.clone(), settings_of_http, token.clone());
-                let redis = resp::run(listener, node.clone(), settings, token);
+                let redis = resp::run(listener, sentinel, node.clone(), settings, token);
                 let (web, redis) = tokio::join!(web, redis);
                 web.expect("HTTP runs");
                 redis.expect("the server runs");
                 node.leave().await;
             });
         });
-        let ((address, http), node) = told.recv().unwrap();
-        Server { address, http, node, stop, thread: Some(thread) }
+        let ((address, http, sentinel), node) = told.recv().unwrap();
+        Server { address, http, sentinel, node, stop, thread: Some(thread) }
     }
 
     pub fn connect(&self) -> Client {
-        let stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
-        stream.set_nodelay(true).unwrap();
-        Client { stream }
+        Client::connect(self.address)
+    }
+
+    pub fn connect_to_sentinel(&self) -> Client {
+        Client::connect(self.sentinel.expect("the node is a Sentinel"))
     }
 
     pub fn connect_as(&self, user: &str, password: &str) -> Client {
         let mut client = self.connect();
         client.ask(&format!("auth {user} {password}"), "+OK|");
         client
+    }
+}
+
+fn sentinel_port(data: SocketAddr, named_after_loss: Duration) -> SentinelPort {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(SocketAddr::new(data.ip(), 0)).unwrap();
+    let told = |it: SocketAddr| Address { host: it.ip().to_string(), port: it.port() };
+    SentinelPort {
+        names: vec!["shop".to_owned()],
+        data: told(data),
+        address: told(socket.local_addr().unwrap()),
+        named_after_loss,
+        listener: socket.listen(128).unwrap(),
     }
 }
 
@@ -112,6 +140,13 @@ pub struct Client {
 }
 
 impl Client {
+    fn connect(address: SocketAddr) -> Client {
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
+        stream.set_nodelay(true).unwrap();
+        Client { stream }
+    }
+
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.stream.write_all(bytes.as_ref()).unwrap();
     }

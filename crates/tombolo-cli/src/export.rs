@@ -1,0 +1,87 @@
+//! `tombolo export`.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Seek as _, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use clap::Args;
+use tombolo_redis::rdb::{Entry, ReadError, Reader};
+use tombolo_server::resp::LEFT_OUT;
+
+use crate::backup::write_whole;
+use crate::client::{Client, NodeAddress};
+use crate::exit::Exit;
+use crate::terminal::print_line;
+use crate::text::{bytes, grouped};
+
+/// Longest wait for the node. It counts the members of a collection before it sends the first.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Options of `tombolo export`.
+#[derive(Args, Clone, Debug)]
+pub struct ExportArgs {
+    /// File to write. An existing file is replaced once the export is complete.
+    pub file: PathBuf,
+    /// The node to ask.
+    #[command(flatten)]
+    pub node: NodeAddress,
+}
+
+/// The content of an exported file.
+#[derive(Default)]
+struct Summary {
+    keys: u64,
+    libraries: u64,
+    size: u64,
+    left_out: Vec<String>,
+}
+
+/// Runs `tombolo export`. The file gets its final name only once it is complete and checked.
+pub fn run(args: &ExportArgs) -> Exit {
+    let mut client = Client::to_node(&args.node.resp, PATIENCE)?;
+    let Summary { keys, libraries, size, left_out } = write_whole(&args.file, |out| {
+        download(&mut client, out)?;
+        let mut file = out.get_ref();
+        file.rewind()?;
+        summarize(file).context("the export is not kept")
+    })?;
+    let [keys, libraries] = [keys, libraries].map(grouped);
+    let file = args.file.display();
+    print_line(format!("{} in {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
+    left_out.iter().for_each(|note| print_line(format!("left out: {note}")));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn download(client: &mut Client, out: &mut BufWriter<File>) -> anyhow::Result<()> {
+    if let Some(error) = client.call(&["REPLCONF", "capa", "eof", "rdb-only", "1"])?.error() {
+        bail!("the node refuses the export: {error}");
+    }
+    client.send(&["SYNC"])?;
+    let mut file = client.snapshot().context("the node refuses the export")?;
+    io::copy(&mut file, out).map_err(|error| {
+        anyhow!(
+            "the export broke off: {error}. The node has ended, or its tables changed faster than \
+             the file was written; its log says which. Try again, over a faster connection"
+        )
+    })?;
+    Ok(out.flush()?)
+}
+
+fn summarize(file: &File) -> Result<Summary, ReadError> {
+    let mut file = Reader::open(BufReader::with_capacity(1 << 16, file))?;
+    let mut summary = Summary::default();
+    while let Some(entry) = file.next_entry()? {
+        match entry {
+            Entry::Key(_) => summary.keys += 1,
+            Entry::Library(_) => summary.libraries += 1,
+            Entry::Aux { name, value } if name == LEFT_OUT.as_bytes() => {
+                summary.left_out.push(String::from_utf8_lossy(&value).into_owned());
+            }
+            _ => {}
+        }
+    }
+    Ok(Summary { size: file.position(), ..summary })
+}

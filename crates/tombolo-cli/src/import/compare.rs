@@ -1,0 +1,326 @@
+//! Comparing the source with the cluster, key by key.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::File;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::thread;
+use std::time::Duration;
+
+use tombolo_redis::rdb::{Entry, Item, StreamItem};
+
+use super::deadlines::TOLERANCE;
+use super::key::{Dump, Key, Visit, is_numbered};
+use super::progress::{say, show};
+use super::replies::{self, accepted};
+use super::source::Source;
+use super::survey::{self, title};
+use super::target::{BATCH, Target};
+use crate::client::Batch;
+use crate::text::grouped;
+
+/// Number of keys that are compared at once.
+const AT_ONCE: usize = 256;
+/// Number of differences that are listed.
+const LISTED: u64 = 100;
+/// The pauses before further looks at a key that differs, in milliseconds.
+const PAUSES: [u64; 6] = [50, 100, 200, 400, 800, 1600];
+
+fn hash_of(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+/// The content of a key, in few bytes.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Digest {
+    /// The sum of the hashes of the items, so that their order does not count.
+    content: u64,
+    /// The fields that expire: the hash of each, and its expiry. They are not in `content`.
+    fields: Vec<(u64, u64)>,
+    expires: Option<u64>,
+}
+
+impl Digest {
+    fn of(
+        expires: Option<u64>,
+        items: impl FnOnce(Visit<'_>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Digest> {
+        let mut digest = Digest { expires, ..Digest::default() };
+        let mut position = 0_u64;
+        items(&mut |item| {
+            position += 1;
+            match item {
+                Item::Field(name, value, Some(at)) => {
+                    digest.fields.push((hash_of((name, value)), at))
+                }
+                _ => digest.content = digest.content.wrapping_add(hash_of_item(item, position)),
+            }
+            Ok(())
+        })?;
+        digest.fields.sort_unstable();
+        Ok(digest)
+    }
+
+    /// A missing key has the default digest. A value of an unknown type equals none of Tombolo's.
+    fn of_dump(dump: Option<Dump>) -> Digest {
+        let Some(dump) = dump else { return Digest::default() };
+        Digest::of(dump.expires, |visit| dump.items(visit))
+            .unwrap_or_else(|_| Digest { content: hash_of(&dump.bytes), ..Digest::default() })
+    }
+
+    /// Leaves out what has expired at `now`.
+    fn at(&self, now: u64) -> Digest {
+        let fields: Vec<_> = self.fields.iter().copied().filter(|(_, at)| *at > now).collect();
+        let is_gone =
+            self.expires.is_some_and(|at| at <= now) || self.content == 0 && fields.is_empty();
+        if is_gone { Digest::default() } else { Digest { fields, ..*self } }
+    }
+
+    /// Describes how the cluster's key differs from this one of the source, if it does.
+    fn difference(&self, own: &Digest, now: u64) -> Option<&'static str> {
+        let [theirs, own] = [self, own].map(|digest| digest.at(now));
+        let is_near = |a: u64, b: u64| a.abs_diff(b) <= TOLERANCE;
+        let fields = || theirs.fields.iter().zip(&own.fields);
+        if theirs == own {
+            None
+        } else if own == Digest::default() {
+            Some("missing in Tombolo")
+        } else if theirs == Digest::default() {
+            Some("only in Tombolo")
+        } else if theirs.content != own.content
+            || theirs.fields.len() != own.fields.len()
+            || fields().any(|(a, b)| a.0 != b.0)
+        {
+            Some("another value")
+        } else {
+            let [a, b] = [theirs.expires, own.expires].map(|at| at.unwrap_or(u64::MAX));
+            (!is_near(a, b) || fields().any(|(a, b)| !is_near(a.1, b.1)))
+                .then_some("another expiry")
+        }
+    }
+}
+
+/// Leaves out the times and counters of a stream that Redis does not pass to its replicas either.
+fn hash_of_item(item: Item<'_>, position: u64) -> u64 {
+    match item {
+        Item::String(value) => hash_of(("string", value)),
+        Item::Element(value) => hash_of(("list", position, value)),
+        Item::Member(name) => hash_of(("set", name)),
+        // The addition turns -0 into 0, as some encodings of Redis do.
+        Item::Scored(name, score) => hash_of(("zset", name, (score + 0.0).to_bits())),
+        Item::Field(name, value, _) => hash_of(("hash", name, value)),
+        Item::Stream(item) => match item {
+            StreamItem::Entry { id, fields } => hash_of(("entry", id.to_string(), fields)),
+            StreamItem::Head { last, .. } => hash_of(("head", last.to_string())),
+            StreamItem::Group { name, last_delivered, .. } => {
+                hash_of(("group", name, last_delivered.to_string()))
+            }
+            StreamItem::Consumer { .. } => 0,
+            StreamItem::Pending { group, consumer, id, .. } => {
+                hash_of(("pending", group, consumer, id.to_string()))
+            }
+        },
+    }
+}
+
+/// A comparison that is under way.
+pub(super) struct Comparison<'a> {
+    target: &'a mut Target,
+    /// True if the keys and libraries that only Tombolo has do not count.
+    merges: bool,
+    /// The hashes of the source's keys.
+    seen: HashSet<u64>,
+    differences: u64,
+    /// The number of keys that changed on the source between all looks, and were never equal.
+    busy: u64,
+}
+
+impl<'a> Comparison<'a> {
+    pub(super) fn new(target: &'a mut Target, merges: bool) -> Comparison<'a> {
+        Comparison { target, merges, seen: HashSet::new(), differences: 0, busy: 0 }
+    }
+
+    /// Returns true if the cluster has the content of the file.
+    pub(super) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
+        let (mut reader, _) = survey::open(file)?;
+        let mut libraries = Vec::new();
+        let mut page: Vec<(Key, Digest)> = Vec::new();
+        while let Some(entry) = reader.next_entry()? {
+            match entry {
+                Entry::Aux { .. } => {}
+                Entry::Library(source) => libraries.push(source),
+                Entry::Unsupported(it) => self.report(it),
+                Entry::MemberExpiry { .. } => {
+                    anyhow::bail!("a file with KeyDB's expiries of members cannot be compared")
+                }
+                Entry::Key(found) => {
+                    let key = Key { database: found.database, name: found.name };
+                    self.seen.insert(hash_of(&key));
+                    page.push((key, Digest::of(found.expires, |visit| reader.items(visit))?));
+                }
+            }
+            if page.len() >= AT_ONCE {
+                self.report_all(std::mem::take(&mut page))?;
+            }
+        }
+        self.report_all(page)?;
+        self.each_unseen(|this, keys| {
+            this.report_all(keys.into_iter().map(|key| (key, Digest::default())).collect())
+        })?;
+        self.conclude(libraries)
+    }
+
+    /// Returns true if the cluster has the content of the server, apart from busy keys.
+    pub(super) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
+        let mut suspects = Vec::new();
+        let mut look = |this: &mut Self, source: &mut Source, keys: Vec<Key>| {
+            let theirs = source.dumps(&keys)?.into_iter().map(Digest::of_dump);
+            suspects.extend(this.differing(keys.into_iter().zip(theirs).collect())?);
+            anyhow::Ok(())
+        };
+        for database in replies::databases(&source.call(&["INFO", "keyspace"])?) {
+            let mut cursor = Some("0".to_owned());
+            while let Some(at) = cursor {
+                let (mut keys, next) = source.scan(database, &at)?;
+                // A scan may return a key twice.
+                keys.retain(|key| self.seen.insert(hash_of(key)));
+                look(&mut self, source, keys)?;
+                cursor = next;
+            }
+        }
+        self.each_unseen(|this, keys| look(this, source, keys))?;
+        self.look_again(source, suspects)?;
+        // Servers before Redis 7 have no functions.
+        let libraries = match source.call(&["FUNCTION", "LIST", "WITHCODE"]) {
+            Err(error) if error.to_string().contains("unknown command") => Vec::new(),
+            list => replies::libraries(&list?),
+        };
+        self.conclude(libraries)
+    }
+
+    /// Gives a running import the time to bring the writes that were on their way.
+    fn look_again(
+        &mut self,
+        source: &mut Source,
+        mut suspects: Vec<Differing>,
+    ) -> anyhow::Result<()> {
+        let mut changed = HashSet::new();
+        for pause in PAUSES {
+            if suspects.is_empty() {
+                break;
+            }
+            thread::sleep(Duration::from_millis(pause));
+            for page in std::mem::take(&mut suspects).chunks(AT_ONCE) {
+                let keys: Vec<Key> = page.iter().map(|(key, ..)| key.clone()).collect();
+                let theirs: Vec<_> =
+                    source.dumps(&keys)?.into_iter().map(Digest::of_dump).collect();
+                // Only a change since the look before the last one excuses a difference.
+                for ((key, before, _), now) in page.iter().zip(&theirs) {
+                    if pause >= PAUSES[PAUSES.len() - 2] && before.difference(now, 0).is_some() {
+                        changed.insert(key.clone());
+                    }
+                }
+                suspects.extend(self.differing(keys.into_iter().zip(theirs).collect())?);
+            }
+        }
+        for (key, _, difference) in suspects {
+            match changed.contains(&key) {
+                true => self.busy += 1,
+                false => self.report(format!("{key}: {difference}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns those of the source's keys that differ in the cluster.
+    fn differing(&mut self, theirs: Vec<(Key, Digest)>) -> anyhow::Result<Vec<Differing>> {
+        show(|| format!("comparing: {} keys", grouped(self.seen.len() as u64)));
+        let mut own = Vec::new();
+        for keys in theirs.chunk_by(|(a, _), (b, _)| a.database == b.database) {
+            let database = keys[0].0.database;
+            let mut batch = Batch::default();
+            for (at, (key, _)) in keys.iter().enumerate() {
+                batch.push([&b"DUMP"[..], &key.name]);
+                batch.push([&b"PEXPIRETIME"[..], &key.name]);
+                if batch.size() >= BATCH / 2 || at + 1 == keys.len() {
+                    own.extend(self.digests(database, &std::mem::take(&mut batch))?);
+                }
+            }
+        }
+        let now = self.target.now()?;
+        let pairs = theirs.into_iter().zip(own).filter_map(|((key, theirs), own)| {
+            let difference = theirs.difference(&own, now)?;
+            Some((key, theirs, difference))
+        });
+        Ok(pairs.collect())
+    }
+
+    fn digests(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Digest>> {
+        if !is_numbered(database) {
+            return Ok(vec![Digest::default(); batch.count() / 2]);
+        }
+        let replies = accepted(self.target.insist(database, batch)?)?;
+        Ok(replies.chunks(2).map(|it| Digest::of_dump(replies::dump(&it[0], &it[1], 0))).collect())
+    }
+
+    /// Visits the cluster's keys that were not seen on the source, in pages.
+    fn each_unseen(
+        &mut self,
+        mut visit: impl FnMut(&mut Self, Vec<Key>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        if self.merges {
+            return Ok(());
+        }
+        for database in replies::databases(&self.target.call(0, &["INFO", "keyspace"])?) {
+            let mut cursor = Some("0".to_owned());
+            while let Some(at) = cursor {
+                let page = self.target.call(database, &["SCAN", &at, "COUNT", "256"])?;
+                let (mut keys, next) = replies::page(&page, database)?;
+                keys.retain(|key| self.seen.insert(hash_of(key)));
+                if !keys.is_empty() {
+                    visit(self, keys)?;
+                }
+                cursor = next;
+            }
+        }
+        Ok(())
+    }
+
+    fn report_all(&mut self, theirs: Vec<(Key, Digest)>) -> anyhow::Result<()> {
+        for (key, _, difference) in self.differing(theirs)? {
+            self.report(format!("{key}: {difference}"));
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, difference: impl std::fmt::Display) {
+        self.differences += 1;
+        if self.differences <= LISTED {
+            say(difference);
+        }
+    }
+
+    /// Compares the libraries, and prints the result.
+    fn conclude(mut self, libraries: Vec<Vec<u8>>) -> anyhow::Result<bool> {
+        let theirs = BTreeSet::from_iter(libraries);
+        let own = BTreeSet::from_iter(self.target.libraries()?);
+        for source in theirs.difference(&own) {
+            self.report(format!("{}: missing or different in Tombolo", title(source)));
+        }
+        let merges = self.merges;
+        for source in own.difference(&theirs).filter(|_| !merges) {
+            self.report(format!("{}: only in Tombolo, or different", title(source)));
+        }
+        if self.busy > 0 {
+            say(format!("{} keys change too often to be compared", grouped(self.busy)));
+        }
+        let keys = grouped(self.seen.len() as u64 - self.busy);
+        say(match self.differences {
+            0 => format!("equal: {keys} keys, {} libraries", theirs.len()),
+            count => format!("{} differences among {keys} keys", grouped(count)),
+        });
+        Ok(self.differences == 0)
+    }
+}
+
+/// A key, its content on the source, and the way in which it differs in the cluster.
+type Differing = (Key, Digest, &'static str);

@@ -1,0 +1,177 @@
+//! The connection on which the import is a replica of the source.
+
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail};
+
+use super::feed::Offsets;
+use super::progress::{say, show};
+use super::source::{ANSWERS_WITHIN, Address};
+use super::spool::{self, NoRoom};
+use crate::client::{Client, Reply};
+use crate::text::bytes;
+
+/// Longest delay of an acknowledgement.
+const TICK: Duration = Duration::from_millis(10);
+/// Time between signs of life, and between attempts to connect.
+const SECOND: Duration = Duration::from_secs(1);
+
+/// All data of the source at one offset, and the writes from there on.
+pub(super) struct Snapshot {
+    pub(super) file: File,
+    pub(super) writes: spool::Reader,
+    /// Dropping these asks for another snapshot.
+    pub(super) offsets: Arc<Offsets>,
+    /// True if it follows a snapshot of another history: the source was restarted or replaced.
+    pub(super) is_of_other_history: bool,
+}
+
+/// The stream of writes that is being received.
+struct History {
+    id: String,
+    writes: spool::Writer,
+    offsets: Arc<Offsets>,
+}
+
+struct Link {
+    address: Address,
+    snapshots: Sender<anyhow::Result<Snapshot>>,
+    history: Option<History>,
+}
+
+/// Follows the source on a thread of its own, until the process ends. There is a snapshot at first,
+/// and again whenever the source has lost the writes that were missed. An error comes last.
+pub(super) fn start(address: &Address) -> Receiver<anyhow::Result<Snapshot>> {
+    let (snapshots, receiver) = channel();
+    let mut link = Link { address: address.clone(), snapshots, history: None };
+    thread::spawn(move || {
+        loop {
+            let Err(error) = link.run() else { continue };
+            if link.history.is_none() || error.is::<NoRoom>() {
+                // Without a receiver the process is ending.
+                let _ = link.snapshots.send(Err(error));
+                return;
+            }
+            say(format!("the link to the source is down, and the import tries on: {error:#}"));
+            thread::sleep(SECOND);
+        }
+    });
+    receiver
+}
+
+impl Link {
+    fn run(&mut self) -> anyhow::Result<()> {
+        let mut client = self.address.connect()?;
+        // Old servers refuse this, and do without. `activeExpire` is for KeyDB.
+        client.call(&["REPLCONF", "capa", "eof", "capa", "psync2", "capa", "activeExpire"])?;
+        // Otherwise Valkey writes an older format, and fails if a field has an expiry.
+        client.call(&["REPLCONF", "version", "9.1.0"])?;
+        let next =
+            |it: &History| [it.id.clone(), (it.offsets.received.load(Relaxed) + 1).to_string()];
+        let [id, offset] = self
+            .history
+            .as_ref()
+            .filter(|it| it.is_wanted())
+            .map_or(["?".into(), "-1".into()], next);
+        if self.history.is_none() {
+            say("waiting for the snapshot of the source");
+        }
+        let answer = match client.call(&["PSYNC", &id, &offset])? {
+            Reply::Simple(answer) => answer,
+            refusal => bail!(
+                "the source refuses a replica: {}\nIf it allows none, import its RDB file",
+                refusal.error().unwrap_or_default()
+            ),
+        };
+        let history = match (&answer.split(' ').collect::<Vec<_>>()[..], &mut self.history) {
+            (["FULLRESYNC", id, offset, ..], _) => self.begin(&mut client, id, offset.parse()?)?,
+            (["CONTINUE", new_id @ ..], Some(history)) => {
+                // After a failover the same history has another name.
+                history.id = new_id.first().map_or(id, |id| (*id).to_owned());
+                say("the link to the source is up again, and no write was missed");
+                history
+            }
+            _ => bail!("the source answers PSYNC with {answer}"),
+        };
+        history.receive(&mut client)
+    }
+
+    /// Receives a snapshot, and passes it on.
+    fn begin(
+        &mut self,
+        client: &mut Client,
+        id: &str,
+        offset: u64,
+    ) -> anyhow::Result<&mut History> {
+        let file = download(client).context("the snapshot of the source has not arrived")?;
+        let (writer, writes) = spool::pipe();
+        let offsets = Arc::new(Offsets::default());
+        offsets.received.store(offset, Relaxed);
+        offsets.applied.store(offset, Relaxed);
+        let is_of_other_history = self.history.as_ref().is_some_and(|it| it.id != id);
+        let snapshot = Snapshot { file, writes, offsets: offsets.clone(), is_of_other_history };
+        self.snapshots.send(Ok(snapshot)).map_err(|_| anyhow!("the import has ended"))?;
+        Ok(self.history.insert(History { id: id.to_owned(), writes: writer, offsets }))
+    }
+}
+
+fn download(client: &mut Client) -> anyhow::Result<File> {
+    let mut file = tempfile::tempfile().map_err(NoRoom)?;
+    let mut input = client.snapshot()?;
+    let mut buffer = vec![0; 1 << 16];
+    let mut total = 0;
+    loop {
+        let count = input.read(&mut buffer)?;
+        if count == 0 {
+            return Ok(file);
+        }
+        file.write_all(&buffer[..count]).map_err(NoRoom)?;
+        total += count as u64;
+        show(|| format!("receiving the snapshot: {}", bytes(total)));
+    }
+}
+
+impl History {
+    fn is_wanted(&self) -> bool {
+        Arc::strong_count(&self.offsets) > 1
+    }
+
+    /// Receives writes, and acknowledges those that Tombolo has, as long as they are wanted.
+    fn receive(&mut self, client: &mut Client) -> anyhow::Result<()> {
+        client.set_timeout(TICK)?;
+        let mut buffer = vec![0; 1 << 16];
+        let mut heard = Instant::now();
+        let mut told: Option<(u64, Instant)> = None;
+        while self.is_wanted() {
+            let offset = self.offsets.acknowledged.load(Relaxed);
+            // A source that sends its snapshot from memory may miss the first acknowledgement, and
+            // holds back all writes until the next.
+            let pause = if offset == 0 { 10 * TICK } else { SECOND };
+            if told.is_none_or(|(last, at)| last != offset || at.elapsed() >= pause) {
+                client.send(&["REPLCONF", "ACK", &offset.to_string()])?;
+                told = Some((offset, Instant::now()));
+            }
+            match client.read(&mut buffer) {
+                Ok(0) => bail!("the source has closed the connection"),
+                Ok(count) => {
+                    self.offsets.received.fetch_add(count as u64, Relaxed);
+                    self.writes.write(&buffer[..count])?;
+                    heard = Instant::now();
+                }
+                Err(error) if is_pause(&error) && heard.elapsed() < ANSWERS_WITHIN => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_pause(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::Interrupted)
+}

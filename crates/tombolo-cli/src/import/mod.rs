@@ -1,0 +1,122 @@
+//! `tombolo import`: moving in from Redis, Valkey or KeyDB.
+//!
+//! The import is a client of the cluster, so tables of every level and the rights of its user apply
+//! as usual. A file is read twice: `survey` checks it, and `load` writes it. A running server sends
+//! such a file, and then its writes: `link` → `spool` → `feed` → `replay`, driven by `follow`.
+
+mod args;
+mod compare;
+mod deadlines;
+mod feed;
+mod follow;
+mod key;
+mod link;
+mod load;
+mod marks;
+mod progress;
+mod replay;
+mod replies;
+mod source;
+mod spool;
+mod stream;
+mod survey;
+mod target;
+mod writer;
+
+use std::fs::File;
+use std::io;
+use std::process::ExitCode;
+
+use anyhow::{anyhow, bail};
+
+pub use args::ImportArgs;
+
+use crate::exit::{Exit, status_of};
+use crate::misuse::Misuse;
+use compare::Comparison;
+use progress::say;
+use source::{Address, Source};
+use spool::NoRoom;
+use target::Target;
+
+/// Runs `tombolo import`.
+pub fn run(args: &ImportArgs) -> Exit {
+    let mut has_written = false;
+    let done = match Address::of(args)? {
+        Some(address) => from_server(&address, args, &mut has_written),
+        None => from_file(args, &mut has_written),
+    };
+    done.map_err(|error| match has_written {
+        _ if args.compare || error.is::<Misuse>() && !has_written => error,
+        false => anyhow!("{error:#}\nNothing was written"),
+        true => anyhow!(
+            "{error:#}\nTombolo keeps what it has got. If no client writes to it yet, import \
+             again with {}",
+            if args.merge { "--merge" } else { "--flush" }
+        ),
+    })
+}
+
+fn from_file(args: &ImportArgs, has_written: &mut bool) -> Exit {
+    let file = open(&args.source)?;
+    let mut target = Target::open(&args.node.resp)?;
+    if args.compare {
+        return Comparison::new(&mut target, args.merge).with_file(&file).map(status_of);
+    }
+    check_is_empty(args, &mut target)?;
+    let survey = load::check(&file, args, &mut target)?;
+    if !args.dry_run {
+        *has_written = true;
+        load::write(&file, &survey, args.flush, &mut target, None)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Opens a file that can be read twice. A pipe is copied to a temporary one.
+fn open(path: &str) -> anyhow::Result<File> {
+    let unreadable = |error: io::Error| {
+        Misuse(format!("cannot read {path}: {error}. Name an RDB file, or redis://HOST:PORT"))
+    };
+    let mut file = File::open(path).map_err(unreadable)?;
+    if file.metadata().map_err(unreadable)?.is_file() {
+        return Ok(file);
+    }
+    let mut copy = tempfile::tempfile().map_err(NoRoom)?;
+    io::copy(&mut file, &mut copy).map_err(unreadable)?;
+    Ok(copy)
+}
+
+fn from_server(address: &Address, args: &ImportArgs, has_written: &mut bool) -> Exit {
+    let mut target = Target::open(&args.node.resp)?;
+    let mut source = Source::open(address)?;
+    say(format!("source: {} at {}", source.name, address.host_port));
+    if args.compare {
+        return Comparison::new(&mut target, args.merge).with_server(&mut source).map(status_of);
+    }
+    if source.is_shard && !args.merge {
+        bail!(Misuse(
+            "the source is a shard of a cluster: import each primary with --merge".into()
+        ));
+    }
+    check_is_empty(args, &mut target)?;
+    follow::run(args, &mut source, &mut target, has_written)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Fails if the cluster has data, and no option says what becomes of it.
+fn check_is_empty(args: &ImportArgs, target: &mut Target) -> anyhow::Result<()> {
+    if args.flush || args.merge || args.dry_run {
+        return Ok(());
+    }
+    // This read makes a node catch up with a strict database 0.
+    target.now()?;
+    let has_keys = replies::databases(&target.call(0, &["INFO", "keyspace"])?).next().is_some();
+    if has_keys || !target.libraries()?.is_empty() {
+        bail!(Misuse(
+            "Tombolo has keys or functions already, and nothing was written. --flush deletes them \
+             first. --merge keeps those that the source does not have"
+                .to_owned()
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,392 @@
+//! Repeating the source's writes in Tombolo.
+//!
+//! A write whose result may differ from that on the source makes its keys *stale*: one that fails,
+//! one that Tombolo does not have, and one on a key that is stale or may have expired too early.
+//! Stale keys are fetched from the source, together with the offset at which they were read. They
+//! are replaced when the import is at exactly that offset, so that each write counts once.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::fmt::Display;
+
+use tombolo_redis::CommandTable;
+use tombolo_redis::protocol::{Args, Command, parse_float};
+
+use super::deadlines::{Deadlines, Window};
+use super::feed::Step;
+use super::key::{Dump, Key, is_numbered};
+use super::load;
+use super::progress::say;
+use super::source::Source;
+use super::target::Target;
+use super::writer::Writer;
+use crate::client::{Batch, Reply};
+
+/// Number of keys that are fetched in one transaction of the source.
+const FETCHED_AT_ONCE: usize = 256;
+/// Bytes of fetched values that wait for their offsets, from which on no more are fetched.
+const MOST_FETCHED: usize = 64 << 20;
+
+/// The source has done something that only a new snapshot can repeat.
+#[derive(Debug, thiserror::Error)]
+#[error("the source has executed {0}")]
+pub(super) struct NeedsSnapshot(String);
+
+/// A command that waits to be sent.
+struct Write {
+    /// The name in lower case.
+    name: String,
+    command: Command,
+    keys: Vec<Key>,
+    /// The end of its step, which it shares with the other commands of a transaction.
+    step: u64,
+}
+
+/// The values of consecutive stale keys at an offset.
+struct Fetched {
+    values: Vec<Option<Dump>>,
+    size: usize,
+    offset: u64,
+}
+
+/// The state of following one stream of writes.
+pub(super) struct Replay<'a> {
+    pub(super) source: &'a mut Source,
+    target: &'a mut Target,
+    /// True if Tombolo has keys of other origin, which no flush of the source may delete.
+    merges: bool,
+    commands: CommandTable,
+    deadlines: Deadlines,
+    waiting: BTreeMap<u64, Vec<Write>>,
+    /// The stale keys, each with an offset up to which it was right. The oldest comes first.
+    stale: VecDeque<(Key, u64)>,
+    is_stale: HashSet<Key>,
+    /// The values of the first stale keys, in the same order.
+    fetched: VecDeque<Fetched>,
+    /// The keys that cannot be carried.
+    left_out: HashSet<Key>,
+    /// The things that could not be carried since the snapshot.
+    pub(super) losses: HashSet<String>,
+    /// The offset behind the last step that was applied.
+    pub(super) offset: u64,
+    /// The source's time before the steps that are applied next.
+    pub(super) time: u64,
+}
+
+impl<'a> Replay<'a> {
+    pub(super) fn new(
+        source: &'a mut Source,
+        target: &'a mut Target,
+        merges: bool,
+        deadlines: Deadlines,
+        left_out: HashSet<Key>,
+        offset: u64,
+    ) -> Replay<'a> {
+        Replay {
+            source,
+            target,
+            merges,
+            commands: CommandTable::new([]),
+            deadlines,
+            waiting: BTreeMap::new(),
+            stale: VecDeque::new(),
+            is_stale: HashSet::new(),
+            fetched: VecDeque::new(),
+            left_out,
+            losses: HashSet::new(),
+            offset,
+            time: 0,
+        }
+    }
+
+    /// The offset up to which Tombolo has the effect of every write.
+    pub(super) fn complete(&self) -> u64 {
+        self.stale.front().map_or(self.offset, |(_, since)| *since)
+    }
+
+    /// The number of stale keys.
+    pub(super) fn stale(&self) -> usize {
+        self.stale.len()
+    }
+
+    /// The offset that [`Replay::apply`] must stop at.
+    pub(super) fn stop(&self) -> u64 {
+        self.fetched.front().map_or(u64::MAX, |fetched| fetched.offset)
+    }
+
+    pub(super) fn apply(&mut self, steps: Vec<Step>) -> anyhow::Result<()> {
+        let mut end = self.offset;
+        for step in steps {
+            for (database, command) in step.writes {
+                self.take(database, command, step.end)?;
+            }
+            end = step.end;
+        }
+        self.send()?;
+        self.offset = end;
+        Ok(())
+    }
+
+    fn take(&mut self, database: u64, command: Command, step: u64) -> anyhow::Result<()> {
+        let args = command.args();
+        let name = String::from_utf8_lossy(args.at(0)).to_ascii_lowercase();
+        let keys = match &*name {
+            "swapdb" => return Err(NeedsSnapshot("SWAPDB".to_owned()).into()),
+            "flushall" | "flushdb" if self.merges => {
+                return Err(NeedsSnapshot(name.to_ascii_uppercase()).into());
+            }
+            "flushdb" if !is_numbered(database) => return Ok(()),
+            "flushall" | "flushdb" => {
+                self.send()?;
+                let database = if name == "flushdb" { database } else { 0 };
+                return self.target.call(database, &[&name]).map(drop);
+            }
+            "function" | "script" => return self.change_code(args),
+            "expiremember" | "expirememberat" | "pexpirememberat" => {
+                return self.expire_member(database, &name, args);
+            }
+            "publish" | "spublish" => Vec::new(),
+            _ => match self.keys_to_replay(database, &name, args) {
+                Some(keys) => keys,
+                None => return Ok(()),
+            },
+        };
+        let is_script = name.starts_with("eval");
+        // These keys will be replaced anyway, and an import that is behind catches up sooner.
+        if !keys.is_empty() && keys.iter().all(|key| self.is_stale.contains(key)) && !is_script {
+            return Ok(());
+        }
+        let database = if is_numbered(database) { database } else { 0 };
+        let changed = exact_increment(&name, args).or_else(|| without_limit(&name, args));
+        let command = changed.unwrap_or(command);
+        self.waiting.entry(database).or_default().push(Write { name, command, keys, step });
+        Ok(())
+    }
+
+    /// Returns the keys of a command that is sent to Tombolo. Those of another are made stale.
+    fn keys_to_replay(&mut self, database: u64, name: &str, args: Args<'_>) -> Option<Vec<Key>> {
+        let spec = self.commands.resolve(args).ok().flatten().filter(|it| it.takes(args.len()));
+        let Some(spec) = spec else {
+            match self.source.keys_of(args) {
+                Ok(names) => names.into_iter().for_each(|name| self.spoil(Key { database, name })),
+                Err(error) => self.lose(format!("the command {name}: {error}")),
+            }
+            return None;
+        };
+        let mut keys: Vec<Key> = spec.keys_of(args).map(|name| Key::new(database, name)).collect();
+        let number = |at| str::from_utf8(args.get(at)?).ok()?.parse().ok();
+        let other = (3..args.len()).find(|at| args.at(*at).eq_ignore_ascii_case(b"db"));
+        let stale = match (name, other) {
+            // Each database has its own order of writes here.
+            ("move", _) => [keys, vec![Key::new(number(2)?, args.at(1))]].concat(),
+            ("copy", Some(at)) => vec![Key::new(number(at + 1)?, args.at(2))],
+            // The result depends on the server's locale, on its order of search, or on other keys.
+            ("sort" | "georadius" | "georadiusbymember", _) => keys.pop().into_iter().collect(),
+            ("geosearchstore", _) => keys.drain(..1).collect(),
+            // These write the count that Redis caches, or expiries that `Deadlines` cannot see.
+            ("pfcount" | "pfmerge" | "restore" | "msetex" | "increx", _) => keys,
+            _ if !is_numbered(database) => keys,
+            // Redis before 5 sends scripts instead of their writes.
+            ("eval" | "evalsha", _) => {
+                keys.iter().for_each(|key| self.spoil(key.clone()));
+                return Some(keys);
+            }
+            _ => return Some(keys),
+        };
+        stale.into_iter().for_each(|key| self.spoil(key));
+        None
+    }
+
+    /// Repeats FUNCTION or SCRIPT, in a form that may be executed twice.
+    fn change_code(&mut self, args: Args<'_>) -> anyhow::Result<()> {
+        let words: Vec<&[u8]> = args.from(0).collect();
+        let name = words[..2.min(words.len())].join(&b' ').to_ascii_uppercase();
+        let flushes = words.last().is_some_and(|it| it.eq_ignore_ascii_case(b"flush"));
+        let words = match (&name[..], &words[..]) {
+            (b"SCRIPT FLUSH", _) => return Ok(()),
+            (b"FUNCTION FLUSH", _) if self.merges => return Ok(()),
+            (b"FUNCTION LOAD", [first, second, .., source]) => {
+                vec![*first, *second, &b"REPLACE"[..], *source]
+            }
+            (b"FUNCTION RESTORE", [first, second, dump, ..]) if self.merges || !flushes => {
+                vec![*first, *second, *dump, &b"REPLACE"[..]]
+            }
+            _ => words,
+        };
+        let replies = self.target.insist(0, &Batch::of(words))?;
+        if let Some(error) = replies[0].error().filter(|_| name != b"FUNCTION DELETE") {
+            self.lose(format!("{}: {error}", name.escape_ascii()));
+        }
+        Ok(())
+    }
+
+    /// Repeats KeyDB's expiry of a member, which only the fields of a hash have here.
+    fn expire_member(&mut self, database: u64, name: &str, args: Args<'_>) -> anyhow::Result<()> {
+        if !is_numbered(database) {
+            return Ok(());
+        }
+        let own = match name {
+            "pexpirememberat" => "HPEXPIREAT",
+            "expirememberat" => "HEXPIREAT",
+            _ if args.has_option(4, "ms") => "HPEXPIRE",
+            _ => "HEXPIRE",
+        };
+        self.send()?;
+        let [key, member, time] = [1, 2, 3].map(|at| args.get(at).unwrap_or_default());
+        let batch = Batch::of([own.as_bytes(), key, time, b"FIELDS", b"1", member]);
+        if self.target.insist(database, &batch)?[0].error().is_some() {
+            self.lose(format!("{}: the expiries of its members", Key::new(database, key)));
+        }
+        Ok(())
+    }
+
+    /// Sends the writes that wait, and finds the keys that they leave stale.
+    fn send(&mut self) -> anyhow::Result<()> {
+        for (database, writes) in std::mem::take(&mut self.waiting) {
+            let steps = || writes.chunk_by(|a, b| a.step == b.step);
+            let mut batch = Batch::default();
+            for step in steps() {
+                if step.len() > 1 {
+                    batch.push(["MULTI"]);
+                }
+                step.iter().for_each(|write| batch.push(write.command.args().from(0)));
+                if step.len() > 1 {
+                    batch.push(["EXEC"]);
+                }
+            }
+            let replies = self.target.once(database, &batch);
+            let window = Window { from: self.time, until: self.target.now()? };
+            let mut start = 0;
+            for step in steps() {
+                let own = start..start + if step.len() > 1 { step.len() + 2 } else { 1 };
+                start = own.end;
+                let is_done = replies.as_ref().is_some_and(|all| is_accepted(&all[own]));
+                step.iter().for_each(|write| self.judge(write, is_done, window));
+            }
+            self.deadlines.prune(window);
+        }
+        Ok(())
+    }
+
+    fn judge(&mut self, write: &Write, is_done: bool, window: Window) {
+        let args = write.command.args();
+        let is_blind = match &*write.name {
+            "del" | "unlink" | "mset" | "setex" | "psetex" => true,
+            "set" => args.len() == 3 || args.len() == 5 && args.has_option(3, "pxat"),
+            _ => false,
+        };
+        let is_doubtful = |key| {
+            self.is_stale.contains(key)
+                || self.left_out.contains(key)
+                || self.deadlines.is_near(key, window)
+        };
+        let is_right = is_done && (is_blind || !write.keys.iter().any(is_doubtful));
+        let is_in_time = self.deadlines.note(&write.name, args, &write.keys, window);
+        if !is_right || !is_in_time {
+            write.keys.iter().for_each(|key| self.spoil(key.clone()));
+        }
+    }
+
+    fn spoil(&mut self, key: Key) {
+        if !is_numbered(key.database) {
+            self.lose(format!("database {}: Tombolo has 0 to 15", key.database));
+        } else if self.is_stale.insert(key.clone()) {
+            self.stale.push_back((key, self.offset));
+        }
+    }
+
+    fn lose(&mut self, what: impl Display) {
+        if self.losses.insert(what.to_string()) {
+            say(format!("cannot be carried: {what}"));
+        }
+    }
+
+    /// Fetches the next stale keys. The error is the source's.
+    pub(super) fn fetch(&mut self) -> anyhow::Result<()> {
+        let done: usize = self.fetched.iter().map(|fetched| fetched.values.len()).sum();
+        let size: usize = self.fetched.iter().map(|fetched| fetched.size).sum();
+        if done == self.stale.len() || size >= MOST_FETCHED {
+            return Ok(());
+        }
+        let count = if self.source.is_shard { 1 } else { FETCHED_AT_ONCE };
+        let keys = self.stale.range(done..).take(count).map(|(key, _)| key.clone());
+        let (values, mark) = self.source.dumps_at(&keys.collect::<Vec<_>>())?;
+        let size = values.iter().flatten().map(|dump| dump.bytes.len()).sum();
+        self.fetched.push_back(Fetched { values, size, offset: mark.offset });
+        Ok(())
+    }
+
+    /// Replaces the keys that were fetched at the offset that the import has reached.
+    pub(super) fn repair(&mut self) -> anyhow::Result<()> {
+        while self.stop() <= self.offset {
+            match self.fetched.pop_front().filter(|fetched| fetched.offset == self.offset) {
+                Some(fetched) => self.replace(&fetched)?,
+                // Values of an earlier offset are from a server that has replaced the source.
+                None => self.fetched.clear(),
+            }
+        }
+        Ok(())
+    }
+
+    fn replace(&mut self, fetched: &Fetched) -> anyhow::Result<()> {
+        let mut losses = Vec::new();
+        let mut writer = Writer::new(self.target);
+        for (value, (key, _)) in fetched.values.iter().zip(self.stale.drain(..fetched.values.len()))
+        {
+            self.is_stale.remove(&key);
+            self.deadlines.set(&key, value.as_ref().and_then(|dump| dump.expires));
+            let loss = match value.as_ref().map(|dump| (dump, dump.check(&key))) {
+                Some((dump, Ok(part))) => {
+                    let deadlines = Some(&mut self.deadlines);
+                    load::put(&mut writer, &key, dump.expires, deadlines, |it| dump.items(it))?;
+                    part
+                }
+                other => {
+                    writer.delete(&key)?;
+                    other.and_then(|(_, checked)| checked.err()).map(|it| it.to_string())
+                }
+            };
+            match loss {
+                None => _ = self.left_out.remove(&key),
+                Some(_) if self.left_out.contains(&key) => {}
+                Some(loss) => {
+                    losses.push(format!("{key}: {loss}"));
+                    self.left_out.insert(key);
+                }
+            }
+        }
+        writer.flush()?;
+        losses.into_iter().for_each(|loss| self.lose(loss));
+        Ok(())
+    }
+}
+
+/// Turns an increment of a score into a script. A node keeps the sum of the increments apart from
+/// the score that was set, so its last digit would differ from that of the source.
+fn exact_increment(name: &str, args: Args<'_>) -> Option<Command> {
+    const SCRIPT: &[u8] = b"local score = (redis.call('zscore', KEYS[1], ARGV[2]) or 0) + ARGV[1] \
+        redis.call('zadd', KEYS[1], string.format('%.17g', score), ARGV[2])";
+    // A primary sends ZADD only if its conditions held.
+    let is_incr = |at| args.at(at).eq_ignore_ascii_case(b"incr");
+    let is_option = |at: &usize| parse_float(args.at(*at)).is_none();
+    let is_increment =
+        name == "zincrby" || name == "zadd" && (2..args.len()).take_while(is_option).any(is_incr);
+    let words =
+        || [&b"EVAL"[..], SCRIPT, b"1", args.at(1)].into_iter().chain(args.from(args.len() - 2));
+    is_increment.then(|| words().collect())
+}
+
+fn is_accepted(replies: &[Reply]) -> bool {
+    replies.iter().all(|reply| reply.error().is_none())
+}
+
+/// Drops the LIMIT that a primary leaves behind a threshold which it has made exact.
+fn without_limit(name: &str, args: Args<'_>) -> Option<Command> {
+    let is =
+        |at, word: &str| args.get(at).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()));
+    let at = 2 + usize::from(is(2, "nomkstream"));
+    let has_limit = matches!(name, "xadd" | "xtrim")
+        && (is(at, "maxlen") || is(at, "minid"))
+        && is(at + 1, "=")
+        && is(at + 3, "limit");
+    has_limit.then(|| args.from(0).take(at + 3).chain(args.from(0).skip(at + 5)).collect())
+}

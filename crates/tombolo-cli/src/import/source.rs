@@ -1,0 +1,238 @@
+//! The running server that is imported, as one of its clients sees it.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use tombolo_redis::protocol::Args;
+use tombolo_tls::Trust;
+
+use super::args::ImportArgs;
+use super::key::{Dump, Key};
+use super::replies::{self, accepted};
+use crate::client::{Batch, Client, Reply};
+use crate::misuse::Misuse;
+
+/// Longest wait for a connection.
+const CONNECTS_WITHIN: Duration = Duration::from_secs(5);
+/// Longest wait for an answer, as Redis's own `repl-timeout`.
+pub(super) const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The address of the source, with all that is needed to log in.
+#[derive(Clone)]
+pub(super) struct Address {
+    pub(super) host_port: String,
+    /// The words behind AUTH.
+    login: Vec<Vec<u8>>,
+    trust: Option<Trust>,
+}
+
+impl Address {
+    /// Returns `None` if the source is a file.
+    pub(super) fn of(args: &ImportArgs) -> Result<Option<Address>, Misuse> {
+        let Some((scheme, rest)) = args.source.split_once("://") else { return Ok(None) };
+        let trust = match scheme {
+            "redis" | "valkey" if args.source_ca.is_none() && args.source_cert.is_none() => None,
+            "rediss" | "valkeys" => {
+                let own = args.source_cert.as_deref().zip(args.source_key.as_deref());
+                let trust = Trust::of_replica(args.source_ca.as_deref(), own);
+                Some(trust.map_err(|error| Misuse(error.to_string()))?)
+            }
+            _ => return Err(Misuse("begin the source with redis://, for TLS rediss://".into())),
+        };
+        let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (host, path) = place.split_once('/').unwrap_or((place, ""));
+        if !path.is_empty() {
+            return Err(Misuse(format!("all databases are imported: leave out /{path}")));
+        }
+        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
+        let host_port = if has_port { host.to_owned() } else { format!("{host}:6379") };
+        let variable = || std::env::var("REDISCLI_AUTH").ok().filter(|it| !it.is_empty());
+        let words = match (login.split_once(':'), variable()) {
+            (Some((user, password)), _) => vec![unescaped(user), unescaped(password)],
+            (None, Some(password)) => vec![unescaped(login), password.into_bytes()],
+            // As in redis-cli, a single word is the password.
+            (None, None) => vec![unescaped(login)],
+        };
+        let login = words.into_iter().filter(|word| !word.is_empty()).collect();
+        Ok(Some(Address { host_port, login, trust }))
+    }
+
+    /// Connects and logs in.
+    pub(super) fn connect(&self) -> anyhow::Result<Client> {
+        let mut client =
+            Client::connect_with(&self.host_port, CONNECTS_WITHIN, self.trust.as_ref())?;
+        let auth = [&b"AUTH"[..]].into_iter().chain(self.login.iter().map(Vec::as_slice));
+        let greeting = if self.login.is_empty() { Batch::of(["PING"]) } else { Batch::of(auth) };
+        accepted(client.exchange(&greeting)?)?;
+        client.set_timeout(ANSWERS_WITHIN)?;
+        Ok(client)
+    }
+}
+
+/// Decodes the percent signs in a part of a URL.
+fn unescaped(text: &str) -> Vec<u8> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+            Some(byte) => bytes.extend([byte].into_iter().chain(part[2..].bytes())),
+            None => bytes.extend([b'%'].into_iter().chain(part.bytes())),
+        }
+    }
+    bytes
+}
+
+/// A point in the source's stream of writes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mark {
+    pub(super) offset: u64,
+    /// The source's clock, in milliseconds. No write behind the offset was executed earlier.
+    pub(super) time: u64,
+}
+
+/// A connection to the source, which is made again after it has broken.
+pub(super) struct Source {
+    pub(super) address: Address,
+    client: Option<Client>,
+    /// The product and its version.
+    pub(super) name: String,
+    /// True for a node of Redis Cluster, whose transactions have the keys of one slot only.
+    pub(super) is_shard: bool,
+    /// True if the server has PEXPIRETIME, as since Redis 7.
+    tells_moments: bool,
+}
+
+impl Source {
+    pub(super) fn open(address: &Address) -> anyhow::Result<Source> {
+        let mut source = Source {
+            address: address.clone(),
+            client: None,
+            name: String::new(),
+            is_shard: false,
+            tells_moments: false,
+        };
+        let info = source.call(&["INFO"]).map_err(|error| {
+            Misuse(format!(
+                "cannot use the source {}: {error}\nGive its password in the variable \
+                 REDISCLI_AUTH. For TLS write rediss://, and see --source-ca and --source-cert",
+                address.host_port
+            ))
+        })?;
+        let version = replies::field(&info, "redis_version").unwrap_or_default();
+        source.name = match replies::field(&info, "valkey_version") {
+            Some(version) => format!("Valkey {version}"),
+            None if replies::field(&info, "mvcc_depth").is_some() => format!("KeyDB {version}"),
+            None => format!("Redis {version}"),
+        };
+        source.is_shard = replies::field(&info, "cluster_enabled") == Some("1");
+        let refusal = source.call(&["PEXPIRETIME", ""]).err();
+        source.tells_moments =
+            !refusal.is_some_and(|it| it.to_string().contains("unknown command"));
+        Ok(source)
+    }
+
+    /// Makes a connection for another thread.
+    pub(super) fn another(&self) -> Source {
+        Source { address: self.address.clone(), client: None, name: self.name.clone(), ..*self }
+    }
+
+    /// Returns the replies, which may be errors.
+    fn exchange(&mut self, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+        // The server may have closed a connection that was idle. All commands here only read.
+        if let Some(replies) = self.client.as_mut().and_then(|it| it.exchange(batch).ok()) {
+            return Ok(replies);
+        }
+        self.client = None;
+        let mut client = self.address.connect()?;
+        let replies = client.exchange(batch)?;
+        self.client = Some(client);
+        Ok(replies)
+    }
+
+    pub(super) fn call(&mut self, words: &[&str]) -> anyhow::Result<Reply> {
+        Ok(accepted(self.exchange(&Batch::of(words))?)?.remove(0))
+    }
+
+    /// Fails unless the user has the rights that following needs, which would show only later.
+    pub(super) fn check_rights(&mut self) -> anyhow::Result<()> {
+        let mut batch = self.reads(&[Key::new(0, b"")]);
+        batch.push(["COMMAND", "GETKEYS", "GET", "key"]);
+        let replies = self.exchange(&batch.into_transaction())?;
+        // A shard need not have the key.
+        let is_refusal =
+            |it: &&str| !["MOVED", "ASK", "EXECABORT"].iter().any(|w| it.starts_with(w));
+        if let Some(error) = replies.iter().filter_map(Reply::error).find(is_refusal) {
+            bail!(Misuse(format!(
+                "the source answers: {error}\nThe import needs the rights +@read +info +time \
+                 +multi +exec +select +command +psync +replconf +ping +function|list ~*"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Asks for the present end of the stream of writes.
+    pub(super) fn mark(&mut self) -> anyhow::Result<Mark> {
+        let batch = self.reads(&[]);
+        mark_of(&accepted(self.exchange(&batch)?)?)
+    }
+
+    /// Makes three commands for each key, and then two for a [`Mark`].
+    fn reads(&self, keys: &[Key]) -> Batch {
+        let mut batch = Batch::default();
+        let expiry: &[u8] = if self.tells_moments { b"PEXPIRETIME" } else { b"PTTL" };
+        for key in keys {
+            batch.push(["SELECT", &key.database.to_string()]);
+            batch.push([&b"DUMP"[..], &key.name]);
+            batch.push([expiry, &key.name]);
+        }
+        batch.push(["TIME"]);
+        batch.push(["INFO", "replication"]);
+        batch
+    }
+
+    fn dumps_of(&self, replies: &[Reply]) -> anyhow::Result<(Vec<Option<Dump>>, Mark)> {
+        let mark = mark_of(replies)?;
+        let base = if self.tells_moments { 0 } else { mark.time };
+        let dumps = replies.chunks_exact(3).map(|it| replies::dump(&it[1], &it[2], base));
+        Ok((dumps.collect(), mark))
+    }
+
+    /// Reads the values of keys, one after the other.
+    pub(super) fn dumps(&mut self, keys: &[Key]) -> anyhow::Result<Vec<Option<Dump>>> {
+        let batch = self.reads(keys);
+        let replies = accepted(self.exchange(&batch)?)?;
+        Ok(self.dumps_of(&replies)?.0)
+    }
+
+    /// Reads the values that keys have at one point of the stream of writes.
+    pub(super) fn dumps_at(&mut self, keys: &[Key]) -> anyhow::Result<(Vec<Option<Dump>>, Mark)> {
+        let batch = self.reads(keys).into_transaction();
+        let replies = accepted(self.exchange(&batch)?)?;
+        self.dumps_of(replies.last().map_or(&[], Reply::elements))
+    }
+
+    /// Returns a page of the keys of a database, and the next cursor.
+    pub(super) fn scan(
+        &mut self,
+        database: u64,
+        cursor: &str,
+    ) -> anyhow::Result<(Vec<Key>, Option<String>)> {
+        let mut batch = Batch::of(["SELECT", &database.to_string()]);
+        batch.push(["SCAN", cursor, "COUNT", "256"]);
+        replies::page(&accepted(self.exchange(&batch)?)?[1], database)
+    }
+
+    /// Asks for the keys of a command that Tombolo does not know.
+    pub(super) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
+        let words = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(args.from(0));
+        let replies = accepted(self.exchange(&Batch::of(words))?)?;
+        let names = replies[0].elements().iter().map(|name| name.bytes().map(<[u8]>::to_vec));
+        let names = names.collect::<Option<Vec<_>>>().filter(|names| !names.is_empty());
+        names.context("it names no key")
+    }
+}
+
+fn mark_of(replies: &[Reply]) -> anyhow::Result<Mark> {
+    let [time, info] = replies.last_chunk().ok_or_else(|| anyhow!("replies are missing"))?;
+    Ok(Mark { offset: replies::number(info, "master_repl_offset")?, time: replies::millis(time)? })
+}

@@ -1,0 +1,152 @@
+//! The first reading of an RDB file, which checks it and finds what cannot be carried.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::File;
+use std::io::{BufReader, Seek as _};
+use std::os::unix::fs::FileExt as _;
+
+use tombolo_redis::lua::Library;
+use tombolo_redis::rdb::{Entry, Reader, Type};
+
+use super::key::{Key, is_numbered, size_of};
+use super::progress::{say, show};
+use crate::text::{bytes, grouped};
+
+type FileReader<'f> = Reader<BufReader<&'f File>>;
+
+/// Begins to read an RDB file. Returns the reader, and a function that gives its share in per cent.
+pub(super) fn open(mut file: &File) -> anyhow::Result<(FileReader<'_>, impl Fn(u64) -> u64)> {
+    let size = file.metadata()?.len();
+    file.rewind()?;
+    let reader = Reader::open(BufReader::with_capacity(1 << 18, file))?;
+    Ok((reader, move |position| position * 100 / size.max(1)))
+}
+
+/// The content of a file that is whole.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// The number of keys of each type, in each database.
+    keys: BTreeMap<u64, BTreeMap<&'static str, u64>>,
+    /// Bytes of all keys and values that have not expired.
+    pub(super) size: u64,
+    /// The sources of the libraries that can be carried.
+    pub(super) libraries: Vec<Vec<u8>>,
+    /// The database of the first writes behind the file, if the source is itself a replica.
+    pub(super) selected: u64,
+    /// The keys of the numbered databases that cannot be carried, wholly or in part.
+    pub(super) left_out: HashSet<Key>,
+    /// The keys that must not be written.
+    pub(super) refused: HashSet<Key>,
+    /// A line for each thing that cannot be carried.
+    pub(super) findings: Vec<String>,
+    has_checksum: bool,
+}
+
+impl Survey {
+    /// Reads the whole file. `now` is the time in milliseconds since the Unix epoch.
+    pub(super) fn of(file: &File, now: u64) -> anyhow::Result<Survey> {
+        let (mut reader, share) = open(file)?;
+        let mut survey = Survey::default();
+        let mut last_type = None;
+        while let Some(entry) = reader.next_entry()? {
+            show(|| format!("checking: {} %", share(reader.position())));
+            match entry {
+                Entry::Aux { name, value } if name == b"repl-stream-db" => {
+                    survey.selected = String::from_utf8_lossy(&value).parse().unwrap_or(0);
+                }
+                Entry::Aux { .. } => {}
+                Entry::Library(source) => match Library::load(&source, None) {
+                    Ok(_) => survey.libraries.push(source),
+                    Err(error) => survey.findings.push(format!("{}: {error}", title(&source))),
+                },
+                Entry::Key(found) => {
+                    last_type = Some(found.of);
+                    let types = survey.keys.entry(found.database).or_default();
+                    *types.entry(found.of.name()).or_default() += 1;
+                    if is_numbered(found.database) && found.expires.is_none_or(|at| at > now) {
+                        let key = Key { database: found.database, name: found.name };
+                        survey.check_value(key, &mut reader)?;
+                    }
+                }
+                Entry::MemberExpiry { .. } if matches!(last_type, Some(Type::Hash)) => {}
+                Entry::MemberExpiry { database, key, .. } => {
+                    let key = Key { database, name: key };
+                    if survey.left_out.insert(key.clone()) {
+                        survey.findings.push(format!("{key}: the expiries of its members"));
+                    }
+                }
+                Entry::Unsupported(it) => {
+                    survey.findings.push(it.to_string());
+                    survey.left_out.extend(it.key.map(|name| Key { database: it.database, name }));
+                }
+            }
+        }
+        for (database, types) in survey.keys.iter().filter(|(it, _)| !is_numbered(**it)) {
+            let keys = grouped(types.values().sum());
+            survey.findings.push(format!("database {database}, {keys} keys: Tombolo has 0 to 15"));
+        }
+        let rest = rest_of(file, reader.position())?;
+        if rest > 0 {
+            let what = "bytes behind the end, such as the later writes in an append-only file";
+            survey.findings.push(format!("{} {what}", grouped(rest)));
+        }
+        survey.has_checksum = reader.has_checksum();
+        Ok(survey)
+    }
+
+    fn check_value(
+        &mut self,
+        key: Key,
+        reader: &mut Reader<BufReader<&File>>,
+    ) -> anyhow::Result<()> {
+        let mut size = key.name.len();
+        let mut refusal = None;
+        reader.items(|item| {
+            size += size_of(item);
+            refusal = refusal.take().or_else(|| key.refusal(item));
+            anyhow::Ok(())
+        })?;
+        let Some(refusal) = refusal else {
+            self.size += size as u64;
+            return Ok(());
+        };
+        self.findings.push(format!("{key}: {refusal}"));
+        self.left_out.insert(key.clone());
+        self.refused.insert(key);
+        Ok(())
+    }
+
+    /// Prints the content, and up to `most` of the things that cannot be carried.
+    pub(super) fn print(&self, most: usize) {
+        for (database, types) in &self.keys {
+            let each = types.iter().map(|(name, count)| format!("{} {name}", grouped(*count)));
+            let each = each.collect::<Vec<_>>().join(", ");
+            say(format!("database {database}: {} keys ({each})", grouped(types.values().sum())));
+        }
+        let libraries = self.libraries.len();
+        say(format!("{} of keys and values, {libraries} libraries of functions", bytes(self.size)));
+        if !self.has_checksum {
+            say("the data has no checksum, so damage may go unnoticed");
+        }
+        self.findings.iter().take(most).for_each(|it| say(format!("cannot be carried: {it}")));
+        if self.findings.len() > most {
+            say(format!("and {} more, which --dry-run lists", self.findings.len() - most));
+        }
+    }
+}
+
+/// Counts the bytes behind `end`, unless they are the mark that ends a transfer to a replica.
+fn rest_of(file: &File, end: u64) -> std::io::Result<u64> {
+    let rest = file.metadata()?.len().saturating_sub(end);
+    let mut mark = [0; 40];
+    if rest == mark.len() as u64 {
+        file.read_exact_at(&mut mark, end)?;
+    }
+    Ok(if mark.iter().all(u8::is_ascii_hexdigit) { 0 } else { rest })
+}
+
+/// Names a library by the first line of its source.
+pub(super) fn title(source: &[u8]) -> String {
+    let line = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    format!("library \"{:.200}\"", String::from_utf8_lossy(line).trim_end())
+}

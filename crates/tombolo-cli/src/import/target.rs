@@ -1,0 +1,134 @@
+//! The cluster that is written to, as one of its clients sees it.
+
+use std::collections::HashMap;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+
+use super::progress::say;
+use super::replies::{self, accepted};
+use crate::client::{Batch, Client, Reply};
+
+/// Longest wait for an answer.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+/// Time for which a request is repeated while the cluster fails.
+const PATIENCE: Duration = Duration::from_secs(300);
+/// Age at which the cluster's clock is read again.
+const CLOCK_LASTS: Duration = Duration::from_secs(10);
+/// Errors that go away when the cluster has a leader and a majority again.
+const PASSING: [&str; 5] =
+    ["TRYAGAIN", "UNCERTAIN", "NOACK", "LOADING", "ERR this node has stopped"];
+
+/// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
+pub(super) const BATCH: usize = 64 << 10;
+
+/// Connections to one of the nodes.
+pub(super) struct Target {
+    /// The addresses of the nodes, first the one in use.
+    addresses: Vec<String>,
+    /// A connection for each database. With a SELECT in a pipeline, the writes behind it would go
+    /// to the wrong database if it failed.
+    clients: HashMap<u64, Client>,
+    /// A reading of the cluster's clock, and the moment before it was asked for.
+    clock: Option<(u64, Instant)>,
+}
+
+impl Target {
+    /// Connects to the first of the nodes that answers.
+    pub(super) fn open(addresses: &str) -> anyhow::Result<Target> {
+        let mut addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
+        let mut left = addresses.len();
+        while let Err(error) = Client::to_node(&addresses[0], ANSWERS_WITHIN) {
+            left -= 1;
+            if left == 0 {
+                return Err(error);
+            }
+            addresses.rotate_left(1);
+        }
+        Ok(Target { addresses, clients: HashMap::new(), clock: None })
+    }
+
+    /// Sends commands once. After an error, any of them may have been executed, and the next
+    /// request goes to the next node.
+    fn attempt(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+        let replies = self.exchange(database, batch).and_then(|replies| {
+            let is_passing = |error: &&str| PASSING.iter().any(|it| error.starts_with(it));
+            if let Some(error) = replies.iter().filter_map(Reply::error).find(is_passing) {
+                bail!("{error}");
+            }
+            Ok(replies)
+        });
+        if let Err(error) = &replies {
+            say(format!("the node {} fails, and the import tries on: {error}", self.addresses[0]));
+            self.clients.clear();
+            self.addresses.rotate_left(1);
+            thread::sleep(Duration::from_millis(500));
+        }
+        replies
+    }
+
+    fn exchange(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+        let mut client = match self.clients.remove(&database) {
+            Some(client) => client,
+            None => {
+                let mut client = Client::to_node(&self.addresses[0], ANSWERS_WITHIN)?;
+                // Each connection begins in database 0.
+                if database != 0
+                    && let refusal @ Reply::Error(_) =
+                        client.call(&["SELECT", &database.to_string()])?
+                {
+                    return Ok(vec![refusal; batch.count()]);
+                }
+                client
+            }
+        };
+        let replies = client.exchange(batch)?;
+        self.clients.insert(database, client);
+        Ok(replies)
+    }
+
+    /// Sends commands that must not be executed twice. Returns `None` if their outcome is unknown.
+    pub(super) fn once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
+        self.attempt(database, batch).ok()
+    }
+
+    /// Sends commands that may be executed twice, until each has a result or a lasting error.
+    pub(super) fn insist(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+        let began = Instant::now();
+        loop {
+            match self.attempt(database, batch) {
+                Err(_) if began.elapsed() < PATIENCE => {}
+                replies => return replies.context("the cluster has failed for five minutes"),
+            }
+        }
+    }
+
+    /// Sends a command that may be executed twice. An error reply is an error.
+    pub(super) fn call(&mut self, database: u64, words: &[&str]) -> anyhow::Result<Reply> {
+        let replies = accepted(self.insist(database, &Batch::of(words))?);
+        Ok(replies.with_context(|| format!("Tombolo refuses {}", words[0]))?.remove(0))
+    }
+
+    /// The cluster's time in milliseconds since the Unix epoch, or a moment later.
+    pub(super) fn now(&mut self) -> anyhow::Result<u64> {
+        let (time, asked) = match self.clock.filter(|(_, asked)| asked.elapsed() < CLOCK_LASTS) {
+            Some(clock) => clock,
+            None => self.read_clock()?,
+        };
+        Ok(time + asked.elapsed().as_millis() as u64)
+    }
+
+    fn read_clock(&mut self) -> anyhow::Result<(u64, Instant)> {
+        // The first call waits until a node answers, so that the second is quick.
+        self.call(0, &["TIME"])?;
+        let asked = Instant::now();
+        let time = replies::millis(&self.call(0, &["TIME"])?)?;
+        Ok(*self.clock.insert((time, asked)))
+    }
+
+    /// The sources of the cluster's libraries of functions.
+    pub(super) fn libraries(&mut self) -> anyhow::Result<Vec<Vec<u8>>> {
+        Ok(replies::libraries(&self.call(0, &["FUNCTION", "LIST", "WITHCODE"])?))
+    }
+}

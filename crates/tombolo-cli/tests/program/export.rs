@@ -1,0 +1,46 @@
+//! `tombolo export`. `soak/rdb` loads its files into Redis and Valkey.
+
+use std::path::Path;
+
+use crate::common::{Node, tombolo};
+
+/// Returns the exit status and all output of an export.
+fn export(node: &Node, path: &Path, user: &str) -> (Option<i32>, String) {
+    let mut command = tombolo();
+    command.arg("export").arg(path).args(["--resp", &node.resp(), "--user", user]);
+    let output = command.env("TOMBOLO_PASSWORD", "secret").output().unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code(), said)
+}
+
+#[test]
+fn an_export_says_what_it_lacks_and_a_refused_one_keeps_the_earlier_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("dump.rdb");
+    let node = Node::start("one", &[]);
+    node.wait_until_ready();
+    let lines = [
+        "ACL SETUSER mover on >secret %R~* +sync +replconf",
+        "ACL SETUSER shop on >secret ~shop:* +@all",
+        "MSET a 1 b 2",
+        "TOMBOLO CREATE carts",
+    ];
+    for line in lines {
+        assert_eq!(node.call(&line.split(' ').collect::<Vec<_>>()).error(), None);
+    }
+    let set =
+        tombolo().args(["set", "c", "3", "--table", "carts", "--http", &node.http()]).output();
+    assert!(set.unwrap().status.success());
+
+    let (code, said) = export(&node, &path, "mover");
+    assert_eq!(code, Some(0), "{said}");
+    assert!(said.contains("keys: 2,") && said.contains("left out: table carts"), "{said}");
+    let file = std::fs::read(&path).unwrap();
+    assert!(file.starts_with(b"REDIS0011"));
+
+    let (code, said) = export(&node, &path, "shop");
+    assert_eq!(code, Some(1), "{said}");
+    assert!(said.contains("NOPERM"), "{said}");
+    assert_eq!(std::fs::read(&path).unwrap(), file);
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+}

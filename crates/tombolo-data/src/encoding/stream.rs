@@ -1,0 +1,276 @@
+//! The records of a stream. All are members of one collection, in the order of their names.
+//!
+//! | name | value |
+//! |---|---|
+//! | `0`, run | [`Run`] |
+//! | `1`, group | [`Definition`] |
+//! | `2`, group, generation, run | [`Mark`] |
+//! | `3`, group, consumer | [`Times`] |
+//! | `4`, group, id | [`Delivery`] |
+//! | `5`, id | [`Link`], then the fields, each behind its length |
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The id of an entry of a stream. It is written as `1700000000000-0`.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub struct StreamId {
+    /// For a generated id, the time in milliseconds since the Unix epoch.
+    pub ms: u64,
+    /// The order among the ids with the same `ms`.
+    pub seq: u64,
+}
+
+impl StreamId {
+    /// The lowest id, which no entry has.
+    pub const MIN: StreamId = StreamId { ms: 0, seq: 0 };
+    /// The highest id.
+    pub const MAX: StreamId = StreamId { ms: u64::MAX, seq: u64::MAX };
+
+    /// Returns the next higher id, unless this is the highest.
+    pub fn next(self) -> Option<StreamId> {
+        self.number().checked_add(1).map(StreamId::from_number)
+    }
+
+    /// Returns the next lower id, unless this is the lowest.
+    pub fn previous(self) -> Option<StreamId> {
+        self.number().checked_sub(1).map(StreamId::from_number)
+    }
+
+    fn number(self) -> u128 {
+        u128::from(self.ms) << 64 | u128::from(self.seq)
+    }
+
+    fn from_number(number: u128) -> StreamId {
+        StreamId { ms: (number >> 64) as u64, seq: number as u64 }
+    }
+
+    /// Returns the id with which the name of a record ends.
+    pub(crate) fn ending(name: &[u8]) -> StreamId {
+        StreamId::from_number(name.last_chunk().copied().map_or(0, u128::from_be_bytes))
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        self.number().to_be_bytes()
+    }
+}
+
+impl fmt::Display for StreamId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms, self.seq)
+    }
+}
+
+/// The kinds of a stream's records, in their order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Section {
+    Runs,
+    Groups,
+    Marks,
+    Consumers,
+    Deliveries,
+    Entries,
+}
+
+impl Section {
+    /// Returns true if the record with this name is in the section.
+    #[inline]
+    pub(crate) fn has(self, name: &[u8]) -> bool {
+        name.first() == Some(&(self as u8))
+    }
+
+    /// Returns the name of a run or a group.
+    pub(crate) fn name(self, rest: &[u8]) -> Vec<u8> {
+        [&[self as u8], rest].concat()
+    }
+
+    /// Returns the name of a record that belongs to a group.
+    pub(crate) fn name_in(self, group: &[u8], rest: &[u8]) -> Vec<u8> {
+        [&[self as u8][..], &(group.len() as u32).to_be_bytes(), group, rest].concat()
+    }
+
+    /// Splits the result of [`Section::name_in`] into the group and the rest.
+    pub(crate) fn split(name: &[u8]) -> (&[u8], &[u8]) {
+        let parts = name.split_first_chunk().and_then(|([_, length @ ..], rest): (&[u8; 5], _)| {
+            rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+        });
+        parts.unwrap_or_default()
+    }
+}
+
+/// Returns true if a record of a stream can have this name.
+pub(crate) fn is_name(name: &[u8]) -> bool {
+    let is_entry = Section::Entries.has(name) && name.len() == 17;
+    is_entry || name.first().is_some_and(|section| *section < Section::Entries as u8)
+}
+
+/// Returns the name of the entry with this id.
+#[inline]
+pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
+    let mut name = [Section::Entries as u8; 17];
+    name[1..].copy_from_slice(&id.to_bytes());
+    name
+}
+
+/// Returns a number that ascends with the names of a stream's records, and tells most apart.
+#[inline]
+pub fn stream_order(name: &[u8]) -> u64 {
+    let leading = |bytes: &[u8]| {
+        let mut number = [0; 8];
+        number.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
+        u64::from_be_bytes(number)
+    };
+    match name.split_first() {
+        Some((_, id)) if Section::Entries.has(name) => leading(id).saturating_add(1 << 63),
+        _ => leading(name),
+    }
+}
+
+/// Returns the number under which a store files a record of a stream in a second index. That of a
+/// pending entry stands for its consumer; other records have none.
+pub fn stream_filing(name: &[u8], value: &[u8]) -> Option<u64> {
+    Section::Deliveries.has(name).then(|| filing_of(decode::<Delivery<'_>>(value).consumer))
+}
+
+pub(crate) fn filing_of(consumer: &[u8]) -> u64 {
+    xxh3_64(consumer)
+}
+
+/// The identity of a [`Run`].
+pub(crate) type RunId = [u8; 8];
+
+/// The identity of a [`Definition`].
+pub(crate) type Generation = [u8; 8];
+
+/// Returns the name of a group's mark in a run. Without a run, the beginning of all such names.
+pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Vec<u8> {
+    let mut name = Section::Marks.name_in(group, &generation);
+    name.extend_from_slice(run);
+    name
+}
+
+/// Returns the name and the value of a record in a copy of its stream. The copy's runs get other
+/// ids and writers by `salt`: the writer of a run may be extending it on another island.
+pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8>) {
+    let change = |id: Option<&mut RunId>| {
+        id.into_iter().flatten().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
+    };
+    let mut copy = (name.to_vec(), value.to_vec());
+    change(copy.0.last_chunk_mut().filter(|_| Section::Runs.has(name) || Section::Marks.has(name)));
+    // The value of a run begins with its writer, and that of an entry with its run.
+    let begins_with_id = Section::Runs.has(name) || Section::Entries.has(name);
+    change(copy.1.first_chunk_mut().filter(|_| begins_with_id));
+    copy
+}
+
+/// The entries that one writer has added, whose ids ascend. Only that writer changes the record, so
+/// two islands never write different values to it.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Run {
+    pub(crate) writer: [u8; 8],
+    /// The ids of the first and the last entry. Both are the lowest id before the first entry.
+    pub(crate) first: StreamId,
+    pub(crate) last: StreamId,
+    /// The share in the number of entries that were ever added. The shares add up with wrapping.
+    pub(crate) added: u64,
+    pub(crate) head: Head,
+}
+
+/// The ids that a stream remembers. Of its runs' heads, those with the highest epoch count.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Head {
+    /// Number of times that one of the ids was lowered.
+    pub(crate) epoch: u64,
+    pub(crate) last: StreamId,
+    pub(crate) deleted: StreamId,
+}
+
+impl Head {
+    pub(crate) fn join(self, other: Head) -> Head {
+        if self.epoch != other.epoch {
+            return if self.epoch > other.epoch { self } else { other };
+        }
+        Head { last: self.last.max(other.last), deleted: self.deleted.max(other.deleted), ..self }
+    }
+}
+
+/// The beginning of an entry's value.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Link {
+    pub(crate) run: RunId,
+    /// The last id of the stream before this entry, with its `ms` counted back from the entry's.
+    pub(crate) previous: StreamId,
+}
+
+/// The state of a group that Redis reports. The greatest among a group's records counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub(crate) delivered: StreamId,
+    pub(crate) read: Option<u64>,
+}
+
+/// A group, as it was created or last moved.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Definition {
+    /// No entry up to this id is delivered. Set only for a group that is ahead of its stream.
+    pub(crate) floor: StreamId,
+    /// The generation of the marks that count. Another island may go on with earlier ones.
+    pub(crate) generation: Generation,
+    pub(crate) progress: Progress,
+}
+
+/// The place of a group in one run.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    /// The group is done with the run's entries up to this id.
+    pub(crate) passed: StreamId,
+    pub(crate) progress: Progress,
+}
+
+/// The last attempt and the last success of a consumer, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Times {
+    pub(crate) seen: u64,
+    pub(crate) active: Option<u64>,
+}
+
+/// The last delivery of an entry that was not acknowledged.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Delivery<'a> {
+    #[serde(with = "crate::bytes")]
+    pub(crate) consumer: &'a [u8],
+    pub(crate) time: u64,
+    pub(crate) count: u64,
+}
+
+/// Appends a value to `bytes`.
+pub(crate) fn encode(value: &impl Serialize, bytes: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, bytes).expect("a vector takes any size")
+}
+
+/// Decodes the value of a record. Only a forged backup has malformed ones, which read as defaults.
+pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(value: &'a [u8]) -> T {
+    postcard::from_bytes(value).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_order_of_names_is_that_of_their_bytes() {
+        let ids = [0, 1, 255, 1 << 62, 1 << 63, u64::MAX].map(|ms| StreamId { ms, seq: !ms });
+        let mut names = vec![vec![], Section::Entries.name(&[]), Section::Runs.name(&[255; 8])];
+        names.extend(ids.map(|id| entry_name(id).to_vec()));
+        for group in [&b""[..], b"\0", b"a", b"a long name of a group"] {
+            names.push(Section::Groups.name(group));
+            names.extend(ids.map(|id| Section::Deliveries.name_in(group, &id.to_bytes())));
+            assert_eq!(Section::split(&Section::Marks.name_in(group, b"x")), (group, &b"x"[..]));
+        }
+        names.sort();
+        assert!(names.is_sorted_by_key(|name| stream_order(name)));
+    }
+}

@@ -1,0 +1,385 @@
+//! Changes of a stream: its entries, its ids, and which groups it has.
+
+use super::read::{Stream, added};
+use crate::editor::Editor;
+use crate::encoding::stream::{Definition, Head, Link, Mark, Progress, Run, RunId, Section};
+use crate::encoding::stream::{Generation, encode, entry_name, mark_name};
+use crate::encoding::{CollectionType, StreamId};
+use crate::error::TransactionError;
+use crate::transaction::{Start, Transaction};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// Number of entries that an approximate trim removes together, as in a node of Redis's tree.
+const TRIMMED_TOGETHER: usize = 100;
+/// The same if fewer entries than [`TRIMMED_TOGETHER`] are to stay. Redis's nodes are also limited
+/// in bytes, so programs expect a short stream to stay near its limit.
+const TRIMMED_TOGETHER_IF_SHORT: usize = 10;
+
+/// Number of entries after which a writer looks for runs that have none left.
+const FOLD_EVERY: u64 = 256;
+
+/// The id of a new entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum NewId {
+    /// The next id by the clock.
+    Generated,
+    /// The next id with this `ms`.
+    At(u64),
+    /// This id.
+    Exact(StreamId),
+}
+
+/// The entries that a trim leaves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Keep {
+    /// This many of the last entries.
+    Last(usize),
+    /// The entries from this id on.
+    From(StreamId),
+}
+
+/// A stream that a transaction changes; from [`Transaction::stream_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Only the leader may commit these changes.
+pub struct StreamMut<'t, 'a> {
+    pub(super) editor: Editor<'t, 'a>,
+    pub(super) runs: Vec<(RunId, Run)>,
+    head: Head,
+    len: usize,
+    pub(super) has_holes: bool,
+}
+
+impl<'a> Transaction<'a> {
+    /// Opens the stream under `key` for changes. A missing key is a stream without entries.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn stream_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<StreamMut<'t, 'a>> {
+        // A proposal extends its leader's run. Two leaders could extend a run of its own.
+        if let Some(reads) = self.reads.as_mut().filter(|_| self.start.is_proposal) {
+            reads.note_leader(self.start.leader);
+        }
+        let mut editor = Editor::open(self, key, CollectionType::Stream)?;
+        let stream = Stream::from(editor.members()?.clone());
+        let has_holes = editor.transaction.records.is_catching_up();
+        let runs: Vec<_> = stream.runs().collect();
+        let head = stream.head_of(runs.iter().map(|(_, run)| *run));
+        Ok(StreamMut { editor, runs, head, len: stream.len(), has_holes })
+    }
+}
+
+/// Returns the lowest `seq` from `least` on that a writer may generate.
+///
+/// A leader that may not be the only one puts its tag into the low half. Its ids then differ from
+/// those of other such leaders, and are far from the consecutive ones of a leader that has not
+/// noticed the split. The first two million of a millisecond are below 2^53, for JavaScript.
+fn free_seq(least: u64, tag: Option<u32>) -> Option<u64> {
+    let Some(tag) = tag else { return Some(least) };
+    least.checked_add(u64::from(tag.wrapping_sub(least as u32)))
+}
+
+impl StreamMut<'_, '_> {
+    /// Returns the stream as it is now. The first call after a change copies part of its index.
+    pub fn stream(&mut self) -> Done<Stream> {
+        Ok(Stream { records: self.editor.members()?.clone(), has_holes: self.has_holes })
+    }
+
+    /// Returns false if the key is missing.
+    pub fn exists(&self) -> bool {
+        !self.runs.is_empty() || !self.editor.before.is_empty()
+    }
+
+    /// Makes the key exist.
+    pub fn create(&mut self) -> Done {
+        if self.runs.is_empty() { self.change_own_run(|_| ()).map(drop) } else { Ok(()) }
+    }
+
+    /// Adds an entry with these names and values, alternating. Returns its id.
+    /// [`TransactionError::IdTooLow`] if the id would not be above the stream's last one.
+    pub fn add<'f>(&mut self, id: NewId, fields: impl Iterator<Item = &'f [u8]>) -> Done<StreamId> {
+        let previous = self.head.last;
+        let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
+        let at = self.own_run();
+        let link = Link {
+            run: self.runs[at].0,
+            previous: StreamId { ms: id.ms - previous.ms, ..previous },
+        };
+        let mut value = encode(&link, Vec::with_capacity(128));
+        let mut words = 0_usize;
+        for word in fields {
+            words += 1;
+            value = encode(&word.len(), value);
+            value.extend_from_slice(word);
+        }
+        if words == 0 || !words.is_multiple_of(2) {
+            return Err(TransactionError::NoFields);
+        }
+        // The run comes after its entry, so that no deadline hides the run and leaves the entry.
+        self.editor.put(&entry_name(id), &value, None)?;
+        self.len += 1;
+        self.head.last = id;
+        let run = self.change_own_run(|run| {
+            run.first = if run.first == StreamId::MIN { id } else { run.first };
+            run.last = id;
+            run.added = run.added.wrapping_add(1);
+        })?;
+        // With holes, a group may be ahead only because the entries before its place are missing.
+        if run.first == id && self.head.epoch > 0 && !self.has_holes {
+            self.hide_from_groups_ahead(id)?;
+        }
+        if self.runs.len() > 1 && (run.first == id || run.added.is_multiple_of(FOLD_EVERY)) {
+            self.fold_runs()?;
+        }
+        Ok(id)
+    }
+
+    /// Keeps the ids that a group has passed from reaching it again, after the last id was lowered.
+    /// Concerns only this writer's run, which begins with the id `first`.
+    fn hide_from_groups_ahead(&mut self, first: StreamId) -> Done {
+        let stream = self.stream()?;
+        let at = self.own_run();
+        for group in stream.groups().filter(|group| group.last_delivered() >= first) {
+            let mark = Mark { passed: group.last_delivered(), progress: group.progress };
+            self.put(&group.mark_in(self.runs[at].0), &mark)?;
+        }
+        Ok(())
+    }
+
+    fn new_id(&self, id: NewId) -> Option<StreamId> {
+        let Start { now, has_forgotten, .. } = self.editor.transaction.start;
+        let may_be_split = !self.is_only_writer() || has_forgotten;
+        let tag = may_be_split.then(|| xxh3_64(&self.writer()) as u32 | 1 << 31);
+        let last = self.head.last;
+        let at = |ms: u64| {
+            let least = if ms == last.ms { last.seq.checked_add(1)? } else { 0 };
+            Some(StreamId { ms, seq: free_seq(least, tag)? })
+        };
+        match id {
+            NewId::Generated => at(now.0.max(last.ms)).or_else(|| at(last.ms.checked_add(1)?)),
+            NewId::At(ms) => at(ms),
+            NewId::Exact(id) => Some(id),
+        }
+    }
+
+    /// Returns true if, for all this node knows, no other island has entries that it lacks.
+    fn is_only_writer(&self) -> bool {
+        self.editor.transaction.start.has_all_members && !self.has_holes
+    }
+
+    /// Removes an entry. Returns true if it was there.
+    pub fn remove(&mut self, id: StreamId) -> Done<bool> {
+        if !self.editor.remove(&entry_name(id))? {
+            return Ok(false);
+        }
+        self.len -= 1;
+        if id > self.head.deleted {
+            self.head.deleted = id;
+            self.change_own_run(|_| ())?;
+        }
+        Ok(true)
+    }
+
+    /// Removes the first entries, with one write for each. Returns their number.
+    ///
+    /// With `roughly`, entries go in batches unless all go, and at most that many go.
+    pub fn trim(&mut self, keep: Keep, roughly: Option<usize>) -> Done<usize> {
+        let excess = match keep {
+            Keep::Last(count) => self.len.saturating_sub(count),
+            Keep::From(id) => self.len - self.stream()?.ranks_of(id..=StreamId::MAX).len(),
+        };
+        let count = match roughly {
+            Some(most) if excess < self.len || excess > most => {
+                let is_short = self.len - excess < TRIMMED_TOGETHER;
+                let together = if is_short { TRIMMED_TOGETHER_IF_SHORT } else { TRIMMED_TOGETHER };
+                excess.min(most) / together * together
+            }
+            _ => excess,
+        };
+        if count > 0 {
+            self.create()?;
+            let stream = self.stream()?;
+            let mut first = stream.records.range(stream.entry_ranks()).take(count);
+            first.try_for_each(|entry| self.editor.remove_known(entry.name()))?;
+            self.len -= count;
+        }
+        Ok(count)
+    }
+
+    /// Sets what [`Stream::last_id`] returns, and optionally [`Stream::entries_added`] and
+    /// [`Stream::max_deleted_id`]. Makes the key exist. [`TransactionError::IdTooLow`] if an entry
+    /// has a higher id.
+    pub fn set_last_id(
+        &mut self,
+        last: StreamId,
+        entries_added: Option<u64>,
+        max_deleted: Option<StreamId>,
+    ) -> Done {
+        let stream = self.stream()?;
+        if stream.last().is_some_and(|entry| entry.id > last) {
+            return Err(TransactionError::IdTooLow);
+        }
+        let deleted = max_deleted.unwrap_or(self.head.deleted);
+        let is_lowered = last < self.head.last || deleted < self.head.deleted;
+        self.head =
+            Head { epoch: self.head.epoch.saturating_add(is_lowered.into()), last, deleted };
+        let before = added(self.runs.iter().map(|(_, run)| *run));
+        let more = entries_added.unwrap_or(before).wrapping_sub(before);
+        self.change_own_run(|run| run.added = run.added.wrapping_add(more))?;
+        if is_lowered { self.fold_runs() } else { Ok(()) }
+    }
+
+    /// Creates a group that delivers the entries after the id `after`, and makes the key exist.
+    /// Returns false, and does nothing, if there is such a group.
+    pub fn create_group(
+        &mut self,
+        name: &[u8],
+        after: StreamId,
+        entries_read: Option<u64>,
+    ) -> Done<bool> {
+        if self.has_group(name)? {
+            return Ok(false);
+        }
+        self.create()?;
+        // Another island may have used an earlier group of this name while it was destroyed here.
+        self.remove_records_of(name)?;
+        self.define(name, Progress { delivered: after, read: entries_read })?;
+        Ok(true)
+    }
+
+    /// Removes a group with its consumers and pending entries. Returns true if it was there.
+    pub fn destroy_group(&mut self, name: &[u8]) -> Done<bool> {
+        if !self.has_group(name)? {
+            return Ok(false);
+        }
+        self.create()?;
+        self.remove_records_of(name)?;
+        self.editor.remove(&Section::Groups.name(name))
+    }
+
+    pub(super) fn has_group(&mut self, name: &[u8]) -> Done<bool> {
+        Ok(self.editor.get(&Section::Groups.name(name))?.is_some())
+    }
+
+    fn remove_records_of(&mut self, group: &[u8]) -> Done {
+        let stream = self.stream()?;
+        let sections = [Section::Marks, Section::Consumers, Section::Deliveries].into_iter();
+        let mut records = sections.flat_map(|section| stream.below(section.name_in(group, &[])));
+        records.try_for_each(|record| self.editor.remove_known(record.name()))
+    }
+
+    /// Writes a group that is done with the known entries up to `progress`, and with no others.
+    pub(super) fn define(&mut self, group: &[u8], progress: Progress) -> Done {
+        let stream = self.stream()?;
+        for mark in stream.below(Section::Marks.name_in(group, &[])) {
+            self.editor.remove_known(mark.name())?;
+        }
+        let after = progress.delivered;
+        // A floor would also cover the entries of another island, which this one has not seen.
+        let floor = if after > self.head.last { after } else { StreamId::MIN };
+        // Two islands that each create a stream with its group should not repeat each other's work.
+        let generation = match self.len == 0 && !self.has_holes {
+            true => Generation::default(),
+            false => self.editor.transaction.new_name(),
+        };
+        self.put(&Section::Groups.name(group), &Definition { floor, generation, progress })?;
+        for (id, run) in self.runs.clone() {
+            if run.first > StreamId::MIN && run.first <= after {
+                let mark = Mark { passed: after.min(run.last), progress };
+                self.put(&mark_name(group, generation, &id), &mark)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn put(&mut self, name: &[u8], value: &impl Serialize) -> Done {
+        self.editor.put(name, &encode(value, Vec::with_capacity(64)), None)
+    }
+
+    fn writer(&self) -> [u8; 8] {
+        self.editor.transaction.start.committer().0.to_be_bytes()
+    }
+
+    /// Returns true if this writer has added the entries of `run`, and so has all that are left.
+    pub(super) fn has_written(&self, run: &Run) -> bool {
+        run.writer == self.writer()
+    }
+
+    /// Returns the index of the run that this writer extends, which may not be written yet.
+    fn own_run(&mut self) -> usize {
+        let Head { epoch, last, .. } = self.head;
+        let is_own =
+            |run: &Run| self.has_written(run) && run.head.epoch == epoch && run.last <= last;
+        self.runs.iter().position(|(_, run)| is_own(run)).unwrap_or_else(|| {
+            // Marks in a deleted stream may survive, so a run never gets the id of an earlier one.
+            let id = self.editor.transaction.new_name();
+            let run = Run { writer: self.writer(), head: self.head, ..Run::default() };
+            self.runs.push((id, run));
+            self.runs.len() - 1
+        })
+    }
+
+    /// Changes this writer's run, and writes it with the present head.
+    fn change_own_run(&mut self, change: impl FnOnce(&mut Run)) -> Done<Run> {
+        let at = self.own_run();
+        let (id, run) = &mut self.runs[at];
+        run.head = self.head;
+        change(run);
+        let name = Section::Runs.name(id);
+        let run = *run;
+        self.put(&name, &run).map(|()| run)
+    }
+
+    /// Folds the runs without entries into this writer's run, and drops the marks in them.
+    fn fold_runs(&mut self) -> Done {
+        // The writer of a run may be adding to it on another island. It would count twice then.
+        if !self.is_only_writer() {
+            return Ok(());
+        }
+        let stream = self.stream()?;
+        let at = self.own_run();
+        let own = self.runs[at].0;
+        let is_spent = |(id, run): &mut (RunId, Run)| {
+            *id != own && stream.ranks_of(run.first..=run.last).is_empty()
+        };
+        let spent: Vec<_> = self.runs.extract_if(.., is_spent).collect();
+        if spent.is_empty() {
+            return Ok(());
+        }
+        for (id, _) in &spent {
+            self.editor.remove_known(&Section::Runs.name(id))?;
+        }
+        let more = spent.iter().map(|(_, run)| run.added).fold(0, u64::wrapping_add);
+        let run = self.change_own_run(|run| run.added = run.added.wrapping_add(more))?;
+        for group in stream.groups() {
+            for mark in stream.below(Section::Marks.name_in(group.name(), &[])) {
+                if self.runs.iter().all(|(run, _)| !mark.name().ends_with(run)) {
+                    self.editor.remove_known(mark.name())?;
+                }
+            }
+            let mark = Mark { passed: group.passed(own, &run), progress: group.progress };
+            self.put(&group.mark_in(own), &mark)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::free_seq;
+
+    #[test]
+    fn a_tagged_number_is_the_next_one_that_ends_with_the_tag() {
+        let tag = 1 << 31 | 7;
+        let first = u64::from(tag);
+        for (least, free) in [(0, first), (first, first), (first + 1, first + (1 << 32))] {
+            assert_eq!(free_seq(least, Some(tag)), Some(free));
+        }
+        assert_eq!(free_seq(u64::MAX, Some(tag)), None);
+        assert_eq!(free_seq(u64::MAX, None), Some(u64::MAX));
+    }
+}

@@ -1,0 +1,270 @@
+//! The work of a consumer group: delivering, claiming and acknowledging entries.
+
+use super::change::StreamMut;
+use super::group::{Consumer, Counts, Pending};
+use super::read::{Stream, StreamEntry};
+use crate::encoding::StreamId;
+use crate::encoding::stream::{Delivery, Mark, Progress, RunId, Section, Times, decode};
+use crate::error::TransactionError;
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// Precision of a consumer's times, in milliseconds. It spares a busy consumer most writes.
+const PRECISION: u64 = 10;
+
+/// Number of pending entries that a claim looks at, for each that it may return.
+const ATTEMPTS: usize = 10;
+
+/// A consumer group that a transaction changes; from [`StreamMut::group_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+pub struct GroupMut<'g, 't, 'a> {
+    stream: &'g mut StreamMut<'t, 'a>,
+    name: &'g [u8],
+}
+
+/// The result of [`GroupMut::claim_idle`], besides the entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Claimed {
+    /// The id at which the next claim goes on; the lowest id after the last pending entry.
+    pub next: StreamId,
+    /// The ids that are no longer pending, because the stream lacks their entries.
+    pub missing: Vec<StreamId>,
+}
+
+/// The entries of one run that a group has yet to deliver.
+struct Backlog<'s, I> {
+    run: RunId,
+    /// The id that the group had passed before this read.
+    before: StreamId,
+    passed: StreamId,
+    last: StreamId,
+    /// True if this node has every entry of the run that was not removed.
+    is_complete: bool,
+    later: I,
+    next: Option<StreamEntry<'s>>,
+}
+
+impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
+    /// Finds the next entry, and passes the ids before it. The mark never passes an entry that may
+    /// still arrive: it would never be delivered.
+    fn advance(&mut self) {
+        let next = self.later.find(|entry| entry.run == self.run);
+        self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
+        if self.is_complete {
+            self.passed = next.and_then(|entry| entry.id.previous()).unwrap_or(self.last);
+        }
+    }
+}
+
+impl<'t, 'a> StreamMut<'t, 'a> {
+    /// Opens a group for changes. [`TransactionError::NoGroup`] if the stream or the group is
+    /// missing.
+    pub fn group_mut<'g>(&'g mut self, name: &'g [u8]) -> Done<GroupMut<'g, 't, 'a>> {
+        if !self.has_group(name)? {
+            return Err(TransactionError::NoGroup);
+        }
+        Ok(GroupMut { stream: self, name })
+    }
+}
+
+impl GroupMut<'_, '_, '_> {
+    /// Returns the stream as it is now. The first call after a change copies part of its index.
+    pub fn stream(&mut self) -> Done<Stream> {
+        self.stream.stream()
+    }
+
+    fn now(&self) -> u64 {
+        self.stream.editor.transaction.start.now.0
+    }
+
+    /// Makes the group deliver the entries after the id `after`. Pending entries stay.
+    pub fn move_to(&mut self, after: StreamId, entries_read: Option<u64>) -> Done {
+        self.stream.define(self.name, Progress { delivered: after, read: entries_read })
+    }
+
+    /// Delivers up to `count` entries that the group has not delivered yet, in the order of their
+    /// ids. They become pending for `consumer` if `needs_acknowledgement`. Returns their number.
+    pub fn deliver(
+        &mut self,
+        consumer: &[u8],
+        count: usize,
+        needs_acknowledgement: bool,
+        mut see: impl FnMut(StreamEntry<'_>),
+    ) -> Done<usize> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let mut backlogs = Vec::new();
+        for (id, run) in &self.stream.runs {
+            let passed = group.passed(*id, run);
+            let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
+            let is_complete = !stream.has_holes || self.stream.has_written(run);
+            let later = stream.range(from..=run.last);
+            let last = run.last;
+            let mut backlog =
+                Backlog { run: *id, before: passed, passed, last, is_complete, later, next: None };
+            backlog.advance();
+            backlogs.push(backlog);
+        }
+        let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &self.stream.runs));
+        let mut progress = group.progress;
+        let mut delivered = 0;
+        while let Some(counts) = counts.as_ref().filter(|_| delivered < count) {
+            let ready = backlogs.iter_mut().filter_map(|backlog| Some((backlog.next?, backlog)));
+            let Some((entry, backlog)) = ready.min_by_key(|(entry, _)| entry.id) else { break };
+            backlog.passed = entry.id;
+            backlog.advance();
+            progress = counts.after(progress, entry.id);
+            if needs_acknowledgement {
+                let delivered = self.now();
+                self.set_pending(Pending { id: entry.id, consumer, delivered, deliveries: 1 })?;
+            }
+            see(entry);
+            delivered += 1;
+        }
+        if let Some(counts) = counts.filter(|counts| counts.has_several_writers && delivered > 0)
+            && backlogs.iter().all(|backlog| backlog.passed == backlog.last)
+            && progress.delivered == stream.last_id()
+        {
+            progress.read = Some(counts.added);
+        }
+        for Backlog { run, passed, .. } in backlogs.iter().filter(|it| it.passed > it.before) {
+            self.stream.put(&group.mark_in(*run), &Mark { passed: *passed, progress })?;
+        }
+        self.note_attempt(consumer, delivered > 0 && needs_acknowledgement)?;
+        Ok(delivered)
+    }
+
+    /// Delivers up to `count` of the pending entries of `consumer` again, those after the id
+    /// `after`. An entry that the stream lacks is passed as `None`. Returns their number.
+    pub fn deliver_again(
+        &mut self,
+        consumer: &[u8],
+        after: StreamId,
+        count: usize,
+        mut see: impl FnMut(StreamId, Option<StreamEntry<'_>>),
+    ) -> Done<usize> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let later = after.next().map(|from| group.pending_of(consumer, from..=StreamId::MAX));
+        let mut delivered = 0;
+        for pending in later.into_iter().flatten().take(count) {
+            let entry = stream.get(pending.id);
+            if entry.is_some() {
+                let deliveries = pending.deliveries.saturating_add(1);
+                self.set_pending(Pending { delivered: self.now(), deliveries, ..pending })?;
+            }
+            see(pending.id, entry);
+            delivered += 1;
+        }
+        self.note_attempt(consumer, false)?;
+        Ok(delivered)
+    }
+
+    /// Gives `consumer` the pending entries from the id `from` on that were last delivered at least
+    /// `idle` milliseconds ago. Ends after `count` entries, missing ones included, or after it has
+    /// looked at ten times as many. Counts them as delivered if `is_delivery`.
+    pub fn claim_idle(
+        &mut self,
+        consumer: &[u8],
+        (from, idle): (StreamId, u64),
+        count: usize,
+        is_delivery: bool,
+        mut see: impl FnMut(StreamEntry<'_>),
+    ) -> Done<Claimed> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let mut later = group.pending(from..=StreamId::MAX);
+        let mut missing = Vec::new();
+        let mut claimed = 0;
+        let now = self.now();
+        for _ in 0..count.saturating_mul(ATTEMPTS) {
+            if claimed + missing.len() == count {
+                break;
+            }
+            let Some(Pending { id, delivered, deliveries, .. }) = later.next() else { break };
+            match stream.get(id) {
+                Some(entry) if now.saturating_sub(delivered) >= idle => {
+                    let deliveries = deliveries.saturating_add(is_delivery.into());
+                    self.set_pending(Pending { id, consumer, delivered: now, deliveries })?;
+                    see(entry);
+                    claimed += 1;
+                }
+                None if self.drop_missing(id)? => missing.push(id),
+                _ => {}
+            }
+        }
+        self.note_attempt(consumer, claimed > 0)?;
+        Ok(Claimed { next: later.next().map_or(StreamId::MIN, |pending| pending.id), missing })
+    }
+
+    /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
+    /// Returns true if it has ended one.
+    pub fn drop_missing(&mut self, id: StreamId) -> Done<bool> {
+        if self.stream.has_holes { Ok(false) } else { self.acknowledge(id) }
+    }
+
+    /// Ends the delivery of an entry. Returns true if it was pending.
+    pub fn acknowledge(&mut self, id: StreamId) -> Done<bool> {
+        self.stream.editor.remove(&Section::Deliveries.name_in(self.name, &id.to_bytes()))
+    }
+
+    /// Returns the time of a pending entry's last delivery, and the number of its deliveries.
+    pub fn last_delivery(&mut self, id: StreamId) -> Done<Option<(u64, u64)>> {
+        let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
+        let delivery = self.stream.editor.get(&name)?.map(|it| decode::<Delivery<'_>>(it.value()));
+        Ok(delivery.map(|it| (it.time, it.count)))
+    }
+
+    /// Makes an entry pending, in place of an earlier delivery. Does not create the consumer.
+    pub fn set_pending(&mut self, pending: Pending<'_>) -> Done {
+        let Pending { id, consumer, delivered: time, deliveries: count } = pending;
+        let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
+        self.stream.put(&name, &Delivery { consumer, time, count })
+    }
+
+    /// Notes that a consumer has tried to get entries, and creates it if it is new.
+    pub fn note_attempt(&mut self, name: &[u8], has_succeeded: bool) -> Done {
+        let seen = self.now();
+        let before = self.times(name)?;
+        let is_recent = |time: u64| seen.abs_diff(time) < PRECISION;
+        let is_noted =
+            |it: Times| is_recent(it.seen) && (!has_succeeded || it.active.is_some_and(is_recent));
+        if before.is_some_and(is_noted) {
+            return Ok(());
+        }
+        let active = if has_succeeded { Some(seen) } else { before.and_then(|it| it.active) };
+        self.set_consumer(Consumer { name, seen, active })
+    }
+
+    /// Creates a consumer. Returns false, and does nothing, if there is one with this name.
+    pub fn create_consumer(&mut self, name: &[u8]) -> Done<bool> {
+        let is_new = self.times(name)?.is_none();
+        if is_new {
+            self.note_attempt(name, false)?;
+        }
+        Ok(is_new)
+    }
+
+    /// Writes a consumer, in place of one with its name.
+    pub fn set_consumer(&mut self, Consumer { name, seen, active }: Consumer<'_>) -> Done {
+        self.stream.put(&Section::Consumers.name_in(self.name, name), &Times { seen, active })
+    }
+
+    /// Removes a consumer, and ends its deliveries. Returns their number, if it was there.
+    pub fn remove_consumer(&mut self, name: &[u8]) -> Done<Option<usize>> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let mut ended = 0;
+        for pending in group.pending_of(name, StreamId::MIN..=StreamId::MAX) {
+            ended += usize::from(self.acknowledge(pending.id)?);
+        }
+        let was_there = self.stream.editor.remove(&Section::Consumers.name_in(self.name, name))?;
+        Ok((was_there || ended > 0).then_some(ended))
+    }
+
+    fn times(&mut self, consumer: &[u8]) -> Done<Option<Times>> {
+        let name = Section::Consumers.name_in(self.name, consumer);
+        Ok(self.stream.editor.get(&name)?.map(|record| decode(record.value())))
+    }
+}

@@ -1,0 +1,264 @@
+//! The consumer groups of a stream, for reading.
+
+use super::read::{Stream, added};
+use crate::encoding::StreamId;
+use crate::encoding::stream::{Definition, Delivery, Mark, Progress, Run, RunId, Section, Times};
+use crate::encoding::stream::{Generation, decode, filing_of, mark_name};
+use crate::records::Member;
+use std::ops::{Range, RangeInclusive};
+
+/// A consumer group; from [`Stream::group`].
+#[derive(Clone, Debug)]
+pub struct Group<'s> {
+    stream: &'s Stream,
+    name: &'s [u8],
+    floor: StreamId,
+    generation: Generation,
+    /// The marks, in the order of their runs' ids.
+    marks: Vec<(RunId, Mark)>,
+    pub(super) progress: Progress,
+}
+
+/// A consumer of a group. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Consumer<'a> {
+    /// The name of the consumer.
+    pub name: &'a [u8],
+    /// The time of its last attempt to read or claim.
+    pub seen: u64,
+    /// The time at which it last got an entry.
+    pub active: Option<u64>,
+}
+
+/// An entry that was delivered, and not acknowledged. It may have been removed from the stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pending<'a> {
+    /// The id of the entry.
+    pub id: StreamId,
+    /// The consumer that has the entry. After a split the group may lack that consumer.
+    pub consumer: &'a [u8],
+    /// The time of the last delivery, in milliseconds since the Unix epoch.
+    pub delivered: u64,
+    /// Number of deliveries.
+    pub deliveries: u64,
+}
+
+impl<'a> Pending<'a> {
+    fn of(record: Member<'a>) -> Pending<'a> {
+        let Delivery { consumer, time, count } = decode(record.value());
+        Pending {
+            id: StreamId::ending(record.name()),
+            consumer,
+            delivered: time,
+            deliveries: count,
+        }
+    }
+}
+
+impl<'a> Consumer<'a> {
+    fn of(record: Member<'a>) -> Consumer<'a> {
+        let Times { seen, active } = decode(record.value());
+        Consumer { name: Section::split(record.name()).1, seen, active }
+    }
+}
+
+/// The numbers from which Redis tells how many entries came before an id.
+pub(super) struct Counts {
+    pub(super) added: u64,
+    len: u64,
+    first: StreamId,
+    last: StreamId,
+    deleted: StreamId,
+    /// True if islands of a split may each have counted their own deliveries.
+    pub(super) has_several_writers: bool,
+}
+
+impl Counts {
+    pub(super) fn of(stream: &Stream, runs: &[(RunId, Run)]) -> Counts {
+        let has_several_writers = runs.windows(2).any(|two| two[0].1.writer != two[1].1.writer);
+        let runs = || runs.iter().map(|(_, run)| *run);
+        let head = stream.head_of(runs());
+        let first = stream.first().map_or(StreamId::MIN, |entry| entry.id);
+        let len = stream.len() as u64;
+        let added = added(runs()).max(len);
+        Counts { added, len, first, last: head.last, deleted: head.deleted, has_several_writers }
+    }
+
+    /// Returns the number of entries that were added up to `id`, if that can be told.
+    fn up_to(&self, id: StreamId) -> Option<u64> {
+        if self.added == 0 || id == self.last || self.len == 0 && id < self.last {
+            return Some(self.added);
+        }
+        let is_after_gaps = id == StreamId::MIN || id >= self.deleted;
+        (self.deleted < self.first && id <= self.first && is_after_gaps)
+            .then(|| self.added - self.len + u64::from(id == self.first))
+    }
+
+    /// Returns true if an entry from `id` on may have been removed by itself.
+    fn has_gaps_from(&self, id: StreamId) -> bool {
+        self.len > 0 && self.deleted > StreamId::MIN && id <= self.deleted
+    }
+
+    /// Returns the progress of a group after it has delivered the entry `id`.
+    pub(super) fn after(&self, before: Progress, id: StreamId) -> Progress {
+        let is_exact = before.delivered >= self.first && !self.has_gaps_from(before.delivered);
+        let counted = before.read.map(|read| read.saturating_add(1));
+        if id <= before.delivered {
+            return Progress { read: counted.map(|read| read.min(self.added)), ..before };
+        }
+        Progress { delivered: id, read: counted.filter(|_| is_exact).or_else(|| self.up_to(id)) }
+    }
+}
+
+impl Stream {
+    /// The groups, in the order of their names.
+    pub fn groups(&self) -> impl Iterator<Item = Group<'_>> {
+        self.below(Section::Groups.name(&[])).map(|record| self.group_of(record))
+    }
+
+    /// The group with this name.
+    pub fn group(&self, name: &[u8]) -> Option<Group<'_>> {
+        self.records.get(&Section::Groups.name(name)).map(|record| self.group_of(record))
+    }
+
+    fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
+        let name = &record.name()[1..];
+        let Definition { floor, generation, progress } = decode(record.value());
+        let marks = self.below(mark_name(name, generation, &[]));
+        let marks: Vec<(RunId, Mark)> =
+            marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
+        let progress = marks.iter().map(|(_, mark)| mark.progress).fold(progress, Progress::max);
+        Group { stream: self, name, floor, generation, marks, progress }
+    }
+}
+
+impl<'s> Group<'s> {
+    /// The name of the group.
+    pub fn name(&self) -> &'s [u8] {
+        self.name
+    }
+
+    /// The highest id that was delivered, or that the group was moved to.
+    pub fn last_delivered(&self) -> StreamId {
+        self.progress.delivered
+    }
+
+    /// An id below every entry that is still to be delivered, for a server that keeps one id for a
+    /// group. It is lower than [`Group::last_delivered`] only after a split.
+    pub fn delivered_through(&self) -> StreamId {
+        let before = self.next_id().and_then(StreamId::previous);
+        before.unwrap_or(StreamId::MAX).min(self.progress.delivered)
+    }
+
+    /// The lowest id of an entry that is still to be delivered.
+    pub fn next_id(&self) -> Option<StreamId> {
+        let next = self.stream.runs().filter_map(|(id, run)| {
+            let ahead = self.passed(id, &run).next()?..=run.last;
+            Some(self.stream.range(ahead).find(|entry| entry.run == id)?.id)
+        });
+        next.min()
+    }
+
+    /// Number of the entries ever added that the group has read, if that can be told.
+    pub fn entries_read(&self) -> Option<u64> {
+        self.progress.read
+    }
+
+    /// Number of entries that are still to be delivered, if that can be told without counting them.
+    /// After a split it may be wrong until the group has read them all.
+    pub fn lag(&self) -> Option<i64> {
+        let runs: Vec<_> = self.stream.runs().collect();
+        let counts = Counts::of(self.stream, &runs);
+        let Progress { delivered, read } = self.progress;
+        let is_passed = |(id, run): &(RunId, Run)| self.passed(*id, run) >= run.last;
+        let is_done = counts.has_several_writers && runs.iter().all(is_passed);
+        if counts.len == 0 || is_done {
+            return Some(0);
+        }
+        if delivered < counts.first && counts.deleted < counts.first {
+            return Some(counts.len.cast_signed());
+        }
+        let read = read.filter(|_| !counts.has_gaps_from(delivered));
+        Some(counts.added.wrapping_sub(read.or_else(|| counts.up_to(delivered))?).cast_signed())
+    }
+
+    /// The consumers, in the order of their names.
+    pub fn consumers(&self) -> impl Iterator<Item = Consumer<'s>> + use<'s> {
+        self.stream.below(Section::Consumers.name_in(self.name, &[])).map(Consumer::of)
+    }
+
+    /// The consumer with this name.
+    pub fn consumer(&self, name: &[u8]) -> Option<Consumer<'s>> {
+        self.stream.records.get(&Section::Consumers.name_in(self.name, name)).map(Consumer::of)
+    }
+
+    /// The pending entry with this id.
+    pub fn pending_at(&self, id: StreamId) -> Option<Pending<'s>> {
+        self.stream.records.get(&self.delivery(id)).map(Pending::of)
+    }
+
+    /// Number of pending entries.
+    pub fn pending_count(&self) -> usize {
+        self.pending_ranks(StreamId::MIN..=StreamId::MAX).len()
+    }
+
+    /// The pending entries with these ids, from the lowest to the highest.
+    pub fn pending(
+        &self,
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = Pending<'s>> + use<'s> {
+        self.stream.records.range(self.pending_ranks(ids)).map(Pending::of)
+    }
+
+    /// The pending entry with the highest id.
+    pub fn last_pending(&self) -> Option<Pending<'s>> {
+        let ranks = self.pending_ranks(StreamId::MIN..=StreamId::MAX);
+        self.stream.records.range_back(ranks).next().map(Pending::of)
+    }
+
+    /// Number of the pending entries of one consumer.
+    pub fn pending_count_of(&self, consumer: &[u8]) -> usize {
+        let (from, to) = self.deliveries(StreamId::MIN..=StreamId::MAX);
+        self.stream.records.filed(filing_of(consumer), &from, &to).0
+    }
+
+    /// The pending entries of one consumer with these ids, from the lowest to the highest.
+    pub fn pending_of<'c>(
+        &self,
+        consumer: &'c [u8],
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = Pending<'s>> + use<'s, 'c> {
+        let (from, to) = self.deliveries(ids);
+        let filed = self.stream.records.filed(filing_of(consumer), &from, &to).1;
+        filed.map(Pending::of).filter(move |pending| pending.consumer == consumer)
+    }
+
+    fn delivery(&self, id: StreamId) -> Vec<u8> {
+        Section::Deliveries.name_in(self.name, &id.to_bytes())
+    }
+
+    /// Returns the first name of the pending entries with these ids, and a name just behind them.
+    fn deliveries(&self, ids: RangeInclusive<StreamId>) -> (Vec<u8>, Vec<u8>) {
+        let mut behind = self.delivery(*ids.end());
+        behind.push(0);
+        (self.delivery(*ids.start()), behind)
+    }
+
+    fn pending_ranks(&self, ids: RangeInclusive<StreamId>) -> Range<usize> {
+        let (from, to) = self.deliveries(ids);
+        let from = self.stream.records.count_below(&from);
+        from..self.stream.records.count_below(&to).max(from)
+    }
+
+    /// Returns the name of the group's mark in a run.
+    pub(super) fn mark_in(&self, run: RunId) -> Vec<u8> {
+        mark_name(self.name, self.generation, &run)
+    }
+
+    /// Returns the id up to which the group is done with a run.
+    pub(super) fn passed(&self, id: RunId, run: &Run) -> StreamId {
+        let at = self.marks.binary_search_by_key(&id, |(run, _)| *run);
+        let marked = at.map_or(StreamId::MIN, |at| self.marks[at].1.passed);
+        marked.max(self.floor).max(run.first.previous().unwrap_or_default())
+    }
+}

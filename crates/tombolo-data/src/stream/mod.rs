@@ -1,0 +1,15 @@
+//! Streams: entries in the order of their ids, and consumer groups that deliver each at least once.
+//!
+//! After a split the entries of two islands lie between each other, so one id cannot tell what a
+//! group has delivered. Each entry therefore belongs to the *run* of its writer, and a group keeps
+//! a mark in every run (`docs/decisions/a-group-marks-each-run.md`).
+
+mod change;
+mod deliver;
+mod group;
+mod read;
+
+pub use change::{Keep, NewId, StreamMut};
+pub use deliver::{Claimed, GroupMut};
+pub use group::{Consumer, Group, Pending};
+pub use read::{Fields, Stream, StreamEntry};

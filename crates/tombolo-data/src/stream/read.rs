@@ -1,0 +1,203 @@
+//! The entries of a stream, for reading.
+
+use crate::encoding::stream::{Head, Link, Run, RunId, Section, decode, entry_name};
+use crate::encoding::{CollectionType, StreamId};
+use crate::error::TransactionError;
+use crate::members::Members;
+use crate::records::Member;
+use crate::subject::{Aspect, Subject};
+use crate::transaction::Transaction;
+use std::ops::{Range, RangeInclusive};
+
+/// A stream as it was when it was read. Later writes do not change it.
+///
+/// A missing key is a stream without entries. Finding an id takes logarithmic time.
+#[derive(Clone, Debug)]
+pub struct Stream {
+    pub(super) records: Members,
+    /// True if earlier entries may still arrive, because the table is catching up (rule 16).
+    pub(super) has_holes: bool,
+}
+
+/// An entry of a stream.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamEntry<'a> {
+    /// The id of the entry.
+    pub id: StreamId,
+    pub(super) run: RunId,
+    /// The last id that the writer knew when it added the entry.
+    pub(super) previous: StreamId,
+    fields: &'a [u8],
+}
+
+/// The names and the values of an entry's fields, alternating.
+#[derive(Clone, Debug)]
+pub struct Fields<'a>(&'a [u8]);
+
+impl<'a> Iterator for Fields<'a> {
+    type Item = &'a [u8];
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let (word, rest) = postcard::take_from_bytes(self.0).ok()?;
+        self.0 = rest;
+        Some(word)
+    }
+}
+
+impl<'a> StreamEntry<'a> {
+    /// Decodes the value of a record. `None` if the record is no entry of a stream.
+    pub fn of(subject: Subject<'_>, value: &'a [u8]) -> Option<StreamEntry<'a>> {
+        let Aspect::Member(CollectionType::Stream, name) = subject.aspect else { return None };
+        StreamEntry::parse(name, value)
+    }
+
+    #[inline]
+    fn parse(name: &[u8], value: &'a [u8]) -> Option<StreamEntry<'a>> {
+        let id = Section::Entries.has(name).then(|| StreamId::ending(name))?;
+        let (Link { run, previous }, fields) = postcard::take_from_bytes(value).ok()?;
+        let previous = StreamId { ms: id.ms.saturating_sub(previous.ms), ..previous };
+        Some(StreamEntry { id, run, previous, fields })
+    }
+
+    /// The fields of the entry.
+    pub fn fields(self) -> Fields<'a> {
+        Fields(self.fields)
+    }
+}
+
+fn entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
+    StreamEntry::parse(record.name(), record.value())
+}
+
+impl Transaction<'_> {
+    /// Returns the stream under `key`.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn stream(&mut self, key: &[u8]) -> Result<Stream, TransactionError> {
+        let records = self.members(key, CollectionType::Stream)?;
+        // Ask afterwards: the table may begin to catch up during the read.
+        Ok(Stream { records, has_holes: self.records.is_catching_up() })
+    }
+}
+
+impl From<Members> for Stream {
+    /// Returns the stream in a [`Value::Stream`](crate::Value::Stream), for a look at its content.
+    /// Readers that remember their place use [`Transaction::stream`].
+    fn from(records: Members) -> Stream {
+        debug_assert_eq!(records.of(), CollectionType::Stream);
+        Stream { records, has_holes: false }
+    }
+}
+
+impl Stream {
+    /// Returns false if the key is missing. A stream stays when its last entry is removed.
+    pub fn exists(&self) -> bool {
+        !self.records.is_empty()
+    }
+
+    /// Number of entries.
+    pub fn len(&self) -> usize {
+        self.entry_ranks().len()
+    }
+
+    /// Returns true if there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The highest id that was added or set. New entries must have a higher one.
+    pub fn last_id(&self) -> StreamId {
+        self.head().last
+    }
+
+    /// The highest id that was removed by itself, not by trimming.
+    pub fn max_deleted_id(&self) -> StreamId {
+        self.head().deleted
+    }
+
+    /// Number of entries that were ever added.
+    pub fn entries_added(&self) -> u64 {
+        added(self.runs().map(|(_, run)| run))
+    }
+
+    /// The entry with this id.
+    pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
+        entry(self.records.get(&entry_name(id))?)
+    }
+
+    /// The entry with the lowest id.
+    pub fn first(&self) -> Option<StreamEntry<'_>> {
+        entry(self.records.range(self.entry_ranks()).next()?)
+    }
+
+    /// The entry with the highest id.
+    pub fn last(&self) -> Option<StreamEntry<'_>> {
+        entry(self.records.range_back(0..self.records.ranks()).next()?)
+    }
+
+    /// The entries with these ids, from the lowest to the highest.
+    pub fn range(&self, ids: RangeInclusive<StreamId>) -> impl Iterator<Item = StreamEntry<'_>> {
+        let from = self.records.count_below(&entry_name(*ids.start()));
+        let all = self.records.range(from..self.records.ranks()).filter_map(entry);
+        all.take_while(move |entry| entry.id <= *ids.end())
+    }
+
+    /// The entries with these ids, from the highest to the lowest.
+    pub fn range_back(
+        &self,
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = StreamEntry<'_>> {
+        self.records.range_back(self.ranks_of(ids)).filter_map(entry)
+    }
+
+    /// The next entries for a reader that has read up to `id`. While the table is catching up, they
+    /// end before the first entry whose predecessor may still arrive.
+    pub fn after(&self, mut id: StreamId) -> impl Iterator<Item = StreamEntry<'_>> {
+        let later = id.next().map(|next| self.range(next..=StreamId::MAX));
+        later.into_iter().flatten().take_while(move |entry| {
+            entry.previous <= std::mem::replace(&mut id, entry.id) || !self.has_holes
+        })
+    }
+
+    pub(super) fn entry_ranks(&self) -> Range<usize> {
+        self.records.count_below(&[Section::Entries as u8])..self.records.ranks()
+    }
+
+    /// Returns the ranks of the entries with these ids.
+    pub(super) fn ranks_of(&self, ids: RangeInclusive<StreamId>) -> Range<usize> {
+        let rank = |id| self.records.count_below(&entry_name(id));
+        let from = rank(*ids.start());
+        from..ids.end().next().map_or(self.records.ranks(), rank).max(from)
+    }
+
+    /// Returns the records whose names begin with `prefix`.
+    pub(super) fn below(&self, prefix: Vec<u8>) -> impl Iterator<Item = Member<'_>> {
+        let all = self.records.range(self.records.count_below(&prefix)..self.records.ranks());
+        all.take_while(move |record| record.name().starts_with(&prefix))
+    }
+
+    pub(super) fn runs(&self) -> impl Iterator<Item = (RunId, Run)> {
+        let all = self.records.range(0..self.records.ranks());
+        let runs = all.take_while(|record| Section::Runs.has(record.name()));
+        runs.filter_map(|run| Some((*run.name().last_chunk()?, decode(run.value()))))
+    }
+
+    fn head(&self) -> Head {
+        self.head_of(self.runs().map(|(_, run)| run))
+    }
+
+    pub(super) fn head_of(&self, runs: impl Iterator<Item = Run>) -> Head {
+        let head = runs.map(|run| run.head).fold(Head::default(), Head::join);
+        // The run of the last entry may still arrive, or another island has lowered the last id.
+        Head { last: self.last().map_or(head.last, |entry| entry.id.max(head.last)), ..head }
+    }
+}
+
+/// Returns the number of entries that were ever added to a stream with these runs.
+pub(super) fn added(runs: impl Iterator<Item = Run>) -> u64 {
+    // Two islands that both lowered the number may have taken away more than there was.
+    runs.map(|run| run.added).fold(0, u64::wrapping_add).cast_signed().max(0).cast_unsigned()
+}

@@ -1,0 +1,217 @@
+//! XADD, XTRIM, XDEL, XSETID, XLEN and XRANGE.
+
+use tombolo_data::{Keep, NewId, StreamId, StreamMut, Transaction, TransactionError};
+
+use super::ids::{existing, is, most, parse_id, parse_range, write_all, write_entry, write_id};
+use crate::{
+    commands::arguments::parse_integer,
+    protocol::{Args, Failure, Reply},
+    spec::Done,
+};
+
+/// Default of LIMIT, as in Redis.
+const TRIM_LIMIT: i64 = 10_000;
+
+/// The options of XADD and XTRIM.
+#[derive(Default)]
+struct Options {
+    keep: Option<Keep>,
+    is_rough: bool,
+    limit: Option<i64>,
+    needs_stream: bool,
+    /// Position of the first word that is no option.
+    rest: usize,
+}
+
+impl Options {
+    fn parse(args: Args<'_>) -> Result<Options, Failure> {
+        let mut options = Options { rest: 2, ..Options::default() };
+        while let Some(word) = args.get(options.rest) {
+            match args.get(options.rest + 1) {
+                Some(_) if is(word, "maxlen") || is(word, "minid") => options.parse_keep(args)?,
+                Some(limit) if is(word, "limit") => {
+                    let limit = parse_integer(limit)?;
+                    if limit < 0 {
+                        return Err(Failure::other("ERR The LIMIT argument must be >= 0."));
+                    }
+                    options.limit = Some(limit);
+                    options.rest += 2;
+                }
+                _ if is(word, "nomkstream") && is(args.at(0), "xadd") => {
+                    options.needs_stream = true;
+                    options.rest += 1;
+                }
+                _ => break,
+            }
+        }
+        Ok(options)
+    }
+
+    /// Parses MAXLEN or MINID with its arguments.
+    fn parse_keep(&mut self, args: Args<'_>) -> Done {
+        if self.keep.is_some() {
+            return Err(syntax("MAXLEN and MINID options at the same time are not compatible"));
+        }
+        let is_length = is(args.at(self.rest), "maxlen");
+        let sign = args.get(self.rest + 1).filter(|_| self.rest + 2 < args.len());
+        self.is_rough = matches!(sign, Some(b"~"));
+        self.rest += 2 + usize::from(matches!(sign, Some(b"~" | b"=")));
+        let threshold = args.at(self.rest - 1);
+        self.keep = Some(if is_length {
+            let length = usize::try_from(parse_integer(threshold)?);
+            Keep::Last(length.map_err(|_| Failure::other("ERR The MAXLEN argument must be >= 0."))?)
+        } else {
+            Keep::From(parse_id(threshold)?)
+        });
+        Ok(())
+    }
+
+    fn check(&self, needs_trim: bool) -> Done {
+        match (self.keep, self.limit) {
+            (None, Some(1..)) => {
+                Err(syntax("LIMIT cannot be used without specifying a trimming strategy"))
+            }
+            (None, _) if needs_trim => Err(syntax("XTRIM must be called with a trimming strategy")),
+            (_, Some(_)) if !self.is_rough => {
+                Err(syntax("LIMIT cannot be used without the special ~ option"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn trim(&self, stream: &mut StreamMut<'_, '_>) -> Result<usize, Failure> {
+        let Some(keep) = self.keep else { return Ok(0) };
+        Ok(stream.trim(keep, self.is_rough.then(|| most(self.limit.unwrap_or(TRIM_LIMIT))))?)
+    }
+}
+
+fn syntax(reason: &str) -> Failure {
+    Failure::Other(format!("ERR syntax error, {reason}"))
+}
+
+fn parse_new_id(text: &[u8]) -> Result<NewId, Failure> {
+    match text {
+        b"*" => Ok(NewId::Generated),
+        [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => Ok(NewId::At(parse_id(ms)?.ms)),
+        _ => parse_id(text).map(NewId::Exact),
+    }
+}
+
+pub(super) fn xadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let options = Options::parse(args)?;
+    let id = args.get(options.rest).map(parse_new_id).transpose()?;
+    options.check(false)?;
+    let fields = args.from(options.rest + 1);
+    let is_paired = fields.len() > 0 && fields.len().is_multiple_of(2);
+    let id = id.filter(|_| is_paired).ok_or(Failure::Arity("xadd"))?;
+    if id == NewId::Exact(StreamId::MIN) {
+        return Err(Failure::other("ERR The ID specified in XADD must be greater than 0-0"));
+    }
+    let mut stream = at.stream_mut(args.at(1))?;
+    if options.needs_stream && !stream.exists() {
+        reply.null();
+        return Ok(());
+    }
+    let added = stream.add(id, fields);
+    if matches!(added, Err(TransactionError::IdTooLow)) {
+        return Err(Failure::other(if stream.stream()?.last_id() == StreamId::MAX {
+            "ERR The stream has exhausted the last possible ID, unable to add more items"
+        } else {
+            "ERR The ID specified in XADD is equal or smaller than the target stream top item"
+        }));
+    }
+    write_id(reply, added?);
+    options.trim(&mut stream).map(drop)
+}
+
+pub(super) fn xtrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let options = Options::parse(args)?;
+    if options.rest < args.len() {
+        return Err(Failure::Syntax);
+    }
+    options.check(true)?;
+    reply.count(options.trim(&mut at.stream_mut(args.at(1))?)?);
+    Ok(())
+}
+
+pub(super) fn xdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut stream = at.stream_mut(args.at(1))?;
+    let mut removed = 0;
+    // As in Redis, the ids are not checked if the key is missing.
+    if stream.exists() {
+        for id in args.from(2) {
+            removed += usize::from(stream.remove(parse_id(id)?)?);
+        }
+    }
+    reply.count(removed);
+    Ok(())
+}
+
+pub(super) fn xsetid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let refuse = |what: &str, than: &str| {
+        Err(Failure::Other(format!("ERR The {what} specified in XSETID is smaller than {than}")))
+    };
+    let last = parse_id(args.at(2))?;
+    let mut added = None;
+    let mut deleted = StreamId::MIN;
+    let mut words = args.from(3);
+    while let Some(word) = words.next() {
+        match words.next() {
+            Some(count) if is(word, "entriesadded") => {
+                let count = u64::try_from(parse_integer(count)?);
+                added = Some(count.or(Err(Failure::other("ERR entries_added must be positive")))?);
+            }
+            Some(id) if is(word, "maxdeletedid") => deleted = parse_id(id)?,
+            _ => return Err(Failure::Syntax),
+        }
+        if last < deleted {
+            return refuse("ID", "the provided max_deleted_entry_id");
+        }
+    }
+    let stream = existing(at, args.at(1))?;
+    if last < stream.max_deleted_id() {
+        return refuse("ID", "current max_deleted_entry_id");
+    }
+    if stream.last().is_some_and(|entry| last < entry.id) {
+        return refuse("ID", "the target stream top item");
+    }
+    if added.is_some_and(|added| added < stream.len() as u64) {
+        return refuse("entries_added", "the target stream length");
+    }
+    drop(stream);
+    let deleted = Some(deleted).filter(|id| *id > StreamId::MIN);
+    at.stream_mut(args.at(1))?.set_last_id(last, added, deleted)?;
+    reply.ok();
+    Ok(())
+}
+
+pub(super) fn xlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    reply.count(at.stream(args.at(1))?.len());
+    Ok(())
+}
+
+/// XRANGE and XREVRANGE.
+pub(super) fn range(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    is_reversed: bool,
+) -> Done {
+    let [start, end] = if is_reversed { [3, 2] } else { [2, 3] };
+    let ids = parse_range(args.at(start), args.at(end))?;
+    let mut count = usize::MAX;
+    let mut words = args.from(4);
+    while let Some(word) = words.next() {
+        let number = words.next().filter(|_| is(word, "count")).ok_or(Failure::Syntax)?;
+        count = usize::try_from(parse_integer(number)?).unwrap_or(0);
+    }
+    let stream = at.stream(args.at(1))?;
+    if count == 0 && stream.exists() {
+        reply.null_array();
+    } else if is_reversed {
+        write_all(reply, stream.range_back(ids).take(count), write_entry);
+    } else {
+        write_all(reply, stream.range(ids).take(count), write_entry);
+    }
+    Ok(())
+}

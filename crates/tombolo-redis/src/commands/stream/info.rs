@@ -1,0 +1,112 @@
+//! XINFO.
+
+use tombolo_data::{Group, StreamId, Transaction};
+
+use super::ids::{existing, is, most, no_group, write_all, write_entry, write_id, wrong_options};
+use crate::{
+    commands::{arguments::parse_integer, deadline::millis},
+    protocol::{Args, Reply},
+    spec::Done,
+};
+
+/// Default number of the entries that FULL lists, as in Redis.
+const LISTED: usize = 10;
+
+/// Number of entries in a node of Redis's tree. Clients expect the size of that tree.
+const NODE: usize = 100;
+
+pub(super) fn stream(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let stream = existing(at, args.at(2))?;
+    let listed = match args.len() {
+        3 => None,
+        4 if is(args.at(3), "full") => Some(LISTED),
+        6 if is(args.at(3), "full") && is(args.at(4), "count") => {
+            let count = parse_integer(args.at(5))?;
+            Some(if count < 0 { LISTED } else { most(count) })
+        }
+        _ => return Err(wrong_options(args)),
+    };
+    let first = stream.first();
+    let nodes = stream.len().div_ceil(NODE);
+    reply.map(if listed.is_some() { 9 } else { 10 });
+    reply.field("length").count(stream.len());
+    reply.field("radix-tree-keys").count(nodes);
+    reply.field("radix-tree-nodes").count(nodes + 1);
+    write_id(reply.field("last-generated-id"), stream.last_id());
+    write_id(reply.field("max-deleted-entry-id"), stream.max_deleted_id());
+    reply.field("entries-added").unsigned(stream.entries_added());
+    write_id(reply.field("recorded-first-entry-id"), first.map_or(StreamId::MIN, |it| it.id));
+    let Some(listed) = listed else {
+        reply.field("groups").count(stream.groups().count());
+        reply.field("first-entry").or_null(first, write_entry);
+        reply.field("last-entry").or_null(stream.last(), write_entry);
+        return Ok(());
+    };
+    let entries = stream.range(StreamId::MIN..=StreamId::MAX).take(listed);
+    write_all(reply.field("entries"), entries, write_entry);
+    write_all(reply.field("groups"), stream.groups(), |reply, it| write_full(reply, &it, listed));
+    Ok(())
+}
+
+fn write_progress(reply: &mut Reply, group: &Group<'_>) {
+    write_id(reply.field("last-delivered-id"), group.last_delivered());
+    reply.field("entries-read").or_null(group.entries_read(), Reply::unsigned);
+    reply.field("lag").or_null(group.lag(), Reply::integer);
+}
+
+/// Writes a group with its consumers, and the first `listed` pending entries of each.
+fn write_full(reply: &mut Reply, group: &Group<'_>, listed: usize) {
+    let all = || StreamId::MIN..=StreamId::MAX;
+    reply.map(7);
+    reply.field("name").bulk(group.name());
+    write_progress(reply, group);
+    reply.field("pel-count").count(group.pending_count());
+    write_all(reply.field("pending"), group.pending(all()).take(listed), |reply, pending| {
+        reply.array(4);
+        write_id(reply, pending.id);
+        reply.bulk(pending.consumer);
+        reply.unsigned(pending.delivered);
+        reply.unsigned(pending.deliveries);
+    });
+    write_all(reply.field("consumers"), group.consumers(), |reply, consumer| {
+        reply.map(5);
+        reply.field("name").bulk(consumer.name);
+        reply.field("seen-time").unsigned(consumer.seen);
+        reply.field("active-time").integer(consumer.active.map_or(-1, u64::cast_signed));
+        reply.field("pel-count").count(group.pending_count_of(consumer.name));
+        let own = group.pending_of(consumer.name, all()).take(listed);
+        write_all(reply.field("pending"), own, |reply, pending| {
+            reply.array(3);
+            write_id(reply, pending.id);
+            reply.unsigned(pending.delivered);
+            reply.unsigned(pending.deliveries);
+        });
+    });
+}
+
+pub(super) fn groups(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let stream = existing(at, args.at(2))?;
+    write_all(reply, stream.groups(), |reply, group| {
+        reply.map(6);
+        reply.field("name").bulk(group.name());
+        reply.field("consumers").count(group.consumers().count());
+        reply.field("pending").count(group.pending_count());
+        write_progress(reply, &group);
+    });
+    Ok(())
+}
+
+pub(super) fn consumers(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let stream = existing(at, args.at(2))?;
+    let group = stream.group(args.at(3)).ok_or_else(|| no_group(args))?;
+    let now = millis(at.now());
+    let since = |time: u64| now.saturating_sub(time).cast_signed();
+    write_all(reply, group.consumers(), |reply, consumer| {
+        reply.map(4);
+        reply.field("name").bulk(consumer.name);
+        reply.field("pending").count(group.pending_count_of(consumer.name));
+        reply.field("idle").integer(since(consumer.seen));
+        reply.field("inactive").integer(consumer.active.map_or(-1, since));
+    });
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! Commands on streams. The leader executes all that write, so that ids ascend on every node.
+
+mod entries;
+mod groups;
+mod ids;
+mod info;
+mod pending;
+mod reads;
+
+use crate::{
+    commands::waits::pop,
+    protocol::Reply,
+    spec::{Access, FAST, Group, Keys, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
+};
+
+/// The key follows the subcommand.
+const SECOND: Keys = Keys(2, 2, 1);
+
+#[rustfmt::skip]
+pub(super) const ROWS: &[Spec] = &[
+    row("xadd", -5, WRITE | FAST | LEADER, ONE,
+        "key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value \
+         [field value ...]",
+        "Appends an entry.", Data(entries::xadd)),
+    row("xtrim", -4, WRITE | LEADER, ONE, "key MAXLEN|MINID [=|~] threshold [LIMIT count]",
+        "Removes the first entries.", Data(entries::xtrim)),
+    row("xdel", -3, WRITE | FAST | LEADER, ONE, "key id [id ...]", "Removes entries.",
+        Data(entries::xdel)),
+    row("xsetid", -3, WRITE | FAST | LEADER, ONE,
+        "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
+        "Sets the id that new entries must exceed.", Data(entries::xsetid)),
+    row("xlen", 2, READ | FAST, ONE, "key", "The number of entries.", Data(entries::xlen))
+        .shows_no_content(),
+    row("xrange", -4, READ, ONE, "key start end [COUNT count]", "The entries between two ids.",
+        Data(|at, args, reply| entries::range(at, args, reply, false))),
+    row("xrevrange", -4, READ, ONE, "key end start [COUNT count]",
+        "The entries between two ids, the last one first.",
+        Data(|at, args, reply| entries::range(at, args, reply, true))),
+    row("xread", -4, READ, NONE,
+        "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
+        "The entries after an id, of each stream. May wait for one.",
+        pop(reads::xread, reads::wait, Reply::null_array))
+        .keys_found_by(reads::keys),
+    row("xreadgroup", -7, WRITE | LEADER, NONE,
+        "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] \
+         id [id ...]",
+        "Delivers new or pending entries to a consumer. May wait for one.",
+        pop(reads::xreadgroup, reads::wait, Reply::null_array))
+        .keys_found_by(reads::keys)
+        .needs(Access::READ, Access::READ),
+    row("xack", -4, WRITE | FAST | LEADER, ONE, "key group id [id ...]",
+        "Acknowledges pending entries.", Data(pending::xack)),
+    row("xpending", -3, READ, ONE, "key group [[IDLE min-idle-time] start end count [consumer]]",
+        "The entries that were delivered and not acknowledged.", Data(pending::xpending)),
+    row("xclaim", -6, WRITE | FAST | LEADER, ONE,
+        "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-milliseconds] \
+         [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
+        "Gives pending entries to another consumer.", Data(pending::xclaim)),
+    row("xautoclaim", -6, WRITE | FAST | LEADER, ONE,
+        "key group consumer min-idle-time start [COUNT count] [JUSTID]",
+        "Finds idle pending entries, and gives them to a consumer.", Data(pending::xautoclaim)),
+    Spec::container("xgroup", Group::Stream, "Changes of consumer groups."),
+    row("xgroup|create", -5, WRITE | LEADER, SECOND,
+        "key group id|$ [MKSTREAM] [ENTRIESREAD entries-read]",
+        "Creates a group that delivers the entries after an id.", Data(groups::create)),
+    row("xgroup|setid", -5, WRITE | LEADER, SECOND, "key group id|$ [ENTRIESREAD entries-read]",
+        "Makes a group deliver the entries after an id.", Data(groups::setid)),
+    row("xgroup|destroy", 4, WRITE | LEADER, SECOND, "key group",
+        "Removes a group with its consumers and pending entries.", Data(groups::destroy)),
+    row("xgroup|createconsumer", 5, WRITE | LEADER, SECOND, "key group consumer",
+        "Adds a consumer.", Data(groups::createconsumer)),
+    row("xgroup|delconsumer", 5, WRITE | LEADER, SECOND, "key group consumer",
+        "Removes a consumer with its pending entries.", Data(groups::delconsumer)),
+    Spec::help("xgroup|help", Group::Stream),
+    Spec::container("xinfo", Group::Stream, "Details of streams and their groups."),
+    row("xinfo|stream", -3, READ, SECOND, "key [FULL [COUNT count]]",
+        "The ids and counts of a stream. FULL adds entries, groups and consumers.",
+        Data(info::stream)),
+    row("xinfo|groups", 3, READ, SECOND, "key", "The groups of a stream.", Data(info::groups)),
+    row("xinfo|consumers", 4, READ, SECOND, "key group", "The consumers of a group.",
+        Data(info::consumers)),
+    Spec::help("xinfo|help", Group::Stream),
+];

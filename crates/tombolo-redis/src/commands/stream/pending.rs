@@ -1,0 +1,225 @@
+//! XACK, XPENDING, XCLAIM and XAUTOCLAIM: the entries that were delivered and not acknowledged.
+
+use std::ops::RangeInclusive;
+
+use tombolo_data::{Claimed, Group, Pending, StreamEntry, StreamId, Transaction, TransactionError};
+
+use super::ids::{SHOWN, is, no_key_or_group, or_missing, parse_id, parse_range, parse_start};
+use super::ids::{write_all, write_entry, write_id};
+use crate::{
+    commands::{arguments::parse_integer, deadline::millis},
+    protocol::{Args, Failure, Reply, parse_i64, quoted},
+    spec::Done,
+};
+
+/// Default and maximum of the COUNT of XAUTOCLAIM, as in Redis.
+const CLAIMED: i64 = 100;
+const MOST_CLAIMED: i64 = i64::MAX / 16;
+
+pub(super) fn xack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let mut stream = at.stream_mut(args.at(1))?;
+    let mut acknowledged = 0;
+    match stream.group_mut(args.at(2)) {
+        Ok(mut group) => {
+            for id in args.from(3) {
+                acknowledged += usize::from(group.acknowledge(parse_id(id)?)?);
+            }
+        }
+        Err(TransactionError::NoGroup) => {}
+        Err(error) => return Err(error.into()),
+    }
+    reply.count(acknowledged);
+    Ok(())
+}
+
+/// The pending entries that XPENDING lists.
+struct Wanted<'a> {
+    idle: u64,
+    count: usize,
+    ids: RangeInclusive<StreamId>,
+    consumer: Option<&'a [u8]>,
+}
+
+impl<'a> Wanted<'a> {
+    fn parse(args: Args<'a>) -> Result<Wanted<'a>, Failure> {
+        if !(6..=9).contains(&args.len()) {
+            return Err(Failure::Syntax);
+        }
+        let idle = is(args.at(3), "idle").then(|| parse_integer(args.at(4))).transpose()?;
+        let start = if idle.is_some() { 5 } else { 3 };
+        let count = parse_integer(args.get(start + 2).ok_or(Failure::Syntax)?)?;
+        Ok(Wanted {
+            idle: idle.map_or(0, at_least_0),
+            count: usize::try_from(count).unwrap_or(0),
+            ids: parse_range(args.at(start), args.at(start + 1))?,
+            consumer: args.get(start + 3),
+        })
+    }
+
+    fn write<'p>(&self, all: impl Iterator<Item = Pending<'p>>, now: u64, reply: &mut Reply) {
+        let idle = all.filter(|pending| now.saturating_sub(pending.delivered) >= self.idle);
+        write_all(reply, idle.take(self.count), |reply, pending| {
+            reply.array(4);
+            write_id(reply, pending.id);
+            reply.bulk(pending.consumer);
+            reply.unsigned(now.saturating_sub(pending.delivered));
+            reply.unsigned(pending.deliveries);
+        });
+    }
+}
+
+fn at_least_0(number: i64) -> u64 {
+    number.max(0).cast_unsigned()
+}
+
+pub(super) fn xpending(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let wanted = (args.len() > 3).then(|| Wanted::parse(args)).transpose()?;
+    let stream = at.stream(args.at(1))?;
+    let group = stream.group(args.at(2)).ok_or_else(|| no_key_or_group(args.at(1), args.at(2)))?;
+    let now = millis(at.now());
+    match &wanted {
+        None => sum_up(&group, reply),
+        Some(wanted @ Wanted { consumer: Some(consumer), ids, .. }) => {
+            wanted.write(group.pending_of(consumer, ids.clone()), now, reply);
+        }
+        Some(wanted) => wanted.write(group.pending(wanted.ids.clone()), now, reply),
+    }
+    Ok(())
+}
+
+fn sum_up(group: &Group<'_>, reply: &mut Reply) {
+    let first = group.pending(StreamId::MIN..=StreamId::MAX).next();
+    reply.array(4);
+    reply.count(group.pending_count());
+    for end in [first, group.last_pending()] {
+        reply.or_null(end.map(|pending| pending.id), write_id);
+    }
+    if first.is_none() {
+        return reply.null_array();
+    }
+    let counts = group.consumers().map(|it| (it.name, group.pending_count_of(it.name)));
+    write_all(reply, counts.filter(|(_, count)| *count > 0), |reply, (name, count)| {
+        reply.array(2);
+        reply.bulk(name);
+        reply.text(&count.to_string());
+    });
+}
+
+/// Parses a number of a claim. `what` names it in the error.
+fn parse_number(args: Args<'_>, text: &[u8], what: &str) -> Result<i64, Failure> {
+    parse_i64(text).ok_or_else(|| {
+        let command = args.name().to_ascii_uppercase();
+        Failure::Other(format!("ERR Invalid {what} argument for {command}"))
+    })
+}
+
+/// The options of XCLAIM.
+#[derive(Default)]
+struct Claim {
+    /// The time of the delivery, in milliseconds since the Unix epoch.
+    delivered: u64,
+    deliveries: Option<u64>,
+    is_forced: bool,
+    shows_only_ids: bool,
+    last: StreamId,
+}
+
+impl Claim {
+    fn parse(args: Args<'_>, from: usize, now: u64) -> Result<Claim, Failure> {
+        let mut claim = Claim::default();
+        let mut time = now.cast_signed();
+        let mut words = args.from(from);
+        while let Some(word) = words.next() {
+            let unknown = || {
+                Failure::Other(format!("ERR Unrecognized XCLAIM option '{}'", quoted(word, SHOWN)))
+            };
+            let mut number = |what| parse_number(args, words.next().ok_or_else(unknown)?, what);
+            match word.to_ascii_lowercase().as_slice() {
+                b"force" => claim.is_forced = true,
+                b"justid" => claim.shows_only_ids = true,
+                b"idle" => time = now.cast_signed().saturating_sub(number("IDLE option")?),
+                b"time" => time = number("TIME option")?,
+                b"retrycount" => claim.deliveries = number("RETRYCOUNT option")?.try_into().ok(),
+                b"lastid" => claim.last = parse_id(words.next().ok_or_else(unknown)?)?,
+                _ => return Err(unknown()),
+            }
+        }
+        // As in Redis, an impossible time is no error: the client's clock may be wrong.
+        claim.delivered = u64::try_from(time).unwrap_or(now).min(now);
+        Ok(claim)
+    }
+}
+
+fn write_claimed(reply: &mut Reply, entry: StreamEntry<'_>, shows_only_ids: bool) {
+    if shows_only_ids { write_id(reply, entry.id) } else { write_entry(reply, entry) }
+}
+
+pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let [key, name, consumer] = [1, 2, 3].map(|at| args.at(at));
+    let now = millis(at.now());
+    let mut opened = at.stream_mut(key)?;
+    let mut group = opened.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
+    let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
+    let ids = args.from(5).map_while(|id| parse_id(id).ok());
+    let claim = Claim::parse(args, 5 + ids.clone().count(), now)?;
+    let stream = group.stream()?;
+    if let Some(behind) = stream.group(name).filter(|it| it.last_delivered() < claim.last) {
+        group.move_to(claim.last, behind.entries_read())?;
+    }
+    let start = reply.len();
+    let mut claimed = 0;
+    for id in ids {
+        let Some(entry) = stream.get(id) else {
+            group.drop_missing(id)?;
+            continue;
+        };
+        let before = match group.last_delivery(id)? {
+            Some((time, deliveries)) if now.saturating_sub(time) >= idle => deliveries,
+            None if claim.is_forced => 1,
+            _ => continue,
+        };
+        let counted = before.saturating_add((!claim.shows_only_ids).into());
+        let deliveries = claim.deliveries.unwrap_or(counted);
+        group.set_pending(Pending { id, consumer, delivered: claim.delivered, deliveries })?;
+        write_claimed(reply, entry, claim.shows_only_ids);
+        claimed += 1;
+    }
+    group.note_attempt(consumer, claimed > 0)?;
+    reply.put_before(start, |reply| reply.array(claimed));
+    Ok(())
+}
+
+pub(super) fn xautoclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let [key, name, consumer] = [1, 2, 3].map(|at| args.at(at));
+    let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
+    let from = parse_start(args.at(5))?;
+    let mut count = CLAIMED;
+    let mut shows_only_ids = false;
+    let mut words = args.from(6);
+    while let Some(word) = words.next() {
+        if is(word, "justid") {
+            shows_only_ids = true;
+            continue;
+        }
+        let number = words.next().filter(|_| is(word, "count")).ok_or(Failure::Syntax)?;
+        let number = parse_i64(number).filter(|count| (1..=MOST_CLAIMED).contains(count));
+        count = number.ok_or_else(|| Failure::other("ERR COUNT must be > 0"))?;
+    }
+    let mut stream = at.stream_mut(key)?;
+    let mut group = stream.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
+    let start = reply.len();
+    let mut claimed = 0;
+    let see = |entry: StreamEntry<'_>| {
+        write_claimed(reply, entry, shows_only_ids);
+        claimed += 1;
+    };
+    let Claimed { next, missing } =
+        group.claim_idle(consumer, (from, idle), count as usize, !shows_only_ids, see)?;
+    reply.put_before(start, |reply| {
+        reply.array(3);
+        write_id(reply, next);
+        reply.array(claimed);
+    });
+    reply.each(missing, write_id);
+    Ok(())
+}

@@ -1,0 +1,267 @@
+//! XREAD and XREADGROUP, and what they wait for.
+
+use std::{ops::Range, time::Duration};
+
+use tombolo_data::{CollectionType, Stream, StreamEntry, StreamId, Transaction};
+
+use super::ids::{is, most, no_key_or_group, or_missing, parse_id, write_entry, write_id};
+use crate::{
+    commands::{arguments::parse_integer, waits::Popped},
+    protocol::{Args, Command, Failure, Protocol, Reply, parse_i64},
+    spec::{Executed, Wait},
+};
+
+/// The longest timeout in milliseconds. Redis adds it to the time, in an `i64`.
+const LONGEST: i64 = i64::MAX - (1 << 41);
+
+/// The options of XREAD and XREADGROUP.
+#[derive(Default)]
+struct Options<'a> {
+    count: i64,
+    /// The milliseconds after BLOCK.
+    block: Option<u64>,
+    /// The group and the consumer. `None` exactly for XREAD.
+    reader: Option<[&'a [u8]; 2]>,
+    skips_acknowledgement: bool,
+    /// Positions of the keys. As many ids follow them.
+    keys: Range<usize>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>) -> Result<Options<'a>, Failure> {
+        let has_group = is(args.at(0), "xreadgroup");
+        let for_groups = |option: &str| {
+            Failure::Other(format!(
+                "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
+            ))
+        };
+        let mut options = Options::default();
+        let mut at = 1;
+        loop {
+            let word = args.get(at).ok_or(Failure::Syntax)?;
+            match (args.get(at + 1), args.get(at + 2)) {
+                (Some(_), _) if is(word, "streams") => break,
+                (Some(time), _) if is(word, "block") => options.block = Some(parse_timeout(time)?),
+                (Some(count), _) if is(word, "count") => options.count = parse_integer(count)?,
+                (Some(group), Some(consumer)) if is(word, "group") => {
+                    if !has_group {
+                        return Err(for_groups("GROUP"));
+                    }
+                    options.reader = Some([group, consumer]);
+                }
+                _ if is(word, "noack") && has_group => options.skips_acknowledgement = true,
+                _ if is(word, "noack") => return Err(for_groups("NOACK")),
+                _ => return Err(Failure::Syntax),
+            }
+            at += words_of(word).unwrap_or(1);
+        }
+        options.keys = keys_from(args, at + 1);
+        if options.keys.is_empty() {
+            let name = args.name();
+            let newest = if has_group { '>' } else { '$' };
+            return Err(Failure::Other(format!(
+                "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{newest}' \
+                 must be specified."
+            )));
+        }
+        if has_group && options.reader.is_none() {
+            return Err(Failure::other("ERR Missing GROUP option for XREADGROUP"));
+        }
+        Ok(options)
+    }
+
+    /// Replies with the streams of which `read` writes something. It gets the key and the id of
+    /// each, and returns the number of entries that it has written.
+    fn read_each(
+        &self,
+        args: Args<'_>,
+        reply: &mut Reply,
+        mut read: impl FnMut(&[u8], &[u8], &mut Reply) -> Result<Option<usize>, Failure>,
+    ) -> Popped {
+        let is_map = reply.protocol == Protocol::Resp3;
+        let start = reply.len();
+        let mut streams = 0;
+        for (key, id) in places(args, self.keys.clone()) {
+            let entries = reply.len();
+            let Some(count) = read(key, id, reply)? else { continue };
+            streams += 1;
+            reply.put_before(entries, |reply| {
+                if !is_map {
+                    reply.array(2);
+                }
+                reply.bulk(key);
+                reply.array(count);
+            });
+        }
+        match streams {
+            0 if self.block.is_some() => return Ok(Executed::Nothing),
+            0 => reply.null_array(),
+            _ if is_map => reply.put_before(start, |reply| reply.map(streams)),
+            _ => reply.put_before(start, |reply| reply.array(streams)),
+        }
+        Ok(Executed::Replied)
+    }
+}
+
+fn parse_timeout(text: &[u8]) -> Result<u64, Failure> {
+    match parse_i64(text) {
+        None => Err(Failure::other("ERR timeout is not an integer or out of range")),
+        Some(..0) => Err(Failure::other("ERR timeout is negative")),
+        Some(LONGEST..) => Err(Failure::other("ERR timeout is out of range")),
+        Some(millis) => Ok(millis.cast_unsigned()),
+    }
+}
+
+/// Returns the number of words of an option before STREAMS, with its arguments.
+fn words_of(option: &[u8]) -> Option<usize> {
+    let options = [("group", 3), ("count", 2), ("block", 2), ("noack", 1)];
+    options.into_iter().find(|(name, _)| is(option, name)).map(|(_, words)| words)
+}
+
+/// Returns the first half of the words from `first` on, or nothing if their number is odd.
+fn keys_from(args: Args<'_>, first: usize) -> Range<usize> {
+    let words = args.len() - first;
+    if words.is_multiple_of(2) { first..first + words / 2 } else { 0..0 }
+}
+
+/// Returns the positions of the keys. A group or a consumer may be named STREAMS, too.
+pub(super) fn keys(args: Args<'_>) -> Range<usize> {
+    let mut at = 1;
+    while let Some(words) = args.get(at).and_then(words_of) {
+        at += words;
+    }
+    if args.get(at).is_some_and(|word| is(word, "streams")) {
+        keys_from(args, at + 1)
+    } else {
+        0..0
+    }
+}
+
+/// Returns each key with its id.
+fn places(args: Args<'_>, keys: Range<usize>) -> impl Iterator<Item = (&[u8], &[u8])> {
+    args.from(keys.start).zip(args.from(keys.end))
+}
+
+/// Returns the id after which XREAD begins.
+fn parse_place(stream: &Stream, id: &[u8]) -> Result<StreamId, Failure> {
+    match id {
+        b"$" => Ok(stream.last_id()),
+        b"+" => Ok(stream.last().and_then(|it| it.id.previous()).unwrap_or(stream.last_id())),
+        b">" => Err(Failure::other(
+            "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> \
+             <consumer> option.",
+        )),
+        _ => parse_id(id),
+    }
+}
+
+pub(super) fn xread(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
+    let options = Options::parse(args)?;
+    options.read_each(args, reply, |key, id, reply| {
+        let stream = at.stream(key)?;
+        let mut count = 0;
+        for entry in stream.after(parse_place(&stream, id)?).take(most(options.count)) {
+            write_entry(reply, entry);
+            count += 1;
+        }
+        Ok((count > 0).then_some(count))
+    })
+}
+
+/// Returns the id after which XREADGROUP repeats pending entries. The highest stands for new ones.
+fn parse_history(id: &[u8]) -> Result<StreamId, Failure> {
+    match id {
+        b">" => Ok(StreamId::MAX),
+        [sign @ (b'$' | b'+')] => {
+            let sign = char::from(*sign);
+            Err(Failure::Other(format!(
+                "ERR The {sign} ID is meaningless in the context of XREADGROUP: you want to read \
+                 the history of this consumer by specifying a proper ID, or use the > ID to get \
+                 new messages. The {sign} ID would just return an empty result set."
+            )))
+        }
+        _ => parse_id(id),
+    }
+}
+
+pub(super) fn xreadgroup(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
+    let options = Options::parse(args)?;
+    let [name, consumer] = options.reader.ok_or(Failure::Syntax)?;
+    let count = most(options.count);
+    options.read_each(args, reply, |key, id, reply| {
+        let mut stream = at.stream_mut(key)?;
+        let mut group = stream.group_mut(name).map_err(or_missing(|| {
+            let missing = no_key_or_group(key, name);
+            Failure::Other(format!("{missing} in XREADGROUP with GROUP option"))
+        }))?;
+        let after = parse_history(id)?;
+        if after == StreamId::MAX {
+            let is_pending = !options.skips_acknowledgement;
+            let count = group.deliver(consumer, count, is_pending, |it| write_entry(reply, it))?;
+            return Ok((count > 0).then_some(count));
+        }
+        let again =
+            group.deliver_again(consumer, after, count, |id, it| write_again(reply, id, it));
+        Ok(Some(again?))
+    })
+}
+
+/// Writes a pending entry, which may have been removed.
+fn write_again(reply: &mut Reply, id: StreamId, entry: Option<StreamEntry<'_>>) {
+    if let Some(entry) = entry {
+        return write_entry(reply, entry);
+    }
+    reply.array(2);
+    write_id(reply, id);
+    reply.null_array();
+}
+
+pub(super) fn wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    let Options { block: Some(millis), reader, keys, .. } = Options::parse(args)? else {
+        return Ok(None);
+    };
+    Ok(Some(Wait {
+        keys,
+        // As in Redis, a timeout of 0 means waiting for ever.
+        timeout: (millis > 0).then(|| Duration::from_millis(millis)),
+        line: reader.map(|[group, _]| group),
+        may_succeed: if reader.is_some() { may_deliver } else { has_entries },
+        pin: if reader.is_some() { None } else { Some(pin) },
+    }))
+}
+
+/// Returns XREAD with the present ids in place of `$` and `+`.
+fn pin(at: &mut Transaction<'_>, args: Args<'_>) -> Command {
+    let keys = keys(args);
+    let mut command: Command = args.from(0).take(keys.end).collect();
+    for (key, id) in places(args, keys) {
+        // The next attempt reports an error.
+        match at.stream(key).ok().and_then(|stream| parse_place(&stream, id).ok()) {
+            Some(place) => command.push(place.to_string().as_bytes()),
+            None => command.push(id),
+        }
+    }
+    command
+}
+
+/// Returns the stream under `key`, with the entries that readers must not get yet.
+fn whole(at: &mut Transaction<'_>, key: &[u8]) -> Option<Stream> {
+    at.members(key, CollectionType::Stream).ok().map(Stream::from)
+}
+
+/// True if XREAD has a later entry. As in Redis, it goes on waiting for a key of another type.
+fn has_entries(at: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
+    places(args, keys).any(|(key, id)| {
+        let Some(stream) = whole(at, key) else { return false };
+        parse_place(&stream, id).is_ok_and(|id| stream.last().is_some_and(|last| last.id > id))
+    })
+}
+
+/// True if XREADGROUP has an entry to deliver, or has lost a group and so has to fail.
+fn may_deliver(at: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
+    let Ok(Options { reader: Some([name, _]), .. }) = Options::parse(args) else { return true };
+    places(args, keys).any(|(key, _)| {
+        let Some(stream) = whole(at, key) else { return true };
+        stream.group(name).is_none_or(|group| group.next_id().is_some())
+    })
+}

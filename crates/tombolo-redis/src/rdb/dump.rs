@@ -1,0 +1,159 @@
+//! Dumps: a value or some libraries, followed by the version and a checksum.
+
+use std::convert::Infallible;
+
+use tombolo_core::MAX_RECORD;
+use tombolo_data::{Meter, Value};
+
+use super::decode::{read_value, type_of};
+use super::encode::Outline;
+use super::format::{CHECKSUM, opcode, version};
+use super::input::{Input, ReadError};
+use super::item::{Item, See, Type, each_item};
+use super::output::write_string;
+use super::skip::skip_value;
+use crate::protocol::Failure;
+
+/// Maximum total size of the libraries in a dump after decompression, in bytes.
+const LIBRARIES: usize = 64 << 20;
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Failure {
+        match error {
+            ReadError::TooLarge { size, .. } => {
+                Failure::TooLarge { size: size as usize, limit: MAX_RECORD }
+            }
+            ReadError::Unreadable { what, .. } => cannot_hold(&what),
+            _ => damaged(),
+        }
+    }
+}
+
+fn damaged() -> Failure {
+    Failure::other("ERR Bad data format")
+}
+
+fn cannot_hold(what: &str) -> Failure {
+    Failure::Other(format!("ERR Bad data format: this server cannot read {what}"))
+}
+
+/// Calls `see` with each item of a dump.
+///
+/// # Errors
+///
+/// If the dump is damaged, or the first error of `see`. Items may have been seen before.
+pub fn decode(
+    dump: &[u8],
+    meter: Option<&Meter>,
+    mut see: impl FnMut(Item<'_>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut input = open(dump, meter)?;
+    let form = input.byte()?;
+    if type_of(form, input.version).is_none() {
+        return Err(cannot_hold(&skip_value(form, &mut input)?));
+    }
+    // An empty collection is damage, too.
+    let mut is_empty = true;
+    let left_out = read_value(form, &mut input, &mut |item| {
+        is_empty = false;
+        see(item)
+    })?;
+    // KeyDB appends the time of the last change.
+    if input.source.first() == Some(&opcode::AUX) {
+        input.byte()?;
+        input.string()?;
+        input.string()?;
+    }
+    match left_out {
+        Some(what) => Err(cannot_hold(what)),
+        None if is_empty || !input.source.is_empty() => Err(damaged()),
+        None => Ok(()),
+    }
+}
+
+/// Returns the type of the value in a dump, without checking the dump.
+pub(crate) fn type_of_dump(dump: &[u8]) -> Option<Type> {
+    let [low, high, ..] = *dump.last_chunk::<10>()?;
+    type_of(*dump.first()?, u16::from_le_bytes([low, high]))
+}
+
+/// Returns the sources of the libraries in what FUNCTION DUMP has returned.
+///
+/// # Errors
+///
+/// If the dump is damaged, too large, or holds something else.
+pub fn decode_libraries(dump: &[u8], meter: Option<&Meter>) -> Result<Vec<Vec<u8>>, Failure> {
+    let mut input = open(dump, meter)?;
+    let mut size = 0;
+    let mut sources = Vec::new();
+    while !input.source.is_empty() {
+        if input.byte()? != opcode::LIBRARY {
+            return Err(Failure::other("ERR given type is not a function"));
+        }
+        let source = input.string()?;
+        size += source.len();
+        if size > LIBRARIES {
+            return Err(Failure::other(
+                "ERR the dump unpacks to more than 64 MiB; load the libraries one by one",
+            ));
+        }
+        sources.push(source);
+    }
+    Ok(sources)
+}
+
+/// Checks the end of a dump, and returns the rest.
+fn open<'a>(dump: &'a [u8], meter: Option<&'a Meter>) -> Result<Input<'a, &'a [u8]>, Failure> {
+    // The checksum also covers the version. No version is refused: unknown encodings are.
+    let (source, version) = dump
+        .split_last_chunk()
+        .filter(|(checked, sum)| CHECKSUM.checksum(checked).to_le_bytes() == **sum)
+        .and_then(|(checked, _)| checked.split_last_chunk())
+        .ok_or_else(|| Failure::other("ERR DUMP payload version or checksum are wrong"))?;
+    let version = u16::from_le_bytes(*version);
+    Ok(Input { source, version, position: 0, sum: None, largest: MAX_RECORD as u64, meter })
+}
+
+/// Returns the dump of a value. `None` if it is missing.
+pub(crate) fn dump(value: &Value<'_>) -> Option<Vec<u8>> {
+    dump_of(|see| each_item(value, see))
+}
+
+/// Returns the dump of the value that has these items. `None` if there are none.
+pub fn encode(items: &[Item<'_>]) -> Option<Vec<u8>> {
+    dump_of(|see| items.iter().try_for_each(|item| see(*item)))
+}
+
+fn dump_of(pass: impl Fn(See<'_, Infallible>) -> Result<(), Infallible>) -> Option<Vec<u8>> {
+    let mut outline = Outline::default();
+    let Ok(()) = pass(&mut |item| {
+        outline.add(item);
+        Ok(())
+    });
+    let mut out = vec![outline.form()?];
+    let version = outline.version();
+    let mut encoder = outline.begin(&mut out);
+    let Ok(()) = pass(&mut |item| {
+        encoder.add(item, &mut out);
+        Ok(())
+    });
+    encoder.end(&mut out);
+    Some(finish(out, version))
+}
+
+/// Encodes the sources of libraries, as FUNCTION DUMP returns them.
+pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut out = Vec::new();
+    for source in sources {
+        out.push(opcode::LIBRARY);
+        write_string(&mut out, source);
+    }
+    finish(out, version::REDIS_7_0)
+}
+
+/// Appends the version and the checksum.
+fn finish(mut out: Vec<u8>, version: u16) -> Vec<u8> {
+    out.extend(version.to_le_bytes());
+    out.extend(CHECKSUM.checksum(&out).to_le_bytes());
+    out
+}

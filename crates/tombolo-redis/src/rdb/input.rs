@@ -1,0 +1,200 @@
+//! Reading strings, lengths and times. A string can also be a number or compressed.
+
+use std::io::{self, Read};
+
+use tombolo_data::Meter;
+
+use super::format::Sum;
+
+/// Bytes that are allocated for a string before they have arrived.
+const IN_ADVANCE: u64 = 1 << 20;
+
+/// Reason why a file cannot be read. `at` is the number of bytes that were read.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of a variant says what it means")]
+pub enum ReadError {
+    #[error(transparent)]
+    Io(io::Error),
+    #[error("it is no RDB file, which begins with REDIS or VALKEY")]
+    NotRdb,
+    #[error("it is damaged near byte {at}")]
+    Damaged { at: u64 },
+    #[error("it is incomplete or damaged: it breaks off after byte {at}")]
+    Truncated { at: u64 },
+    #[error("it is damaged: its checksum is wrong")]
+    Checksum,
+    #[error("it has a string of {size} bytes near byte {at}, which is more than Redis allows")]
+    TooLarge { at: u64, size: u64 },
+    /// Nothing behind `what` can be read, because its length is unknown.
+    #[error("it cannot be read beyond byte {at}, where it has {what}")]
+    Unreadable { at: u64, what: String },
+}
+
+/// A file or a dump that is being read.
+pub(super) struct Input<'m, R> {
+    pub(super) source: R,
+    /// Version of the format.
+    pub(super) version: u16,
+    /// Number of bytes that were read.
+    pub(super) position: u64,
+    pub(super) sum: Option<Sum>,
+    /// Length of the longest string that is accepted.
+    pub(super) largest: u64,
+    pub(super) meter: Option<&'m Meter>,
+}
+
+/// Prefix of an encoded string.
+enum Prefix {
+    Length(u64),
+    /// The string has another form: a number, or compressed.
+    Special(u8),
+}
+
+impl<R: Read> Input<'_, R> {
+    pub(super) fn damaged(&self) -> ReadError {
+        ReadError::Damaged { at: self.position }
+    }
+
+    pub(super) fn unreadable(&self, what: String) -> ReadError {
+        ReadError::Unreadable { at: self.position, what }
+    }
+
+    /// Returns the result of a check, which is `None` for damage.
+    pub(super) fn valid<T>(&self, checked: Option<T>) -> Result<T, ReadError> {
+        checked.ok_or_else(|| self.damaged())
+    }
+
+    /// Charges for memory that is out of proportion to the input. The error of a halted meter
+    /// replaces the one from here.
+    pub(super) fn charge(&self, bytes: usize) -> Result<(), ReadError> {
+        let is_allowed = self.meter.is_none_or(|meter| meter.take(bytes as u64 / 4, bytes));
+        self.valid(is_allowed.then_some(()))
+    }
+
+    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), ReadError> {
+        self.source.read_exact(bytes).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => ReadError::Truncated { at: self.position },
+            _ => ReadError::Io(error),
+        })?;
+        self.position += bytes.len() as u64;
+        if let Some(sum) = &mut self.sum {
+            sum.update(bytes);
+        }
+        Ok(())
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
+        let mut bytes = [0; N];
+        self.fill(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    pub(super) fn byte(&mut self) -> Result<u8, ReadError> {
+        self.array().map(|[byte]| byte)
+    }
+
+    /// Reads `length` bytes. A bogus length fails at the end of the input, and allocates no more.
+    pub(super) fn bytes(&mut self, length: u64) -> Result<Vec<u8>, ReadError> {
+        let mut bytes = Vec::new();
+        while (bytes.len() as u64) < length {
+            let read = bytes.len();
+            if read as u64 >= self.largest {
+                return Err(ReadError::TooLarge { at: self.position, size: length });
+            }
+            bytes.resize(read + (length - read as u64).min(IN_ADVANCE) as usize, 0);
+            self.fill(&mut bytes[read..])?;
+        }
+        Ok(bytes)
+    }
+
+    /// Reads milliseconds since the Unix epoch. -1 stands for no time.
+    pub(super) fn time(&mut self) -> Result<Option<u64>, ReadError> {
+        let millis = i64::from_le_bytes(self.array()?);
+        Ok((millis != -1).then(|| u64::try_from(millis).unwrap_or(0)))
+    }
+
+    pub(super) fn length(&mut self) -> Result<u64, ReadError> {
+        match self.prefix()? {
+            Prefix::Length(length) => Ok(length),
+            Prefix::Special(_) => Err(self.damaged()),
+        }
+    }
+
+    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<(), ReadError> {
+        (0..count).try_for_each(|_| self.length().map(drop))
+    }
+
+    /// Reads a count, followed by that many items.
+    pub(super) fn many<E: From<ReadError>>(
+        &mut self,
+        mut read: impl FnMut(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        // Each item takes at least one byte, so a bogus count fails at the end of the input.
+        (0..self.length()?).try_for_each(|_| read(self))
+    }
+
+    pub(super) fn string(&mut self) -> Result<Vec<u8>, ReadError> {
+        let number = match self.prefix()? {
+            Prefix::Length(length) => return self.bytes(length),
+            Prefix::Special(0) => i32::from(i8::from_le_bytes(self.array()?)),
+            Prefix::Special(1) => i32::from(i16::from_le_bytes(self.array()?)),
+            Prefix::Special(2) => i32::from_le_bytes(self.array()?),
+            Prefix::Special(3) => return self.compressed(),
+            Prefix::Special(_) => return Err(self.damaged()),
+        };
+        Ok(itoa::Buffer::new().format(number).into())
+    }
+
+    /// Reads a string that is compressed with LZF: its length in the file, then its real length.
+    fn compressed(&mut self) -> Result<Vec<u8>, ReadError> {
+        let packed_size = self.length()?;
+        let size = self.length()?;
+        let packed = self.bytes(packed_size)?;
+        // A string can expand almost a hundredfold.
+        if size > self.largest {
+            return Err(ReadError::TooLarge { at: self.position, size });
+        }
+        self.charge(size as usize)?;
+        self.valid(unpack(&packed, size as usize))
+    }
+
+    fn prefix(&mut self) -> Result<Prefix, ReadError> {
+        let first = self.byte()?;
+        let low = u64::from(first & 0x3f);
+        // The highest two bits tell the forms apart.
+        Ok(match first >> 6 {
+            0 => Prefix::Length(low),
+            1 => Prefix::Length(low << 8 | u64::from(self.byte()?)),
+            3 => Prefix::Special(first & 0x3f),
+            _ if first == 0x80 => Prefix::Length(u32::from_be_bytes(self.array()?).into()),
+            _ if first == 0x81 => Prefix::Length(u64::from_be_bytes(self.array()?)),
+            _ => return Err(self.damaged()),
+        })
+    }
+}
+
+/// Unpacks a string that was compressed by LZF: runs of new bytes, and references to earlier ones.
+fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    while let Some(&control) = packed.split_off_first() {
+        let control = usize::from(control);
+        if control < 0x20 {
+            out.extend_from_slice(packed.split_off(..=control)?);
+        } else {
+            let mut count = control >> 5;
+            // A count of 7 is the maximum, and means that the next byte is added to it.
+            if count == 7 {
+                count += usize::from(*packed.split_off_first()?);
+            }
+            let back = (control & 0x1f) << 8 | usize::from(*packed.split_off_first()?);
+            let from = out.len().checked_sub(back + 1)?;
+            // Copy byte by byte, because a back-reference may overlap the bytes that it produces.
+            (from..from + count + 2).for_each(|at| out.push(out[at]));
+        }
+        // A few bytes can expand enormously, so stop as soon as the announced length is exceeded.
+        if out.len() > length {
+            return None;
+        }
+    }
+    (out.len() == length).then_some(out)
+}

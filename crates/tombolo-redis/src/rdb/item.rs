@@ -1,0 +1,129 @@
+//! The parts in which a value is read and written.
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use tombolo_data::time::millis_at;
+use tombolo_data::{Consumer, Group, Pending, Stream, StreamId, Value};
+
+/// Latest expiry of a field that Redis loads, in the year 10889. Valkey allows later ones.
+const LATEST_FOR_FIELDS: u64 = (1 << 48) - 1;
+
+/// The type of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are the types of Redis")]
+pub enum Type {
+    String,
+    List,
+    Set,
+    SortedSet,
+    Hash,
+    Stream,
+}
+
+impl Type {
+    /// The name that TYPE replies with.
+    pub fn name(self) -> &'static str {
+        match self {
+            Type::String => "string",
+            Type::List => "list",
+            Type::Set => "set",
+            Type::SortedSet => "zset",
+            Type::Hash => "hash",
+            Type::Stream => "stream",
+        }
+    }
+}
+
+/// A string, or one member of a collection. All items of a value are of one kind.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Item<'a> {
+    /// A whole string.
+    String(&'a [u8]),
+    /// An element of a list.
+    Element(&'a [u8]),
+    /// A member of a set.
+    Member(&'a [u8]),
+    /// A member of a sorted set.
+    Scored(&'a [u8], f64),
+    /// A field of a hash: name, value, and its own expiry in milliseconds since the Unix epoch.
+    Field(&'a [u8], &'a [u8], Option<u64>),
+    /// A part of a stream.
+    Stream(StreamItem<'a>),
+}
+
+/// A part of a stream. The entries come first, then the head, then the groups. Each group is
+/// followed by its consumers, and each consumer by its pending entries.
+///
+/// Times are milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are those of XINFO STREAM FULL")]
+pub enum StreamItem<'a> {
+    /// An entry, with the names and values of its fields in turn.
+    Entry { id: StreamId, fields: &'a [&'a [u8]] },
+    /// The highest ids that were added and deleted, and the number of entries ever added.
+    Head { last: StreamId, max_deleted: StreamId, added: u64 },
+    /// A consumer group, with the number of entries that it has read, if that is known.
+    Group { name: &'a [u8], last_delivered: StreamId, read: Option<u64> },
+    /// A consumer, with the times of its latest attempt and of its latest success.
+    Consumer { group: &'a [u8], name: &'a [u8], seen: u64, active: Option<u64> },
+    /// An entry that was delivered, and not acknowledged. The stream may no longer have it.
+    Pending { group: &'a [u8], consumer: &'a [u8], id: StreamId, delivered: u64, deliveries: u64 },
+}
+
+/// Receives the items of a value. An error ends the value.
+pub(super) type See<'s, E> = &'s mut dyn FnMut(Item<'_>) -> Result<(), E>;
+
+/// Calls `see` with each item of a value. Every call for one value passes the same items.
+pub(super) fn each_item<E>(value: &Value<'_>, see: See<'_, E>) -> Result<(), E> {
+    let millis = |at: SystemTime| millis_at(at).0.min(LATEST_FOR_FIELDS);
+    match value {
+        Value::Missing => Ok(()),
+        Value::String(text) => see(Item::String(text.bytes())),
+        Value::Hash(fields) => fields
+            .iter()
+            .try_for_each(|it| see(Item::Field(it.name(), it.value(), it.expires().map(millis)))),
+        Value::Set(members) => members.iter().try_for_each(|it| see(Item::Member(it.name()))),
+        Value::SortedSet(members) => {
+            members.iter().try_for_each(|it| see(Item::Scored(it.name(), it.score())))
+        }
+        Value::List(elements) => elements.iter().try_for_each(|it| see(Item::Element(it.value()))),
+        Value::Stream(records) => each_of_stream(&Stream::from(records.clone()), see),
+    }
+}
+
+fn each_of_stream<E>(stream: &Stream, see: See<'_, E>) -> Result<(), E> {
+    let mut fields = Vec::new();
+    let mut length = 0;
+    for entry in stream.range(StreamId::MIN..=StreamId::MAX) {
+        fields.clear();
+        fields.extend(entry.fields());
+        see(Item::Stream(StreamItem::Entry { id: entry.id, fields: &fields }))?;
+        length += 1;
+    }
+    let last = stream.last_id();
+    let max_deleted = stream.max_deleted_id();
+    let added = stream.entries_added().max(length);
+    see(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
+    stream.groups().try_for_each(|group| each_of_group(&group, see))
+}
+
+fn each_of_group<E>(of: &Group<'_>, see: See<'_, E>) -> Result<(), E> {
+    let all = || StreamId::MIN..=StreamId::MAX;
+    let group = of.name();
+    // After a split one id cannot say what was delivered. The lower one loses no entry.
+    let last_delivered = of.delivered_through();
+    let read = of.entries_read().filter(|_| last_delivered == of.last_delivered());
+    see(Item::Stream(StreamItem::Group { name: group, last_delivered, read }))?;
+    // An island may have removed a consumer to which another has delivered.
+    let mut removed = BTreeSet::new();
+    removed.extend(of.pending(all()).map(|it| it.consumer).filter(|it| of.consumer(it).is_none()));
+    let removed = removed.into_iter().map(|name| Consumer { name, seen: 0, active: None });
+    for Consumer { name, seen, active } in of.consumers().chain(removed) {
+        see(Item::Stream(StreamItem::Consumer { group, name, seen, active }))?;
+        for Pending { id, consumer, delivered, deliveries } in of.pending_of(name, all()) {
+            see(Item::Stream(StreamItem::Pending { group, consumer, id, delivered, deliveries }))?;
+        }
+    }
+    Ok(())
+}

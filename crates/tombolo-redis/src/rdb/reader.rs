@@ -1,0 +1,259 @@
+//! Reading files.
+
+use std::fmt;
+use std::io::BufRead;
+
+use super::decode::{read_value, type_of};
+use super::format::{CHECKSUM, opcode, version};
+use super::input::{Input, ReadError};
+use super::item::{Item, Type};
+use super::skip::{skip_module, skip_tagged, skip_value};
+use crate::protocol::parse_i64;
+
+/// Length of the longest string, as Redis limits it by default.
+const LARGEST: u64 = 512 << 20;
+
+/// A part of a file. All times are in milliseconds since the Unix epoch, and may have passed.
+#[derive(Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names of the fields say what they are")]
+pub enum Entry {
+    /// A note about the file, such as `redis-ver` or `repl-offset`.
+    Aux { name: Vec<u8>, value: Vec<u8> },
+    /// The source of a library of functions.
+    Library(Vec<u8>),
+    /// A key, whose value [`Reader::items`] reads.
+    Key(Key),
+    /// The expiry that KeyDB's EXPIREMEMBER has given to a member of the latest key.
+    MemberExpiry { database: u64, key: Vec<u8>, member: Vec<u8>, expires: u64 },
+    /// Something that was skipped.
+    Unsupported(Unsupported),
+}
+
+/// A key of a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key {
+    /// The number of its database.
+    pub database: u64,
+    /// The key itself.
+    pub name: Vec<u8>,
+    /// The expiry, in milliseconds since the Unix epoch. It may have passed.
+    pub expires: Option<u64>,
+    /// The type of its value.
+    pub of: Type,
+}
+
+/// Something that Tombolo has no place for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unsupported {
+    /// The database of the key.
+    pub database: u64,
+    /// The key, if it belongs to one. If that was an [`Entry::Key`], the rest of it is complete.
+    pub key: Option<Vec<u8>>,
+    /// A description, such as `a value of the module type ReJSON-RL`.
+    pub what: String,
+}
+
+impl fmt::Display for Unsupported {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(key) = &self.key {
+            let shown = key[..key.len().min(200)].escape_ascii();
+            write!(f, "database {}, key \"{shown}\": ", self.database)?;
+        }
+        f.write_str(&self.what)
+    }
+}
+
+/// A file that is being read, from its beginning to its checksum and no further.
+///
+/// It holds one string of the file at a time, and the pending entries of one consumer group. Damage
+/// may show only at the end, so read a file twice if nothing of a damaged one may be used.
+pub struct Reader<R> {
+    input: Input<'static, R>,
+    database: u64,
+    /// The expiry of the next key.
+    expires: Option<u64>,
+    /// True if a module has attached something to the next key.
+    has_metadata: bool,
+    latest_key: Vec<u8>,
+    /// The form of the latest key's value, until that is read.
+    unread: Option<u8>,
+    /// The parts of the latest key that were skipped, until they are reported.
+    left_out: Vec<&'static str>,
+    /// The member that KeyDB's next expiry is for.
+    member: Option<Vec<u8>>,
+    has_checksum: bool,
+    has_ended: bool,
+}
+
+impl<R: BufRead> Reader<R> {
+    /// Reads the header. No version is refused: unknown encodings are.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError::NotRdb`] or [`ReadError::Io`].
+    pub fn open(source: R) -> Result<Reader<R>, ReadError> {
+        let sum = Some(CHECKSUM.digest());
+        let mut input =
+            Input { source, version: 0, position: 0, sum, largest: LARGEST, meter: None };
+        let header: [u8; 9] = match input.array() {
+            Err(ReadError::Truncated { .. }) => return Err(ReadError::NotRdb),
+            read => read?,
+        };
+        let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        input.version = version.filter(|version| *version > 0).ok_or(ReadError::NotRdb)?;
+        Ok(Reader {
+            input,
+            database: 0,
+            expires: None,
+            has_metadata: false,
+            latest_key: Vec::new(),
+            unread: None,
+            left_out: Vec::new(),
+            member: None,
+            has_checksum: false,
+            has_ended: false,
+        })
+    }
+
+    /// The version of the format.
+    pub fn version(&self) -> u16 {
+        self.input.version
+    }
+
+    /// The number of bytes that were read.
+    pub fn position(&self) -> u64 {
+        self.input.position
+    }
+
+    /// Returns true if the file has ended with a checksum. Servers can be told to write none.
+    pub fn has_checksum(&self) -> bool {
+        self.has_checksum
+    }
+
+    /// Calls `see` with each item of the key that [`Reader::next_entry`] has just returned. Old
+    /// files may have collections without items.
+    ///
+    /// # Errors
+    ///
+    /// A [`ReadError`], or the first error of `see`. The file cannot be read further.
+    pub fn items<E: From<ReadError>>(
+        &mut self,
+        mut see: impl FnMut(Item<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if let Some(form) = self.unread.take() {
+            self.left_out.extend(read_value(form, &mut self.input, &mut see)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the next entry, or `None` once the checksum was found right. Items that were not
+    /// read are checked and skipped.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError`]. The file cannot be read further.
+    pub fn next_entry(&mut self) -> Result<Option<Entry>, ReadError> {
+        self.items(|_| Ok::<(), ReadError>(()))?;
+        if let Some(what) = self.left_out.pop() {
+            return Ok(Some(self.unsupported(Some(self.latest_key.clone()), what.to_owned())));
+        }
+        while !self.has_ended {
+            if let Some(entry) = self.step()? {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads what the next byte begins. Not all of that is an entry.
+    fn step(&mut self) -> Result<Option<Entry>, ReadError> {
+        let input = &mut self.input;
+        match input.byte()? {
+            opcode::END => self.end()?,
+            opcode::DATABASE => self.database = input.length()?,
+            opcode::EXPIRY => self.expires = input.time()?,
+            opcode::EXPIRY_IN_SECONDS => {
+                self.expires = Some(1_000 * u64::from(u32::from_le_bytes(input.array()?)));
+            }
+            opcode::FREQUENCY => _ = input.byte()?,
+            opcode::IDLE_TIME | opcode::FLASH_USE => input.skip_lengths(1)?,
+            opcode::DATABASE_SIZE => input.skip_lengths(2)?,
+            opcode::SLOT_SIZE => input.skip_lengths(3)?,
+            opcode::AUX => return self.aux(),
+            opcode::LIBRARY => return Ok(Some(Entry::Library(input.string()?))),
+            opcode::EARLY_FUNCTION => {
+                return Err(input.unreadable("a function from before Redis 7.0".to_owned()));
+            }
+            opcode::MODULE_DATA => {
+                let what = format!("data of the module type {}", skip_module(input)?);
+                return Ok(Some(self.unsupported(None, what)));
+            }
+            opcode::KEY_METADATA if input.version >= version::VALKEY_9 => {
+                // The name of the migration, and its ranges of slots.
+                input.string()?;
+                input.many(|input| input.skip_lengths(2))?;
+                let what = "a migration of slots that has not ended, whose keys may be incomplete";
+                return Ok(Some(self.unsupported(None, what.to_owned())));
+            }
+            opcode::KEY_METADATA => {
+                input.many(|input| input.array::<4>().and_then(|_| skip_tagged(input)))?;
+                self.has_metadata = true;
+            }
+            form => return self.key(form).map(Some),
+        }
+        Ok(None)
+    }
+
+    fn key(&mut self, form: u8) -> Result<Entry, ReadError> {
+        let name = self.input.string()?;
+        let expires = self.expires.take();
+        let has_metadata = std::mem::take(&mut self.has_metadata);
+        self.latest_key.clone_from(&name);
+        let Some(of) = type_of(form, self.input.version) else {
+            let what = skip_value(form, &mut self.input)?;
+            return Ok(self.unsupported(Some(name), what));
+        };
+        self.unread = Some(form);
+        self.left_out.extend(has_metadata.then_some("metadata of a module"));
+        Ok(Entry::Key(Key { database: self.database, name, expires, of }))
+    }
+
+    fn aux(&mut self) -> Result<Option<Entry>, ReadError> {
+        let name = self.input.string()?;
+        let value = self.input.string()?;
+        Ok(match &name[..] {
+            // KeyDB's active replicas note the time of each key's latest write.
+            b"mvcc-tstamp" => None,
+            b"keydb-subexpire-key" => {
+                self.member = Some(value);
+                None
+            }
+            b"keydb-subexpire-when" => {
+                let (member, at) = self.input.valid(self.member.take().zip(parse_i64(&value)))?;
+                let key = self.latest_key.clone();
+                let expires = u64::try_from(at).unwrap_or(0);
+                Some(Entry::MemberExpiry { database: self.database, key, member, expires })
+            }
+            _ => Some(Entry::Aux { name, value }),
+        })
+    }
+
+    fn end(&mut self) -> Result<(), ReadError> {
+        if self.input.version >= version::CHECKSUM {
+            let computed = self.input.sum.take().map(|sum| sum.finalize());
+            let stored = u64::from_le_bytes(self.input.array()?);
+            // A server with `rdbchecksum no` writes 0.
+            self.has_checksum = stored != 0;
+            if self.has_checksum && computed != Some(stored) {
+                return Err(ReadError::Checksum);
+            }
+        }
+        self.has_ended = true;
+        Ok(())
+    }
+
+    fn unsupported(&self, key: Option<Vec<u8>>, what: String) -> Entry {
+        Entry::Unsupported(Unsupported { database: self.database, key, what })
+    }
+}

@@ -1,0 +1,212 @@
+//! Reading streams.
+//!
+//! The entries are in *nodes*: listpacks that begin with the field names of their first entry, and
+//! have ids as differences from its id. The groups follow.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use tombolo_data::StreamId;
+
+use super::format::form;
+use super::input::{Input, ReadError};
+use super::item::{Item, See, StreamItem};
+use super::packed::{Element, Packed, Packing};
+
+/// Flag of an entry that was deleted, and only keeps its place in the node.
+const DELETED: i64 = 1;
+/// Flag of an entry that has the field names of its node, and stores only the values.
+pub(super) const SAME_NAMES: i64 = 2;
+/// Maximum number of fields in an entry. Each takes some fifty times the memory of its encoding.
+const FIELDS: i64 = 1 << 20;
+
+/// The entries that were read.
+#[derive(Default)]
+struct Entries {
+    count: u64,
+    first: StreamId,
+    last: StreamId,
+}
+
+/// The pending entries of a group that have no consumer yet, with their latest delivery and the
+/// number of their deliveries.
+type Unclaimed = BTreeMap<StreamId, (u64, u64)>;
+
+/// Calls `see` with each item of a stream. Returns a description of what else it has.
+pub(super) fn read_stream<E: From<ReadError>>(
+    form: u8,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<Option<&'static str>, E> {
+    let mut entries = Entries::default();
+    input.many(|input| read_node(input, &mut entries, see))?;
+    // Redis 5 could count deleted entries in its length, so that is no sign of damage.
+    let length = input.length()?;
+    let last = read_id(input)?;
+    input.valid((last >= entries.last).then_some(()))?;
+    let mut max_deleted = StreamId::default();
+    let mut added = length.max(entries.count);
+    if form >= form::STREAM_WITH_COUNTS {
+        // Skip the first id, which is redundant.
+        read_id(input)?;
+        max_deleted = read_id(input)?;
+        added = input.length()?.max(entries.count);
+    }
+    see(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
+    let mut names = std::collections::BTreeSet::new();
+    input.many(|input| {
+        let name = input.string()?;
+        input.valid(names.insert(name.clone()).then_some(()))?;
+        let last_delivered = read_id(input)?;
+        let read = match form {
+            form::STREAM => entries.up_to(last_delivered, last),
+            _ => Some(input.length()?).filter(|read| i64::try_from(*read).is_ok()),
+        };
+        see(Item::Stream(StreamItem::Group { name: &name, last_delivered, read }))?;
+        read_consumers(form, &name, input, see)
+    })?;
+    let has_producers = form >= form::STREAM_WITH_PRODUCERS && skip_producers(input)?;
+    Ok(has_producers.then_some("the ids by which XADD IDMP recognises repeated entries"))
+}
+
+impl Entries {
+    /// Returns the number of entries up to `id` in a stream whose last id is `last`, if the ends of
+    /// the stream tell it.
+    fn up_to(&self, id: StreamId, last: StreamId) -> Option<u64> {
+        match id {
+            _ if self.count == 0 || id == last => Some(self.count),
+            _ if id <= self.first => Some(u64::from(id == self.first)),
+            _ => None,
+        }
+    }
+}
+
+fn read_node<E: From<ReadError>>(
+    input: &mut Input<'_, impl Read>,
+    entries: &mut Entries,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let base = input.string()?;
+    let base = id_of(input.valid(base.try_into().ok())?);
+    let bytes = input.string()?;
+    let mut node = input.valid(Packed::new(Packing::Listpack, &bytes))?;
+    // Skip the numbers of live and of deleted entries.
+    input.valid(node.number().and(node.number()))?;
+    let count = read_count(input, &mut node)?;
+    let names = read_elements(input, &mut node, count)?;
+    input.valid(node.number().filter(|end| *end == 0))?;
+    while !node.is_at_end() {
+        let flags = input.valid(node.number())?;
+        // The second half of an id may be below that of the base.
+        let ms = base.ms.wrapping_add_signed(input.valid(node.number())?);
+        let seq = base.seq.wrapping_add_signed(input.valid(node.number())?);
+        let id = StreamId { ms, seq };
+        let has_same_names = flags & SAME_NAMES != 0;
+        let count = if has_same_names { names.len() } else { 2 * read_count(input, &mut node)? };
+        let stored = read_elements(input, &mut node, count)?;
+        // Skip the number of the entry's elements, which serves readers that iterate backwards.
+        input.valid(node.number())?;
+        if flags & DELETED != 0 {
+            continue;
+        }
+        input.valid((id > entries.last && count > 0).then_some(()))?;
+        let fields: Vec<&[u8]> = match has_same_names {
+            true => names.iter().zip(&stored).flat_map(|(name, it)| [&**name, &**it]).collect(),
+            false => stored.iter().map(|element| &**element).collect(),
+        };
+        see(Item::Stream(StreamItem::Entry { id, fields: &fields }))?;
+        if entries.count == 0 {
+            entries.first = id;
+        }
+        entries.last = id;
+        entries.count += 1;
+    }
+    Ok(())
+}
+
+/// Reads a number of fields.
+fn read_count(input: &Input<'_, impl Read>, node: &mut Packed<'_>) -> Result<usize, ReadError> {
+    match input.valid(node.number())? {
+        ..0 => Err(input.damaged()),
+        count @ 0..=FIELDS => Ok(count as usize),
+        count => Err(input.unreadable(format!("an entry of a stream with {count} fields"))),
+    }
+}
+
+fn read_elements<'a>(
+    input: &Input<'_, impl Read>,
+    node: &mut Packed<'a>,
+    count: usize,
+) -> Result<Vec<Element<'a>>, ReadError> {
+    input.charge(count * size_of::<Element<'_>>())?;
+    input.valid((0..count).map(|_| node.element()).collect())
+}
+
+/// Reads the pending entries of a group, and then its consumers, which name theirs.
+fn read_consumers<E: From<ReadError>>(
+    form: u8,
+    group: &[u8],
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let mut unclaimed = Unclaimed::new();
+    input.many(|input| {
+        let id = id_of(input.array()?);
+        let before = unclaimed.insert(id, (input.time()?.unwrap_or(0), input.length()?));
+        input.valid(before.is_none().then_some(()))
+    })?;
+    let mut has_nameless = false;
+    input.many(|input| {
+        let name = input.string()?;
+        let seen = input.time()?.unwrap_or(0);
+        let active = if form >= form::STREAM_WITH_ACTIVITY { input.time()? } else { Some(seen) };
+        has_nameless |= name.is_empty();
+        see(Item::Stream(StreamItem::Consumer { group, name: &name, seen, active }))?;
+        read_claims(group, &name, &mut unclaimed, input, see)
+    })?;
+    if form >= form::STREAM_WITH_RELEASED {
+        // Entries that XNACK has released have no consumer. XPENDING shows an empty name for them.
+        if !unclaimed.is_empty() && !has_nameless {
+            see(Item::Stream(StreamItem::Consumer { group, name: b"", seen: 0, active: None }))?;
+        }
+        read_claims(group, b"", &mut unclaimed, input, see)?;
+    }
+    Ok(input.valid(unclaimed.is_empty().then_some(()))?)
+}
+
+/// Reads the ids of the entries that are pending for a consumer.
+fn read_claims<E: From<ReadError>>(
+    group: &[u8],
+    consumer: &[u8],
+    unclaimed: &mut Unclaimed,
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    input.many(|input| {
+        let id = id_of(input.array()?);
+        let (delivered, deliveries) = input.valid(unclaimed.remove(&id))?;
+        see(Item::Stream(StreamItem::Pending { group, consumer, id, delivered, deliveries }))
+    })
+}
+
+/// Skips the state of XADD IDMP. Returns true if it remembers any producer.
+fn skip_producers(input: &mut Input<'_, impl Read>) -> Result<bool, ReadError> {
+    // Two settings come before the producers, and two counters after them.
+    input.skip_lengths(2)?;
+    let mut has_any = false;
+    input.many(|input| {
+        has_any = true;
+        input.string()?;
+        input.many(|input| input.string().and_then(|_| input.skip_lengths(2)))
+    })?;
+    input.skip_lengths(2).map(|()| has_any)
+}
+
+fn read_id(input: &mut Input<'_, impl Read>) -> Result<StreamId, ReadError> {
+    Ok(StreamId { ms: input.length()?, seq: input.length()? })
+}
+
+fn id_of(bytes: [u8; 16]) -> StreamId {
+    let both = u128::from_be_bytes(bytes);
+    StreamId { ms: (both >> 64) as u64, seq: both as u64 }
+}

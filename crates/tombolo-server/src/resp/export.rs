@@ -1,0 +1,173 @@
+//! Exports: the numbered databases at one moment, as a data file of Redis (RDB).
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, mpsc};
+use tombolo::backup::BackupError;
+use tombolo::raw::{RawTable, TableCapture, cluster_time};
+use tombolo_data::Value;
+use tombolo_data::time::millis_at;
+use tombolo_redis::acl::OWN_TABLES;
+use tombolo_redis::protocol::Failure;
+use tombolo_redis::{REDIS_VERSION, rdb};
+
+use super::libraries::{LIBRARIES, Loaded};
+use super::shared::{Shared, random_id};
+use crate::databases::has_keys;
+
+/// Name of the notes in an exported file that each say what the file lacks.
+pub const LEFT_OUT: &str = "tombolo-left-out";
+
+/// Number of keys after which the next table has its turn.
+const KEYS: usize = 512;
+/// Largest piece of the file that waits for the connection, in bytes.
+const PIECE: usize = 256 << 10;
+
+/// The rest of the reply to SYNC, piece by piece. Nothing follows an error.
+pub(crate) type Pieces = mpsc::Receiver<io::Result<Vec<u8>>>;
+
+/// The options that a client has set with REPLCONF, and the export that it has asked for.
+#[derive(Default)]
+pub(crate) struct Request {
+    /// True if the client knows a transfer that ends with a mark, instead of having a length.
+    pub(crate) knows_mark: bool,
+    /// True if the client expects no commands after the file.
+    pub(crate) wants_only_file: bool,
+    pub(crate) wants_only_functions: bool,
+    /// The export that the connection has yet to send.
+    pub(crate) pieces: Option<Pieces>,
+}
+
+/// The captured tables of an export.
+struct Export {
+    /// The databases that have keys left. They take turns, so that none piles up replaced values.
+    databases: VecDeque<(u8, TableCapture)>,
+    libraries: Option<TableCapture>,
+    left_out: Vec<String>,
+}
+
+/// Begins an export, which a thread writes as fast as the pieces are taken.
+pub(crate) async fn begin(shared: &Shared, only_functions: bool) -> Result<Pieces, Failure> {
+    let place = Semaphore::try_acquire_owned(Arc::clone(&shared.exports)).map_err(|_| {
+        Failure::other("ERR too many exports are being sent: try again when one has ended")
+    })?;
+    shared.numbers_known().await?;
+    let (numbered, left_out) = if only_functions { Default::default() } else { choose(shared) };
+    let (numbers, mut tables): (Vec<u8>, Vec<RawTable>) = numbered.into_iter().unzip();
+    tables.extend(shared.node.raw_table(LIBRARIES));
+    let captures = shared.node.capture(&tables).await;
+    let mut captures = captures.map_err(|error| Failure::Other(refusal(error)))?.into_iter();
+    let databases = numbers.into_iter().zip(&mut captures).collect();
+    let export = Export { databases, libraries: captures.next(), left_out };
+    let (sender, pieces) = mpsc::channel(2);
+    // The thread ends with the connection, because its next write fails then.
+    tokio::task::spawn_blocking(move || {
+        let _place = place;
+        if let Err(error) = export.write(&mut Sink(&sender)) {
+            let _ = sender.blocking_send(Err(error));
+        }
+    });
+    Ok(pieces)
+}
+
+/// Returns the tables of an export with their numbers, and a note for each other one with records.
+fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
+    let names = shared.databases();
+    let mut numbered = Vec::new();
+    let mut left_out = Vec::new();
+    for table in shared.node.raw_tables() {
+        let name = table.name();
+        let mut numbers = (0..).zip(&names).filter(|(_, it)| *it == name).map(|(number, _)| number);
+        match numbers.next() {
+            Some(number) if has_keys(&table) => {
+                let twice = |it| format!("database {it}: its table {name} is database {number}");
+                left_out.extend(numbers.map(twice));
+                numbered.push((number, table.clone()));
+            }
+            _ if name.starts_with(OWN_TABLES) || table.is_empty() => {}
+            _ if has_keys(&table) => left_out.push(format!("table {name}: it has no number")),
+            _ => left_out.push(format!("table {name}: Redis clients cannot use it")),
+        }
+    }
+    numbered.sort_by_key(|(number, _)| *number);
+    (numbered, left_out)
+}
+
+/// Returns the error reply for tables that cannot be captured.
+fn refusal(error: BackupError) -> String {
+    match error {
+        BackupError::Unconfirmed { table, error } => {
+            format!("TRYAGAIN the strict table {table:?} cannot be exported: {error}")
+        }
+        other => format!("TRYAGAIN {other}"),
+    }
+}
+
+fn given_up(error: BackupError) -> io::Error {
+    tracing::warn!("an export has failed as a backup would: {error}");
+    io::Error::other(error)
+}
+
+impl Export {
+    /// Writes the file between two marks. No value can contain the mark, because it is random.
+    fn write(mut self, sink: &mut Sink<'_>) -> io::Result<()> {
+        let mark = random_id();
+        sink.write_all(format!("$EOF:{mark}\r\n").as_bytes())?;
+        let mut file = rdb::Writer::new(&mut *sink);
+        file.aux("redis-ver", REDIS_VERSION)?;
+        file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
+        self.left_out.iter().try_for_each(|note| file.aux(LEFT_OUT, note))?;
+        if let Some(mut libraries) = self.libraries {
+            let library = |name: &[u8], value: &Value<'_>| match value {
+                Value::String(record) => file.library(&Loaded::parse(name, record.bytes()).source),
+                _ => Ok(()),
+            };
+            write_keys(&mut libraries, usize::MAX, library)?;
+        }
+        while let Some((number, mut capture)) = self.databases.pop_front() {
+            if write_keys(&mut capture, KEYS, |name, value| file.key(number, name, value))? {
+                self.databases.push_back((number, capture));
+            }
+        }
+        file.finish()?;
+        sink.write_all(mark.as_bytes())
+    }
+}
+
+/// Passes about `count` keys of a capture to `write`. Returns false at the end of the capture.
+fn write_keys(
+    capture: &mut TableCapture,
+    count: usize,
+    mut write: impl FnMut(&[u8], &Value<'_>) -> io::Result<()>,
+) -> io::Result<bool> {
+    for _ in 0..count {
+        let mut written = Ok(());
+        let has_more = capture.step(|name, value| {
+            if written.is_ok() {
+                written = write(name, &value);
+            }
+        });
+        written?;
+        if !has_more.map_err(given_up)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Passes bytes to the connection, and waits while that is behind.
+struct Sink<'a>(&'a mpsc::Sender<io::Result<Vec<u8>>>);
+
+impl Write for Sink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE)];
+        self.0.blocking_send(Ok(piece.to_vec())).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+//! The steps of a schedule with streams. Single faults seldom give two leaders, or a leader that
+//! lacks a part of a stream, so some steps play a whole episode.
+
+use crate::clients::{Form, Work};
+use crate::violation::Checked;
+use crate::world::World;
+
+/// Largest number of events that are played to bring a process amid a sync.
+const EVENTS: usize = 150;
+
+impl World {
+    /// Takes the step of a random client of `process`, or plays an episode.
+    pub(crate) fn some_stream_step(&mut self, process: usize) {
+        let played = match self.rng.below(40) {
+            _ if self.config.calm => self.some_stream_work(process),
+            // A new leader begins a run, and folds the earlier ones.
+            0 if self.config.crashes && self.alive().len() > 1 => {
+                self.replace(process);
+                Ok(())
+            }
+            1 => self.split_off(process),
+            2..4 => self.break_off_sync(),
+            _ => self.some_stream_work(process),
+        };
+        self.found = self.found.take().or(played.err());
+    }
+
+    fn some_stream_work(&mut self, process: usize) -> Checked {
+        if !self.procs[process].alive || !self.procs[process].writable.contains(&self.database()) {
+            return Ok(());
+        }
+        let form = match self.rng.below(40) {
+            0..4 => Form::Exec,
+            4 => Form::Script,
+            5..9 => Form::Proposal,
+            _ => Form::Pipeline,
+        };
+        let now = self.local(process).0;
+        let seen = self.streams_at(process, now);
+        let count = [1, 1, 2, 3][self.rng.below(4)];
+        let draw = |_| self.clients.of_streams.command(&mut self.rng, now, &seen);
+        let commands = (0..count).map(draw).collect();
+        self.send_work(process, Work { form, commands, watch: None, proposed: None });
+        self.settle_step()
+    }
+
+    /// Cuts a process off, and lets clients work on both sides.
+    fn split_off(&mut self, process: usize) -> Checked {
+        self.isolate(process);
+        for _ in 0..[1, 2, 8][self.rng.below(3)] {
+            self.round()?;
+        }
+        for _ in 0..6 {
+            let other = self.rng.pick(&self.alive()).filter(|_| self.rng.chance(60));
+            self.some_stream_work(other.unwrap_or(process))?;
+        }
+        Ok(())
+    }
+
+    /// Heals all cuts, and cuts off a process that has got a part of what it missed.
+    fn break_off_sync(&mut self) -> Checked {
+        self.network.cut.clear();
+        for _ in 0..EVENTS {
+            if !self.drain_one() {
+                self.now += 20;
+                self.alive().into_iter().for_each(|process| self.tick(process, None));
+            }
+            self.settle_step()?;
+            let table = self.database();
+            let has_part = |process: &usize| {
+                let me = &self.procs[*process];
+                me.writable.contains(&table) && me.look(table, |t| t.is_whole()) == Some(false)
+            };
+            if let Some(process) = self.alive().into_iter().find(has_part)
+                && self.rng.chance(5)
+            {
+                return self.split_off(process);
+            }
+        }
+        Ok(())
+    }
+}

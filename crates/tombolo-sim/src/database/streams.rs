@@ -1,0 +1,232 @@
+//! The checks of a database whose keys are streams.
+
+use super::judging::Ending;
+use super::protocol::{call, replies, serve};
+use crate::clients::Work;
+use crate::model::{
+    Command, Event, Id, Liberty, Reply, Stream, Streams, Witness, Writing, ids_read,
+};
+use crate::sight::Sight;
+use crate::violation::Checked;
+use crate::world::World;
+use tombolo_core::{Consistency, Dot};
+use tombolo_data::{StreamPart, Subject};
+
+/// The streams of a node before it commits.
+pub(crate) struct StreamsBefore {
+    pub(super) shown: Streams,
+    pub(super) time: u64,
+    /// True if the transaction has run in an earlier step.
+    pub(super) has_run: bool,
+}
+
+fn command(line: &str) -> Command {
+    line.split(' ').map(str::to_string).collect()
+}
+
+impl World {
+    /// Reads all streams at `time`.
+    pub(super) fn streams_at(&self, process: usize, time: u64) -> Streams {
+        let stream = |key: &str| {
+            let lines = [format!("XINFO STREAM {key} FULL COUNT 0"), format!("PEXPIRETIME {key}")];
+            let read = self.read(process, time, &lines.map(|line| command(&line)));
+            let exists = read[1] != Reply::Integer(-2);
+            exists.then(|| (key.to_string(), Stream::of(&read[0], read[1].time())))
+        };
+        let keys = self.clients.workload.keys().filter(|_| self.config.streams);
+        Streams { keys: keys.filter_map(stream).collect(), events: Vec::new() }
+    }
+
+    pub(super) fn is_catching_up(&self, process: usize) -> bool {
+        self.procs[process].look(self.database(), |t| t.is_catching_up()) == Some(true)
+    }
+
+    fn witness(&self, process: usize) -> Witness {
+        let log = self.oracle.logs.get(&self.database());
+        Witness {
+            knows: self.knowledge(process),
+            has_holes: self.is_catching_up(process),
+            latest: self.clients.latest,
+            has_lost: log.is_some_and(|log| !log.lost.is_empty()),
+        }
+    }
+
+    /// Checks and records an attempt to execute `work`, which has made the writes `dots`.
+    pub(super) fn judge_on_streams(
+        &mut self,
+        process: usize,
+        work: &Work,
+        before: &StreamsBefore,
+        ending: Ending<'_>,
+        dots: &[Dot],
+    ) -> Checked {
+        let Ending::Executed { answer, .. } = ending else { return Ok(()) };
+        let found = work.replies(answer);
+        let time = work.proposed.as_ref().map_or(before.time, |(time, _)| *time);
+        let after = self.time_of_next(process);
+        let shown = self.streams_at(process, after);
+        let witness = self.witness(process);
+        // The table may have been catching up when the transaction ran, and not now.
+        let ran_earlier = (before.has_run || work.proposed.is_some()) && !self.config.calm;
+        let is_uncertain = witness.has_holes || ran_earlier;
+        let is_one_redis = self.is_one_redis();
+        let is_exact = |key: &str| {
+            let history = &self.clients.stream_history;
+            is_one_redis || !is_uncertain && history.is_serial(key, &witness.knows, witness.latest)
+        };
+        let attempt = |has_holes: bool| {
+            let mut model = before.shown.clone();
+            for (command, found) in work.commands.iter().zip(&found) {
+                let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
+                let liberty = Liberty { in_ids: !self.config.calm, in_deliveries, has_holes };
+                let expected = model.run(time, command, liberty, found);
+                if expected != *found {
+                    let text = format!("{command:?} gave {found:?}, not {expected:?}");
+                    return Err(("the replies of one Redis", text));
+                }
+            }
+            let is_exact = work.commands.iter().flatten().all(|word| is_exact(word));
+            compare(&model, &shown, after, is_exact).map(|()| (model, has_holes))
+        };
+        let other = |wrong| {
+            if is_uncertain { attempt(!witness.has_holes).or(Err(wrong)) } else { Err(wrong) }
+        };
+        let (model, had_holes) =
+            attempt(witness.has_holes).or_else(other).map_err(|(rule, text)| {
+                self.broken(
+                    process,
+                    rule,
+                    format!("{:?} on {:?}: {text}", work.commands, before.shown),
+                )
+            })?;
+        if dots.is_empty() {
+            return Ok(());
+        }
+        let has_holes = had_holes || witness.has_holes;
+        self.record_on_streams(process, time, Witness { has_holes, ..witness }, &model, dots)
+    }
+
+    fn is_one_redis(&self) -> bool {
+        self.config.calm && self.config.tables[0].consistency == Consistency::Ordered
+    }
+
+    fn record_on_streams(
+        &mut self,
+        process: usize,
+        time: u64,
+        Witness { knows, has_holes, latest, .. }: Witness,
+        model: &Streams,
+        dots: &[Dot],
+    ) -> Checked {
+        let me = &self.procs[process];
+        let is_linked = me.look(self.database(), |t| !t.lacks_members()) == Some(true);
+        let peers = me.node.members().roster().may_run;
+        let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
+        let drops_run = dots.iter().map(|dot| self.op(*dot)).any(|op| {
+            op.value.is_none() && Subject::of(&op.key).stream_part() == Some(StreamPart::Run)
+        });
+        let folds = drops_run && model.events.iter().all(|(_, event)| *event != Event::Delete);
+        let writing =
+            Writing { process, time, knew: knows, peers, has_holes, folds: folds && is_linked };
+        self.clients.writes.push(dots.to_vec());
+        let recorded = self.clients.stream_history.record(writing, model, latest);
+        for (is_seen, sight) in [(folds, Sight::RunsFolded), (has_holes, Sight::StreamWithHoles)] {
+            if is_seen {
+                self.sight(sight);
+            }
+        }
+        recorded.map_err(|(rule, text)| self.broken(process, rule, text))
+    }
+
+    /// Checks what a process shows at `time`, and what `XREAD` returns there.
+    pub(super) fn check_streams(&self, process: usize, time: u64) -> Checked {
+        let shown = self.streams_at(process, time);
+        let witness = self.witness(process);
+        let history = &self.clients.stream_history;
+        let broken = |(rule, text)| self.broken(process, rule, format!("at {time} {text}"));
+        history.check(&witness, &shown).map_err(broken)?;
+        for (key, stream) in &shown.keys {
+            let middle = stream.after(Id::MIN).nth(stream.entries.len() / 2);
+            for from in [Id::MIN].into_iter().chain(middle) {
+                let read =
+                    self.read(process, time, &[command(&format!("XREAD STREAMS {key} {from}"))]);
+                history
+                    .check_read(&witness, key, stream, from, &ids_read(&read[0]))
+                    .map_err(broken)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the `alive` processes show the same streams, and that each group delivers what
+    /// is left.
+    pub(super) fn check_streams_at_end(&mut self, alive: &[usize]) -> Checked {
+        let time = self.clients.latest;
+        let first = self.streams_at(alive[0], time).keys;
+        for process in alive.iter().copied() {
+            let shown = self.streams_at(process, time).keys;
+            if shown != first {
+                let text = format!("shows {shown:?}, and another node {first:?}");
+                return Err(self.broken(process, "the same view", text));
+            }
+            self.check_streams(process, time)?;
+        }
+        let forked = self.clients.stream_history.forked().map(str::to_string);
+        if let Some(key) = forked.filter(|_| self.is_one_redis()) {
+            let text = format!("a writer of {key} lacked an earlier write");
+            return Err(self.broken(0, "the leader orders every write", text));
+        }
+        alive.iter().try_for_each(|process| self.check_drained(*process))
+    }
+
+    /// Reads every group to its end, in a transaction that is never committed.
+    fn check_drained(&mut self, process: usize) -> Checked {
+        let time = self.time_of_next(process);
+        let witness = self.witness(process);
+        for (key, stream) in &self.streams_at(process, time).keys {
+            let counted = self.clients.stream_history.check_count(&witness, key, stream);
+            counted.map_err(|(rule, text)| self.broken(process, rule, text))?;
+            for (name, group) in &stream.groups {
+                let read =
+                    command(&format!("XREADGROUP GROUP {name} last COUNT 3 STREAMS {key} >"));
+                let reads = call(&vec![read; stream.entries.len() / 3 + 2], true);
+                let tables = self.procs[process].node.tables();
+                let answer =
+                    tables.write(self.database(), |writer| serve(&mut writer.begin(), &reads));
+                let (answer, _) = answer.expect("the process has the database");
+                let ids: Vec<Id> = replies(&answer).iter().flat_map(ids_read).collect();
+                if !ids.is_sorted_by(|one, two| one < two) {
+                    let text = format!("{name} of {key} delivers {ids:?}");
+                    return Err(self.broken(process, "a leader delivers in order, and once", text));
+                }
+                if ids.first().is_some_and(|first| *first < group.last) {
+                    self.sight(Sight::DeliveredLate);
+                }
+                let drained =
+                    self.clients.stream_history.check_drained(&witness, key, stream, name, &ids);
+                drained.map_err(|(rule, text)| self.broken(process, rule, text))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Compares the streams that a transaction has changed with those that its node shows at `time`.
+fn compare(
+    model: &Streams,
+    shown: &Streams,
+    time: u64,
+    is_exact: bool,
+) -> Result<(), (&'static str, String)> {
+    for (key, _) in &model.events {
+        let view = |streams: &Streams| {
+            let stream = streams.keys.get(key).filter(|it| it.expires.is_none_or(|at| time < at));
+            stream.map(|it| if is_exact { it.clone() } else { it.without_numbers() })
+        };
+        if view(model) != view(shown) {
+            let text = format!("left {key} {:?}, not {:?}", view(shown), view(model));
+            return Err(("the content of one Redis", text));
+        }
+    }
+    Ok(())
+}

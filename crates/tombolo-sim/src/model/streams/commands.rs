@@ -1,0 +1,339 @@
+//! The commands on streams that simulated clients send, as one Redis executes them.
+
+use super::content::{Event, Group, Id, Stream, Streams, ids_read};
+use crate::model::reply::Reply;
+
+/// A reply, or the first word of an error.
+type Outcome = Result<Reply, &'static str>;
+
+/// The ways in which a node may differ from one Redis.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Liberty {
+    /// A generated id may have a higher second half: there may be another leader.
+    pub(crate) in_ids: bool,
+    /// A group may deliver any entries in their order. The history judges if it skips one.
+    pub(crate) in_deliveries: bool,
+    /// The node is catching up, and so keeps pending entries that the stream lacks.
+    pub(crate) has_holes: bool,
+}
+
+/// A command on one stream.
+struct Step<'a> {
+    stream: Stream,
+    events: Vec<Event>,
+    now: u64,
+    liberty: Liberty,
+    /// The node's reply, from which the model takes the choices that the node was free to make.
+    found: &'a Reply,
+}
+
+impl Streams {
+    /// Executes a command at `now`, to which a node has replied `found`.
+    pub(crate) fn run(
+        &mut self,
+        now: u64,
+        command: &[String],
+        liberty: Liberty,
+        found: &Reply,
+    ) -> Reply {
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
+        let key = match words[0] {
+            "XGROUP" => words[2],
+            "XREADGROUP" => words[words.len() - 2],
+            _ => words[1],
+        };
+        let creates = words[0] == "XADD" || words.contains(&"MKSTREAM");
+        let outcome = match self.keys.get(key).cloned().or(creates.then(Stream::default)) {
+            None => on_missing(&words),
+            Some(stream) if !words[0].starts_with('X') => Ok(self.on_key(now, stream, &words)),
+            Some(stream) => {
+                let mut step = Step { stream, events: vec![Event::Other], now, liberty, found };
+                step.run(&words).inspect(|_| {
+                    self.keys.insert(key.to_string(), step.stream);
+                    step.events.into_iter().for_each(|event| self.note(key, event));
+                })
+            }
+        };
+        outcome.unwrap_or_else(|word| Reply::Error(word.to_string()))
+    }
+
+    fn note(&mut self, key: &str, event: Event) {
+        self.events.push((key.to_string(), event));
+    }
+
+    fn delete(&mut self, key: &str) {
+        let Some(stream) = self.keys.remove(key) else { return };
+        self.note(key, Event::Delete);
+        stream.entries.keys().for_each(|id| self.note(key, Event::Remove(*id)));
+        for (name, group) in &stream.groups {
+            group.waive_pending(name).for_each(|event| self.note(key, event));
+        }
+    }
+
+    fn on_key(&mut self, now: u64, stream: Stream, words: &[&str]) -> Reply {
+        let key = words[1];
+        match *words {
+            ["DEL", _] => self.delete(key),
+            ["PEXPIREAT", _, at] if number(at) as u64 <= now => self.delete(key),
+            ["PERSIST", _] if stream.expires.is_none() => return Reply::Integer(0),
+            ["PERSIST" | "PEXPIREAT", ..] => {
+                let expires = words.get(2).map(|at| number(at) as u64);
+                self.note(key, expires.map_or(Event::Other, Event::Expire));
+                self.keys.insert(key.to_string(), Stream { expires, ..stream });
+            }
+            ["RENAME", _, to] | ["COPY", _, to, "REPLACE"] => {
+                self.delete(to);
+                self.note(to, Event::Copy(key.to_string(), stream.entries.clone()));
+                stream.groups.keys().for_each(|name| self.note(to, Event::Define(name.clone())));
+                stream.expires.into_iter().for_each(|at| self.note(to, Event::Expire(at)));
+                self.keys.insert(to.to_string(), stream);
+                if words[0] == "RENAME" {
+                    self.delete(key);
+                    return Reply::text("OK");
+                }
+            }
+            _ => unknown(words),
+        }
+        Reply::Integer(1)
+    }
+}
+
+fn on_missing(words: &[&str]) -> Outcome {
+    match words[0] {
+        "RENAME" | "XSETID" | "XGROUP" => Err("ERR"),
+        "XREADGROUP" | "XCLAIM" | "XAUTOCLAIM" => Err("NOGROUP"),
+        _ => Ok(Reply::Integer(0)),
+    }
+}
+
+impl Group {
+    fn pending_of(&self, consumer: &str) -> Vec<Id> {
+        self.pending.iter().filter(|(_, (owner, _))| owner == consumer).map(|(id, _)| *id).collect()
+    }
+
+    fn waive_pending(&self, name: &str) -> impl Iterator<Item = Event> {
+        self.pending.keys().map(move |id| Event::Waive(name.to_string(), *id..=*id))
+    }
+}
+
+impl Step<'_> {
+    fn run(&mut self, words: &[&str]) -> Outcome {
+        Ok(match *words {
+            ["XADD", _, id, "v", value] => self.add(id, value)?,
+            ["XADD", _, "MAXLEN", most, id, "v", value] => {
+                let reply = self.add(id, value)?;
+                self.keep_last(number(most));
+                reply
+            }
+            ["XTRIM", _, "MAXLEN", most] => self.keep_last(number(most)),
+            ["XTRIM", _, "MINID", least] => {
+                self.keep_last(self.stream.entries.range(id(least)..).count())
+            }
+            ["XDEL", _, which] => {
+                let was_there = self.remove(id(which));
+                if was_there {
+                    self.stream.max_deleted = self.stream.max_deleted.max(id(which));
+                }
+                Reply::count(was_there)
+            }
+            ["XSETID", _, last] => self.set_last(id(last), None)?,
+            ["XSETID", _, last, "ENTRIESADDED", added] => {
+                self.set_last(id(last), Some(number(added)))?
+            }
+            ["XGROUP", "CREATE", _, name, ..] if self.stream.groups.contains_key(name) => {
+                return Err("BUSYGROUP");
+            }
+            ["XGROUP", "CREATE", _, name, after, ..] => self.define(name, after),
+            ["XGROUP", "SETID", _, name, after] => {
+                self.group(name)?;
+                self.define(name, after)
+            }
+            ["XGROUP", "DESTROY", _, name] => {
+                let group = self.stream.groups.remove(name);
+                self.events.extend(group.iter().flat_map(|group| group.waive_pending(name)));
+                self.events.extend(group.iter().map(|_| Event::Destroy(name.to_string())));
+                Reply::count(group.is_some())
+            }
+            ["XGROUP", "DELCONSUMER", _, name, consumer] => {
+                let ids = self.group(name)?.pending_of(consumer);
+                Reply::count(ids.into_iter().filter(|id| self.acknowledge(name, *id)).count())
+            }
+            ["XACK", _, name, ref ids @ ..] => {
+                Reply::count(ids.iter().filter(|which| self.acknowledge(name, id(which))).count())
+            }
+            ["XREADGROUP", "GROUP", name, consumer, "COUNT", count, .., key, from] => {
+                let ids = match from {
+                    ">" => self.deliver(name, consumer, number(count), words[6] == "NOACK")?,
+                    _ => self.deliver_again(name, consumer, number(count))?,
+                };
+                if ids.is_empty() && from == ">" {
+                    return Ok(Reply::Nil);
+                }
+                Reply::Array(vec![Reply::Array(vec![Reply::text(key), self.entries(&ids)])])
+            }
+            ["XCLAIM", _, name, consumer, "0", which] => {
+                let (claimed, _) = self.claim(name, consumer, [id(which)])?;
+                self.entries(&claimed)
+            }
+            ["XAUTOCLAIM", _, name, consumer, "0", "0", "COUNT", "1000"] => {
+                let all: Vec<Id> = self.group(name)?.pending.keys().copied().collect();
+                let (claimed, missing) = self.claim(name, consumer, all)?;
+                let missing = Reply::Array(missing.into_iter().map(Id::reply).collect());
+                Reply::Array(vec![Id::MIN.reply(), self.entries(&claimed), missing])
+            }
+            _ => unknown(words),
+        })
+    }
+
+    fn entries(&self, ids: &[Id]) -> Reply {
+        Reply::Array(ids.iter().map(|id| self.stream.entry(*id)).collect())
+    }
+
+    fn group(&mut self, name: &str) -> Result<&mut Group, &'static str> {
+        self.stream.groups.get_mut(name).ok_or("NOGROUP")
+    }
+
+    fn add(&mut self, wanted: &str, value: &str) -> Outcome {
+        let last = self.stream.last;
+        let ms = match wanted {
+            "*" => Some(self.now.max(last.0)),
+            _ => wanted.strip_suffix("-*").map(|ms| number(ms) as u64),
+        };
+        let least = ms.map(|ms| Id(ms, if ms == last.0 { last.1 + 1 } else { 0 }));
+        let found = if let Reply::Text(text) = self.found { Id::parse(text) } else { None };
+        let id = match (least, found) {
+            (Some(least), Some(found)) if self.liberty.in_ids => Id(least.0, least.1.max(found.1)),
+            (Some(least), _) => least,
+            (None, _) => id(wanted),
+        };
+        if id <= last {
+            return Err("ERR");
+        }
+        self.stream.entries.insert(id, value.to_string());
+        self.stream.last = id;
+        self.stream.added += 1;
+        self.events.push(Event::Add(id, value.to_string(), ms.is_some()));
+        // After a lower last id, Redis does not deliver the ids that a group has passed.
+        for (name, group) in self.stream.groups.iter().filter(|_| !self.liberty.has_holes) {
+            self.events
+                .extend((id <= group.last).then(|| Event::Waive(name.clone(), id..=group.last)));
+        }
+        Ok(id.reply())
+    }
+
+    fn remove(&mut self, id: Id) -> bool {
+        let was_there = self.stream.entries.remove(&id).is_some();
+        self.events.extend(was_there.then_some(Event::Remove(id)));
+        was_there
+    }
+
+    fn keep_last(&mut self, most: usize) -> Reply {
+        let first: Vec<Id> = self.stream.entries.keys().rev().skip(most).copied().collect();
+        Reply::count(first.into_iter().filter(|id| self.remove(*id)).count())
+    }
+
+    fn set_last(&mut self, last: Id, added: Option<usize>) -> Outcome {
+        let stream = &mut self.stream;
+        let is_too_low = last < stream.max_deleted || stream.after(last).next().is_some();
+        if is_too_low || added.is_some_and(|added| added < stream.entries.len()) {
+            return Err("ERR");
+        }
+        stream.last = last;
+        stream.added = added.unwrap_or(stream.added);
+        self.events.extend(added.map(|_| Event::Recount));
+        Ok(Reply::text("OK"))
+    }
+
+    /// Creates a group, or moves it.
+    fn define(&mut self, name: &str, after: &str) -> Reply {
+        let after = if after == "$" { self.stream.last } else { id(after) };
+        self.stream.groups.entry(name.to_string()).or_default().last = after;
+        self.events.push(Event::Define(name.to_string()));
+        // The client has no say about the entries of another island, unless it names a later id.
+        if after > self.stream.last || self.liberty.has_holes {
+            self.events.push(Event::Waive(name.to_string(), Id::MIN..=after));
+        }
+        let seen = self.stream.entries.range(..=after);
+        self.events.extend(seen.map(|(id, _)| Event::Waive(name.to_string(), *id..=*id)));
+        Reply::text("OK")
+    }
+
+    fn acknowledge(&mut self, name: &str, id: Id) -> bool {
+        let was_pending = self.group(name).is_ok_and(|group| group.pending.remove(&id).is_some());
+        self.events.extend(was_pending.then(|| Event::Waive(name.to_string(), id..=id)));
+        was_pending
+    }
+
+    fn deliver(
+        &mut self,
+        name: &str,
+        consumer: &str,
+        count: usize,
+        is_final: bool,
+    ) -> Result<Vec<Id>, &'static str> {
+        let last = self.group(name)?.last;
+        let chosen = ids_read(self.found);
+        let ids: Vec<Id> = match self.liberty.in_deliveries {
+            true => {
+                self.stream.after(Id::MIN).filter(|id| chosen.contains(id)).take(count).collect()
+            }
+            false => self.stream.after(last).take(count).collect(),
+        };
+        for id in &ids {
+            let group = self.group(name)?;
+            group.last = group.last.max(*id);
+            if is_final {
+                self.events.push(Event::Waive(name.to_string(), *id..=*id));
+            } else {
+                group.pending.insert(*id, (consumer.to_string(), 1));
+            }
+        }
+        Ok(ids)
+    }
+
+    fn deliver_again(
+        &mut self,
+        name: &str,
+        consumer: &str,
+        count: usize,
+    ) -> Result<Vec<Id>, &'static str> {
+        let mut ids = self.group(name)?.pending_of(consumer);
+        ids.truncate(count);
+        for id in &ids {
+            let deliveries = usize::from(self.stream.entries.contains_key(id));
+            self.group(name)?.pending.entry(*id).and_modify(|pending| pending.1 += deliveries);
+        }
+        Ok(ids)
+    }
+
+    /// Returns the claimed entries, and those that are no longer pending because they are missing.
+    fn claim(
+        &mut self,
+        name: &str,
+        consumer: &str,
+        ids: impl IntoIterator<Item = Id>,
+    ) -> Result<(Vec<Id>, Vec<Id>), &'static str> {
+        let group = self.stream.groups.get_mut(name).ok_or("NOGROUP")?;
+        let pending = ids.into_iter().filter(|id| group.pending.contains_key(id));
+        let (claimed, mut missing): (Vec<Id>, Vec<Id>) =
+            pending.partition(|id| self.stream.entries.contains_key(id));
+        missing.retain(|_| !self.liberty.has_holes);
+        group.pending.retain(|id, _| !missing.contains(id));
+        for (_, pending) in group.pending.iter_mut().filter(|(id, _)| claimed.contains(id)) {
+            *pending = (consumer.to_string(), pending.1 + 1);
+        }
+        Ok((claimed, missing))
+    }
+}
+
+fn id(word: &str) -> Id {
+    Id::parse(word).expect("an id")
+}
+
+fn number(word: &str) -> usize {
+    word.parse().expect("a number")
+}
+
+fn unknown(words: &[&str]) -> ! {
+    panic!("the model lacks the command {words:?}")
+}

@@ -1,0 +1,364 @@
+//! The history of the streams, and the checks of what a node shows and delivers against it.
+
+use super::content::{Event, Id, Stream, Streams};
+use crate::model::facts::Known;
+use crate::model::history::Broken;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// A transaction that wrote something. Transactions are numbered in the order of the simulation.
+#[derive(Clone, Debug)]
+pub(crate) struct Writing {
+    /// The process that committed it.
+    pub(crate) process: usize,
+    pub(crate) time: u64,
+    /// The writer's knowledge of each earlier transaction.
+    pub(crate) knew: Vec<Known>,
+    /// The other processes that the writer counted as members, or had forgotten.
+    pub(crate) peers: BTreeSet<usize>,
+    /// True if the writer was catching up.
+    pub(crate) has_holes: bool,
+    /// True if it folded runs, while the writer had a link to every member.
+    pub(crate) folds: bool,
+}
+
+/// A process whose streams are checked.
+pub(crate) struct Witness {
+    /// Its knowledge of each transaction.
+    pub(crate) knows: Vec<Known>,
+    pub(crate) has_holes: bool,
+    /// The latest time that any process has had.
+    pub(crate) latest: u64,
+    /// True if some node has ended its catching up without all writes (rule 16).
+    pub(crate) has_lost: bool,
+}
+
+/// The place of an event: the number of its transaction, and its own among all events.
+#[derive(Clone, Copy, Debug)]
+struct At {
+    by: usize,
+    event: usize,
+}
+
+/// An entry that was added or copied.
+#[derive(Debug)]
+struct Entry {
+    at: At,
+    id: Id,
+    value: String,
+    is_generated: bool,
+    is_copy: bool,
+    /// True if it was copied from a stream that may have lacked a part.
+    is_doubtful: bool,
+}
+
+/// Everything that was ever done to a key.
+#[derive(Default, Debug)]
+struct Key {
+    entries: Vec<Entry>,
+    waived: Vec<(At, String, RangeInclusive<Id>)>,
+    /// The other events that the checks need.
+    events: Vec<(At, Event)>,
+    /// The transactions that wrote the key.
+    writers: Vec<usize>,
+    /// The stream after the last of them.
+    last: Option<Stream>,
+    /// True once a writer lacked an earlier write, or copied a stream of which that is true.
+    has_forked: bool,
+}
+
+/// All transactions on the streams of a database.
+#[derive(Default, Debug)]
+pub(crate) struct StreamHistory {
+    writings: Vec<Writing>,
+    events: usize,
+    keys: BTreeMap<String, Key>,
+}
+
+const STAYS: &str = "no entry or group is lost";
+
+impl StreamHistory {
+    /// Records a transaction. `after` is the model after it, with its events.
+    pub(crate) fn record(
+        &mut self,
+        writing: Writing,
+        after: &Streams,
+        latest: u64,
+    ) -> Result<(), Broken> {
+        let by = self.writings.len();
+        self.writings.push(writing);
+        for (name, event) in &after.events {
+            self.events += 1;
+            let at = At { by, event: self.events };
+            let Writing { knew, has_holes, .. } = &self.writings[by];
+            let key = self.keys.entry(name.clone()).or_default();
+            if key.writers.last() != Some(&by) {
+                key.has_forked |=
+                    *has_holes || key.writers.iter().any(|it| knew[*it] != Known::Wholly);
+                key.writers.push(by);
+                key.last = after.keys.get(name).cloned();
+            }
+            match event.clone() {
+                Event::Add(id, value, is_generated) => {
+                    let entry =
+                        Entry { at, id, value, is_generated, is_copy: false, is_doubtful: false };
+                    key.entries.push(entry);
+                    self.check_collision(name)?;
+                }
+                Event::Copy(from, entries) => self.copy(at, &from, name, entries, latest),
+                Event::Waive(group, ids) => key.waived.push((at, group, ids)),
+                Event::Other => {}
+                event => key.events.push((at, event)),
+            }
+        }
+        Ok(())
+    }
+
+    fn copy(&mut self, at: At, from: &str, to: &str, entries: BTreeMap<Id, String>, latest: u64) {
+        let source = &self.keys[from];
+        let writing = &self.writings[at.by];
+        let copied = entries.into_iter().map(|(id, value)| {
+            let mut originals = source.entries.iter().filter(|it| it.id == id && it.value == value);
+            let is_sure = originals.any(|it| self.must_stay(source, it, latest));
+            let is_doubtful = writing.has_holes || !is_sure;
+            Entry { at, id, value, is_generated: false, is_copy: true, is_doubtful }
+        });
+        let copied: Vec<Entry> = copied.collect();
+        // The groups of the copy are defined by later events, which must not void these.
+        let end = At { event: usize::MAX, ..at };
+        let waived: Vec<_> =
+            source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
+        let has_forked = !self.is_serial(from, &writing.knew, latest);
+        let key = self.keys.entry(to.to_string()).or_default();
+        key.entries.extend(copied);
+        key.waived.extend(waived);
+        key.events.push((at, Event::Recount));
+        key.has_forked |= has_forked;
+    }
+
+    /// Checks that the last entry of a key has no generated id that another island has generated.
+    fn check_collision(&self, name: &str) -> Result<(), Broken> {
+        let (new, earlier) = self.keys[name].entries.split_last().expect("an entry was added");
+        let peers = &self.writings[new.at.by].peers;
+        let collides = |old: &&Entry| {
+            (old.id == new.id && old.is_generated && new.is_generated)
+                && self.knew(new.at, old.at) == Known::No
+                && peers.contains(&self.writings[old.at.by].process)
+        };
+        let text = |old: &Entry| format!("{name} got {old:?} and {new:?}");
+        earlier.iter().find(collides).map_or(Ok(()), |old| Err(("ids do not collide", text(old))))
+    }
+
+    /// Returns the knowledge that the writer of the event `at` had of the event `of`.
+    fn knew(&self, at: At, of: At) -> Known {
+        if at.by == of.by && of.event < at.event {
+            return Known::Wholly;
+        }
+        self.writings[at.by].knew.get(of.by).copied().unwrap_or(Known::No)
+    }
+
+    /// Tests if a key has had one writer after the other, of which a process `knows` all, and if no
+    /// node may have seen it expire by the time `latest`.
+    pub(crate) fn is_serial(&self, name: &str, knows: &[Known], latest: u64) -> bool {
+        self.keys.get(name).is_none_or(|key| {
+            let is_known = |by: &usize| knows.get(*by).is_none_or(|it| *it == Known::Wholly);
+            !key.has_forked && key.writers.iter().all(is_known) && !key.expires_in(0..=latest)
+        })
+    }
+
+    /// Tests if a client or an expiry may have removed what was written `at` some place. `removal`
+    /// is the event that removes just that.
+    fn may_be_removed(&self, key: &Key, at: At, removal: &Event, latest: u64) -> bool {
+        let removes = |(by, event): &(At, Event)| {
+            // A clear marker also covers the earlier writes that are still missing (rule 15).
+            let is_blind =
+                *event == Event::Delete && self.writings[by.by].has_holes && by.by > at.by;
+            is_blind
+                || (event == removal || *event == Event::Delete) && self.knew(*by, at) > Known::No
+        };
+        key.events.iter().any(removes) || key.expires_in(self.writings[at.by].time + 1..=latest)
+    }
+
+    /// Tests if an entry must be there, with its own value or that of another entry with its id.
+    fn must_stay(&self, key: &Key, entry: &Entry, latest: u64) -> bool {
+        let removal = Event::Remove(entry.id);
+        // Of two concurrent entries with one id, one may be dropped before the other is removed.
+        let mut rivals = key
+            .entries
+            .iter()
+            .filter(|other| other.id == entry.id && self.knew(entry.at, other.at) != Known::Wholly);
+        !entry.is_doubtful && !rivals.any(|it| self.may_be_removed(key, it.at, &removal, latest))
+    }
+
+    /// Checks the streams that a process shows.
+    pub(crate) fn check(&self, witness: &Witness, shown: &Streams) -> Result<(), Broken> {
+        let none = Stream::default();
+        for (name, key) in &self.keys {
+            let stream = shown.keys.get(name);
+            let is_serial =
+                !witness.has_holes && self.is_serial(name, &witness.knows, witness.latest);
+            let checked = match is_serial && stream != key.last.as_ref() {
+                true => Err(("one Redis", format!("one Redis would hold {:?}", key.last))),
+                false => self.check_key(witness, key, stream.unwrap_or(&none)),
+            };
+            checked.map_err(|(rule, text)| (rule, format!("{name} is {stream:?}, but {text}")))?;
+        }
+        Ok(())
+    }
+
+    fn check_key(&self, witness: &Witness, key: &Key, stream: &Stream) -> Result<(), Broken> {
+        let knows = |at: At| witness.knows[at.by] == Known::Wholly;
+        let missing = key.entries.iter().filter(|it| !stream.entries.contains_key(&it.id));
+        // Amid a sync, the loser of two concurrent writes may be dropped before the winner arrives.
+        let is_on_its_way = |at: At| witness.has_holes && !knows(at);
+        let has_rival = |id: Id| key.entries.iter().any(|it| it.id == id && is_on_its_way(it.at));
+        let mut missing = missing.filter(|it| knows(it.at) && !has_rival(it.id));
+        if let Some(entry) = missing.find(|it| self.must_stay(key, it, witness.latest)) {
+            return Err((STAYS, format!("nothing has removed {entry:?}")));
+        }
+        for (id, value) in &stream.entries {
+            let all: Vec<&Entry> = key.entries.iter().filter(|it| it.id == *id).collect();
+            let removes = |(by, event): &(At, Event)| knows(*by) && *event == Event::Remove(*id);
+            // A removal does not tell which of several entries with its id it has seen.
+            let is_removed = all.len() == 1 && key.events.iter().any(removes);
+            if is_removed || all.iter().all(|it| it.value != *value) {
+                return Err((
+                    "a removal removes what it saw",
+                    format!("{id} has the writes {all:?}"),
+                ));
+            }
+        }
+        for (at, event) in key.events.iter().filter(|(at, _)| knows(*at)) {
+            let Event::Define(name) = event else { continue };
+            let removal = Event::Destroy(name.clone());
+            let mut rivals =
+                key.definitions(name).filter(|it| self.knew(*at, *it) != Known::Wholly);
+            if !stream.groups.contains_key(name)
+                && !key.definitions(name).any(is_on_its_way)
+                && !rivals.any(|it| self.may_be_removed(key, it, &removal, witness.latest))
+            {
+                return Err((STAYS, format!("nothing has removed the group {name} of {at:?}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the ids that `XREAD` has returned after the id `from`. None may follow a gap in which
+    /// its writer had an entry that stays.
+    pub(crate) fn check_read(
+        &self,
+        witness: &Witness,
+        name: &str,
+        stream: &Stream,
+        mut from: Id,
+        ids: &[Id],
+    ) -> Result<(), Broken> {
+        let rule = "XREAD skips nothing";
+        let all: Vec<Id> = stream.after(from).collect();
+        if !all.starts_with(ids) || !witness.has_holes && all != ids {
+            return Err((rule, format!("{name} has {all:?}, and gave {ids:?}")));
+        }
+        let key = &self.keys[name];
+        for id in ids.iter().copied().filter(|_| !witness.has_lost) {
+            let is_it = |it: &&Entry| it.id == id && it.value == stream.entries[&id];
+            let read = key.entries.iter().find(is_it).expect("a shown entry was added");
+            let between = key.entries.iter().filter(|it| from < it.id && it.id < id && !it.is_copy);
+            let mut earlier = between.filter(|it| self.knew(read.at, it.at) == Known::Wholly);
+            let is_judged = !self.writings[read.at.by].has_holes
+                && !key.entries.iter().any(|it| it.is_copy && it.id == id);
+            if let Some(skipped) =
+                earlier.find(|it| is_judged && self.must_stay(key, it, witness.latest))
+            {
+                return Err((rule, format!("{name} gave {id} after {from}, without {skipped:?}")));
+            }
+            from = id;
+        }
+        Ok(())
+    }
+
+    /// Checks at the end that each entry is waived, pending, or among those that the group has
+    /// `delivered` when it was read to its end.
+    pub(crate) fn check_drained(
+        &self,
+        witness: &Witness,
+        name: &str,
+        stream: &Stream,
+        group: &str,
+        delivered: &[Id],
+    ) -> Result<(), Broken> {
+        let key = &self.keys[name];
+        let known = || key.definitions(group).filter(|at| witness.knows[at.by] > Known::No);
+        let is_last = |at: &At| known().all(|other| self.knew(other, *at) != Known::Wholly);
+        let last: Vec<At> = known().filter(is_last).collect();
+        // A group that is created or moved delivers again what was waived before.
+        let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Known::Wholly);
+        let is_done = |id: &Id| {
+            delivered.contains(id)
+                || stream.groups[group].pending.contains_key(id)
+                || key
+                    .waived
+                    .iter()
+                    .any(|(at, by, ids)| by == group && ids.contains(id) && counts(*at))
+        };
+        let shown = key.entries.iter().filter(|it| stream.entries.get(&it.id) == Some(&it.value));
+        let mut left = shown.filter(|it| !witness.has_lost && !is_done(&it.id));
+        let Some(entry) = left.find(|it| self.must_stay(key, it, witness.latest)) else {
+            return Ok(());
+        };
+        let text = format!("{group} of {name} never delivers {entry:?}; it is {stream:?}");
+        Err(("a group delivers every entry", text))
+    }
+
+    /// Checks at the end that a stream has counted each entry once.
+    pub(crate) fn check_count(
+        &self,
+        witness: &Witness,
+        name: &str,
+        stream: &Stream,
+    ) -> Result<(), Broken> {
+        let key = &self.keys[name];
+        let resets =
+            |event: &Event| matches!(event, Event::Delete | Event::Recount | Event::Expire(_));
+        // A run that was folded counts twice if its writer has extended it meanwhile.
+        let misses_fold = |later: &usize| {
+            let Writing { knew, folds, .. } = &self.writings[*later];
+            let mut missed =
+                key.writers.iter().filter(|by| *by < later && knew[**by] != Known::Wholly);
+            missed.any(|by| *folds || self.writings[*by].folds)
+        };
+        let added =
+            key.entries.iter().filter(|it| witness.knows[it.at.by] == Known::Wholly).count();
+        if added == stream.added
+            || witness.has_lost
+            || key.events.iter().any(|(_, event)| resets(event))
+            || key.writers.iter().any(misses_fold)
+        {
+            return Ok(());
+        }
+        Err(("each entry counts once", format!("{name} got {added} entries, and is {stream:?}")))
+    }
+
+    /// Returns a key that has had concurrent writers, if there is one.
+    pub(crate) fn forked(&self) -> Option<&str> {
+        let lacks = |key: &Key, later: usize| {
+            key.writers
+                .iter()
+                .any(|by| *by < later && self.writings[later].knew[*by] != Known::Wholly)
+        };
+        let mut keys = self.keys.iter();
+        keys.find(|(_, key)| key.writers.iter().any(|by| lacks(key, *by))).map(|(name, _)| &**name)
+    }
+}
+
+impl Key {
+    fn expires_in(&self, times: RangeInclusive<u64>) -> bool {
+        self.events
+            .iter()
+            .any(|(_, event)| matches!(event, Event::Expire(at) if times.contains(at)))
+    }
+
+    fn definitions(&self, group: &str) -> impl Iterator<Item = At> {
+        let defines = move |event: &Event| matches!(event, Event::Define(name) if name == group);
+        self.events.iter().filter(move |(_, event)| defines(event)).map(|(at, _)| *at)
+    }
+}

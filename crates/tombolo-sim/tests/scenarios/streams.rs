@@ -1,0 +1,139 @@
+//! Streams across splits. At the end the oracle reads each group to its end, and misses no entry.
+
+use crate::scenario;
+
+const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 100";
+const SYNC_BEGINS: &str = "heal 0 1 \n link 0 1 \n come 1 0 receiving";
+
+/// Plays `story` on two linked nodes, of which node 0 leads. The stream `k0` has the group `g`.
+fn on_two_nodes(story: &str) {
+    let beginning = "streams consistency=ordered \n start all \n wait 60 \n link all \n wait 60
+         send 0 XGROUP CREATE k0 g 0 MKSTREAM \n rest";
+    scenario(2, &format!("{beginning} \n {story} \n whole"));
+}
+
+#[test]
+fn a_group_delivers_the_earlier_entries_of_the_other_island() {
+    on_two_nodes(&format!(
+        "{SPLIT}
+         send 0 XADD k0 1-1 v a
+         send 1 XADD k0 2-1 v b ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >"
+    ));
+}
+
+#[test]
+fn two_islands_generate_different_ids_in_one_millisecond() {
+    on_two_nodes(&format!("{SPLIT} \n send 0 XADD k0 5-* v a \n send 1 XADD k0 5-* v b"));
+}
+
+#[test]
+fn two_islands_that_forgot_each_other_generate_different_ids() {
+    on_two_nodes(&format!(
+        "{SPLIT} \n forget 0 1 \n forget 1 0 \n wait 100
+         send 0 XADD k0 5-* v a
+         send 1 XADD k0 5-* v b
+         heal 0 1 \n link 0 1 \n wait 300
+         read 0 XLEN k0 = 2"
+    ));
+}
+
+#[test]
+fn a_group_that_is_made_again_delivers_all_although_the_other_island_reads_on() {
+    on_two_nodes(&format!(
+        "send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b ; XREADGROUP GROUP g c COUNT 1 STREAMS k0 >
+         rest \n {SPLIT}
+         send 0 XGROUP DESTROY k0 g ; XGROUP CREATE k0 g 0
+         send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 >"
+    ));
+}
+
+#[test]
+fn two_islands_that_create_one_stream_do_not_repeat_their_deliveries() {
+    let work = "XREADGROUP GROUP g c COUNT 9 NOACK STREAMS k1 >";
+    on_two_nodes(&format!(
+        "{SPLIT}
+         send 0 XGROUP CREATE k1 g $ MKSTREAM ; XADD k1 1-1 v a ; {work}
+         send 1 XGROUP CREATE k1 g $ MKSTREAM ; XADD k1 2-1 v b ; {work}
+         heal 0 1 \n link 0 1 \n wait 300
+         send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k1 >
+         read 0 XPENDING k1 g 0 9 9 ="
+    ));
+}
+
+#[test]
+fn a_lower_last_id_skips_no_entry_of_the_other_island() {
+    on_two_nodes(&format!(
+        "{SPLIT}
+         send 1 XADD k0 1-1 v a
+         send 0 XSETID k0 9-0 ; XGROUP SETID k0 g $
+         heal 0 1 \n link 0 1 \n wait 300
+         send 0 XSETID k0 1-1 ; XADD k0 2-1 v b"
+    ));
+}
+
+#[test]
+fn a_stream_that_is_renamed_and_back_keeps_the_entries_of_the_other_island() {
+    on_two_nodes(&format!(
+        "send 0 XADD k0 1-1 v a \n rest \n {SPLIT}
+         send 0 XADD k0 2-1 v b
+         pass 5
+         send 1 RENAME k0 k1 ; RENAME k1 k0"
+    ));
+}
+
+#[test]
+fn two_leaders_do_not_extend_one_run_for_a_program() {
+    on_two_nodes(&format!(
+        "propose 1 XADD k0 1-1 v a \n wait 40
+         hold 0 1 ops 1000
+         propose 1 XADD k0 2-1 v b
+         rest
+         read 0 XLEN k0 = 2
+         {SPLIT}
+         propose 1 XADD k0 3-1 v c ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
+         rest
+         read 1 XLEN k0 = 2"
+    ));
+}
+
+#[test]
+fn a_proposal_for_a_lost_leader_is_refused_by_the_next() {
+    on_two_nodes(&format!(
+        "send 0 XADD k0 1-1 v a \n rest
+         hold 0 1 ops 1000 \n hold 1 0 messages 1000 \n hold 1 0 control 1000 \n hold 1 0 ops 1000
+         send 0 XADD k0 2-1 v b
+         send 1 XDEL k1 1-1 \n wait 60     # no answer comes, so later requests wait for a probe
+         propose 1 XADD k0 3-1 v c ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
+         {SPLIT}"
+    ));
+}
+
+#[test]
+fn a_leader_that_is_catching_up_passes_no_entry_that_may_still_arrive() {
+    on_two_nodes(&format!(
+        "{SPLIT} \n send 0 XADD k0 1-1 v a
+         {SYNC_BEGINS} \n {SPLIT}
+         catching-up 1
+         read 1 XLEN k0 = 0
+         send 1 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >"
+    ));
+}
+
+#[test]
+fn a_leader_that_is_catching_up_keeps_a_pending_entry_that_may_still_arrive() {
+    on_two_nodes(&format!(
+        "{SPLIT} \n send 0 XADD k0 1-1 v a ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
+         {SYNC_BEGINS} \n {SPLIT}
+         catching-up 1
+         read 1 XLEN k0 = 0
+         send 1 XAUTOCLAIM k0 g c 0 0 COUNT 1000"
+    ));
+}
+
+#[test]
+fn a_lower_last_id_does_not_take_a_group_back() {
+    on_two_nodes(
+        "send 0 XSETID k0 9-0 ; XGROUP SETID k0 g $ ; XSETID k0 1-0 ; XADD k0 2-1 v a
+         send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >",
+    );
+}

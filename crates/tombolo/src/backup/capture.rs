@@ -1,0 +1,118 @@
+//! Tables as they were at one moment, read while writers go on.
+
+use crate::model::debug_as;
+use crate::model::error::WriteError;
+use crate::node::Node;
+use crate::shared::SharedTable;
+use crate::shared::capture::capture_all;
+use crate::table::RawTable;
+use tombolo_core::Millis;
+use tombolo_data::Value;
+use tombolo_store::Capture;
+
+/// Reason why there is no backup.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// A table is incomplete on this node, and its backup would look like a complete one.
+    #[error(
+        "the node is not ready: table {table:?} is not complete yet; wait, or ask another node"
+    )]
+    NotReady {
+        /// Name of the table.
+        table: String,
+    },
+    /// A table is [catching up](Node::catching_up) on this node, and may hold parts of
+    /// transactions.
+    #[error("table {table:?} is catching up on this node; wait, or ask another node")]
+    CatchingUp {
+        /// Name of the table.
+        table: String,
+    },
+    /// A strict table may lack acknowledged writes on this node, as it does without a majority.
+    #[error(
+        "the strict table {table:?} cannot be backed up: {error}; other tables can be backed up \
+         one by one"
+    )]
+    Unconfirmed {
+        /// Name of the table.
+        table: String,
+        /// Reason why the node cannot tell that it has every write.
+        error: Box<WriteError>,
+    },
+    /// The values that writers have replaced took too much memory while they waited to be saved.
+    #[error(
+        "a backup was given up: table {table:?} changed faster than the backup was read; read it \
+         faster, or at a quieter time"
+    )]
+    TooSlow {
+        /// Name of the table.
+        table: String,
+    },
+}
+
+/// The keys of a table, or of one of its fragments, at one moment; from [`Node::capture`].
+///
+/// Writers do not wait. The values that they replace stay in memory until they are read, within the
+/// limits of a [`Backup`](super::Backup).
+pub struct TableCapture {
+    name: String,
+    capture: Capture,
+    /// The time of the table when the capture began.
+    at: Millis,
+}
+
+debug_as!(TableCapture, capture, table: capture.name);
+
+impl TableCapture {
+    /// Passes the next few keys to `see`, or none, in no order. Returns false at the end.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::TooSlow`].
+    pub fn step(&mut self, see: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
+        let Some(captured) = self.capture.next() else { return Ok(false) };
+        let captured = captured.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
+        self.capture.show(captured, self.at, see);
+        Ok(true)
+    }
+}
+
+impl Node {
+    /// Begins a capture of each fragment of `tables`, in their order and all at one moment. The
+    /// call waits until no transaction holds one of the tables.
+    ///
+    /// The captures have every write to a strict table that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
+    ///
+    /// # Panics
+    ///
+    /// If a table is given twice.
+    pub async fn capture(&self, tables: &[RawTable]) -> Result<Vec<TableCapture>, BackupError> {
+        let names: std::collections::HashSet<&str> = tables.iter().map(RawTable::name).collect();
+        assert_eq!(names.len(), tables.len(), "a table is given twice");
+        if let Some(table) = tables.iter().find(|table| !table.is_writable()) {
+            return Err(BackupError::NotReady { table: table.name().to_owned() });
+        }
+        for table in tables {
+            table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
+                table: table.name().to_owned(),
+                error: Box::new(error),
+            })?;
+        }
+        let (are_strict, parts): (Vec<bool>, Vec<&SharedTable>) = tables
+            .iter()
+            .flat_map(|table| table.parts().iter().map(|part| (table.is_strict(), &**part)))
+            .unzip();
+        let (captures, now) = capture_all(&parts)
+            .map_err(|part| BackupError::CatchingUp { table: part.name.clone() })?;
+        let begun = |((is_strict, part), capture): ((bool, &SharedTable), Capture)| {
+            let at = if is_strict { part.now() } else { now };
+            TableCapture { name: part.name.clone(), capture, at }
+        };
+        Ok(are_strict.into_iter().zip(parts).zip(captures).map(begun).collect())
+    }
+}
