@@ -12,7 +12,8 @@ use crate::client::NodeAddress;
     on with the next one if a node fails.\n\nExit status: 0 done or equal, 1 failed or different, \
     2 not begun.")]
 pub struct ImportArgs {
-    /// An RDB file, or a running server: redis://[USER[:PASSWORD]@]HOST[:PORT], with TLS rediss://.
+    /// An RDB file, or a running server: redis://USER:PASSWORD@HOST:PORT, with TLS rediss://. All
+    /// but the host may be left out.
     /// The password may also be in the variable REDISCLI_AUTH.
     pub source: String,
     /// The node to write to.
