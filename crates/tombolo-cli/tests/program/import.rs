@@ -345,6 +345,8 @@ fn count_on(address: &Mutex<String>, is_over: &AtomicBool) -> i64 {
         {
             count += 1;
             assert_eq!(reply, Reply::Integer(count));
+            // Unoptimised nodes would never catch up with a Redis that writes at full speed.
+            thread::sleep(std::time::Duration::from_millis(2));
         }
     }
     count

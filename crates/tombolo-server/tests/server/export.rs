@@ -153,8 +153,10 @@ fn an_export_needs_the_right_to_read_everything_until_its_end() {
     assert_eq!(export(&mut server.connect_as("mover", "p")).keys.len(), 100);
     let mut client = server.connect_as("mover", "p");
     let mark = begin(&mut client);
+    until("the file has begun", || client.stream.peek(&mut [0; 64]).unwrap() == 64);
     run(&mut admin, "acl setuser mover -sync");
-    assert!(matches!(read(&mut client, &mark), Err(ReadError::Truncated { .. })));
+    let keys = read(&mut client, &mark).map(|content| content.keys.len());
+    assert!(matches!(keys, Err(ReadError::Truncated { .. })), "{keys:?}");
 }
 
 #[test]
