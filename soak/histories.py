@@ -140,6 +140,17 @@ def until_jobs_are_claimed(run):
         run.nemesis.play(["kill-all"], 0)
 
 
+def until_an_id_is_repeated(run):
+    """Splits the cluster until both sides have written one key. Clients whose requests were in
+    flight wait for the end of a split, so one split may leave each key to one side."""
+    for _ in range(20):
+        run.nemesis.play(["reset-leader"], 0.5)
+        ids = [(op.generation, op.result) for op in list(run.history.ops)
+               if op.workload == "ids" and op.kind == "incr" and op.outcome == OK]
+        if len(set(ids)) < len(ids):
+            return
+
+
 def merged_but_not_strict(workloads, history):
     yield from verdict.merged(workloads, history)
     if not any(verdict.whole(workloads, history)):
@@ -178,7 +189,7 @@ def main():
         Run(options, "strict", "strict").check(listed(SHORT, 0.5), verdict.strict)
         Run(options, "ordered", "ordered").check(listed([], 0), verdict.whole)
         Run(options, "ordered", "ordered in a split").check(
-            listed(["reset-leader"], 0.5), merged_but_not_strict)
+            until_an_id_is_repeated, merged_but_not_strict)
     else:
         seconds = 60 * options.minutes
         Run(options, "strict", "strict").check(at_random(FAULTS, 0.8 * seconds), verdict.strict)
