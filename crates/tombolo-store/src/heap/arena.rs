@@ -111,7 +111,7 @@ impl Arena {
     /// Returns the pages between the blocks to the system. For an arena that gets no more blocks.
     pub(super) fn discard_gaps(&mut self) {
         let Mapping { start, size, .. } = *self.blocks.allocator();
-        pages::refuse_huge(start, size);
+        pages::split_huge(start, size);
         // The allocator does not list its gaps. So they are allocated, the largest first.
         let mut gaps = Vec::new();
         for size in successors(Some(size), |size| Some(size / 2).filter(|half| *half > 2 * PAGE)) {

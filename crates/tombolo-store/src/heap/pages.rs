@@ -74,6 +74,18 @@ pub(super) fn refuse_huge(start: *mut u8, size: usize) {
     unsafe { libc::madvise(start.cast(), size, libc::MADV_NOHUGEPAGE) };
 }
 
+/// Breaks the huge pages of a mapping of [`map_huge`] into ordinary ones. What [`discard`] takes out
+/// of a huge page is not freed: it only stops counting as resident, and a control group still
+/// charges for it.
+pub(super) fn split_huge(start: *mut u8, size: usize) {
+    refuse_huge(start, size);
+    for page in (0..size).step_by(HUGE) {
+        // SAFETY: The advice changes no content. To follow it for a part of a huge page, Linux
+        // splits that page at once.
+        unsafe { libc::madvise(start.wrapping_add(page).cast(), PAGE, libc::MADV_COLD) };
+    }
+}
+
 /// Returns the whole pages within a block to the system. The block's content is lost.
 pub(super) fn discard(block: *mut u8, size: usize) {
     let before = block.align_offset(PAGE);
@@ -121,7 +133,7 @@ pub(super) fn tune_elsewhere(arenas: i32, mapped_from: i32) {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{HUGE, PAGE, map_huge, touch_ahead, unmap_huge};
+    use super::{HUGE, PAGE, map_huge, split_huge, touch_ahead, unmap_huge};
     use parking_lot::Mutex;
     use std::fs;
     use std::time::{Duration, Instant};
@@ -139,6 +151,10 @@ pub(super) mod tests {
 
     /// The system's flags of the mapping that contains this address.
     pub(in crate::heap) fn flags(address: usize) -> String {
+        property(address, "VmFlags:")
+    }
+
+    fn property(address: usize, name: &str) -> String {
         let maps = fs::read_to_string("/proc/self/smaps").expect("Linux has it");
         let mut within = false;
         for line in maps.lines() {
@@ -147,11 +163,21 @@ pub(super) mod tests {
             if let Some((Some(start), Some(end))) = span.map(|(a, b)| (number(a), number(b))) {
                 within = (start..end).contains(&address);
             }
-            if within && line.starts_with("VmFlags:") {
+            if within && line.starts_with(name) {
                 return line.to_owned();
             }
         }
         panic!("no mapping has {address:x}");
+    }
+
+    #[test]
+    fn no_huge_page_is_left_after_a_split() {
+        let start = map_huge(4 * HUGE).expect("the system has memory").as_ptr();
+        // SAFETY: The pages are mapped.
+        unsafe { start.write_bytes(7, 4 * HUGE) };
+        split_huge(start, 4 * HUGE);
+        assert!(property(start.addr(), "AnonHugePages:").ends_with(" 0 kB"));
+        unmap_huge(start, 4 * HUGE);
     }
 
     #[test]
