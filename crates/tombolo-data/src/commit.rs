@@ -174,17 +174,18 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
         // The asker owns the records, which matters in tables with `owner_down=hide`.
         let owner = request.map(|(request, _)| request.id.origin);
-        let changes = writes.iter().map(|(record, write)| match write.change(owner) {
+        let changes = writes.steps().map(|(record, write)| match write.change(owner) {
             Change::Delete if writes.is_spared.is_some() => (record, Change::Retract),
             change => (record, change),
         });
         self.make_room(changes.clone(), &|key| writes.concern(key))?;
         let now = began.max(self.now);
-        let late = self.expiring_meanwhile(writes, began, now);
+        let count = writes.steps().count();
+        let late = self.expiring_meanwhile(writes, count, began, now);
         let in_time = changes.filter(|(record, change)| {
             late.is_empty() || member_of(record, *change).is_none_or(|key| !late.contains(key))
         });
-        let last = self.write(now, in_time, writes.iter().len() > 1, request);
+        let last = self.write(now, in_time, count > 1, request);
         for found in writes.shrunk().filter_map(|key| self.records.collection(key, now)) {
             self.keyspace.cleaner.note(&*found);
         }
@@ -223,17 +224,18 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     }
 
     /// Returns the written collections that were alive when a transaction `began`, but whose
-    /// deadline is not after the last stamp of its commit at `now`.
+    /// deadline is not after the last stamp of its commit of `count` writes at `now`.
     ///
     /// A member with such a stamp would count as a new collection that never expires. It belongs to
     /// the old one, which is over, so it is not written at all.
     fn expiring_meanwhile<'k>(
         &self,
         writes: &'k Writes,
+        count: usize,
         began: Millis,
         now: Millis,
     ) -> BTreeSet<&'k [u8]> {
-        let others = writes.iter().len() as u64 - 1;
+        let others = count as u64 - 1;
         let last = Stamp(self.next_stamp(now).0.saturating_add(others)).millis();
         let expires = |key: &&[u8]| {
             let lifetime = match writes.get(&PartKey::lifetime(key).to_bytes()) {

@@ -3,6 +3,7 @@
 use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
 use crate::records::{Collection, ORDERED};
 use crate::slots::{Reusable, Slots};
+use crate::subject::Subject;
 use crate::written_keys::WrittenKeys;
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,6 +24,9 @@ pub(crate) struct Write {
     serial: u64,
     /// Number of the attempt that made this write.
     attempt: usize,
+    /// For a removal: the value that an earlier attempt had put. It is written all the same, so
+    /// that WATCH and notifications on every node see that the key came and went.
+    passing: Option<Box<Write>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -71,7 +75,20 @@ impl Write {
 
     fn size(&self, record: &[u8]) -> usize {
         // Deletes are free, so that a full node can always be emptied.
-        if self.kind == Kind::Delete { 0 } else { OVERHEAD + record.len() + self.value.len() }
+        let own =
+            if self.kind == Kind::Delete { 0 } else { OVERHEAD + record.len() + self.value.len() };
+        own + self.passing.as_ref().map_or(0, |put| OVERHEAD + record.len() + put.value.len())
+    }
+
+    /// This write, after its passing value if that was put in the attempt `since` or later.
+    #[inline]
+    fn steps<'w>(
+        &'w self,
+        record: &'w [u8],
+        since: usize,
+    ) -> impl Iterator<Item = (&'w [u8], &'w Write)> + Clone {
+        let passing = self.passing.as_deref().filter(|put| put.attempt >= since);
+        passing.into_iter().chain([self]).map(move |write| (record, write))
     }
 }
 
@@ -183,15 +200,22 @@ impl Writes {
             .map(|place| self.records.get(*self.order.get(place).unwrap_or(&place)))
     }
 
-    /// The writes of the present attempt, in the order in which they were made.
+    /// The same with the passing values: all that the commit writes.
+    #[inline]
+    pub(crate) fn steps(&self) -> impl Iterator<Item = (&[u8], &Write)> + Clone {
+        self.iter().flat_map(|(record, write)| write.steps(record, 0))
+    }
+
+    /// The steps of the present attempt, in the order in which they were made.
     pub(crate) fn of_attempt(&self) -> impl Iterator<Item = (&[u8], &Write)> {
-        let Savepoint { writes, replaced, patches, .. } = self.savepoint;
+        let Savepoint { attempt, writes, replaced, patches, .. } = self.savepoint;
         let mut all: Vec<usize> = (writes..self.records.len()).collect();
         all.extend(self.replaced[replaced..].iter().map(|(at, _)| *at));
         all.extend(self.patches[patches..].iter().map(|patch| patch.at));
         all.sort_unstable_by_key(|at| (self.records.get(*at).1.serial, *at));
         all.dedup();
-        all.into_iter().map(|at| self.records.get(at))
+        let all = all.into_iter().map(|at| self.records.get(at));
+        all.flat_map(move |(record, write)| write.steps(record, attempt))
     }
 
     /// The keys of the collections that were written to.
@@ -251,10 +275,19 @@ impl Writes {
         let at = known.unwrap_or_else(|| self.records.push(record));
         let (_, write) = self.records.get_mut(at);
         // Only the first write after a savepoint replaces one that a rollback needs.
-        if known.is_some() && write.attempt < self.savepoint.attempt {
+        let is_earlier = known.is_some() && write.attempt < self.savepoint.attempt;
+        if is_earlier {
             self.replaced.push((at, write.clone()));
         }
         self.bytes -= write.size(record);
+        let arrives =
+            |kind, value: &[u8]| kind != Kind::Delete && Subject::arrival(record, value).is_some();
+        if known.is_some() && arrives(kind, value) {
+            write.passing = None;
+        } else if is_earlier && arrives(write.kind, &write.value) {
+            let value = std::mem::take(&mut write.value);
+            write.passing = Some(Box::new(Write { value, passing: None, ..*write }));
+        }
         // A value that this transaction has put has no original yet. It stays new, and keeps its
         // place.
         if known.is_none() || !matches!(kind, Kind::Renew(..)) {

@@ -128,6 +128,10 @@ fn a_watch_notices_a_key_that_came_and_went() {
             clients[writer].ask("set k 1", "+OK|");
             clients[writer].ask("del k", ":1|");
             clients[watcher].ask(&format!("multi\r\n{queued}\r\nexec"), "+OK|+QUEUED|*-1|");
+            clients[watcher].ask("watch k", "+OK|");
+            clients[writer]
+                .ask("multi\r\nset k 1\r\ndel k\r\nexec", "+OK|+QUEUED|+QUEUED|*2|+OK|:1|");
+            clients[watcher].ask(&format!("multi\r\n{queued}\r\nexec"), "+OK|+QUEUED|*-1|");
         }
         clients[watcher].ask("watch k", "+OK|");
         clients[writer].ask("set unwatched 1", "+OK|");

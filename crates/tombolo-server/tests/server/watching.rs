@@ -41,6 +41,28 @@ fn a_key_that_came_and_went_has_changed() {
 }
 
 #[test]
+fn a_key_that_came_and_went_in_one_request_has_changed() {
+    let servers = pair();
+    let script = "redis.call('set',KEYS[1],1);return(redis.call('del',KEYS[1]))";
+    for (watcher, writer) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        let [mut watcher, mut writer] = [watcher, writer].map(|node| servers[node].connect());
+        for (lines, replies) in [
+            ("set k v\r\ndel k", "+OK|:1|"),
+            ("incr k\r\ndel k", ":1|:1|"),
+            ("lpush k v\r\nrpop k", ":1|$1|v|"),
+            ("zadd k 1 m\r\nzincrby k 1 m\r\nzrem k m", ":1|$1|2|:1|"),
+            ("multi\r\nhset k f v\r\nhdel k f\r\nexec", "+OK|+QUEUED|+QUEUED|*2|:1|:1|"),
+            (&format!("eval \"{script}\" 1 k"), ":1|"),
+        ] {
+            watcher.ask("watch k", "+OK|");
+            writer.ask(lines, replies);
+            assert!(!exec(&mut watcher, &["set out 1"]), "{lines}");
+            watcher.ask("exists k", ":0|");
+        }
+    }
+}
+
+#[test]
 fn keys_of_several_databases_are_watched_together() {
     let servers = pair();
     let [mut writer, mut watcher] = servers.each_ref().map(Server::connect);
