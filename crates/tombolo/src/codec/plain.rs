@@ -39,10 +39,14 @@ where
         }
     };
     let nulls = |json: &[u8]| json.windows(4).filter(|word| word == b"null").count();
-    if nulls(&bytes) > 0 {
-        let exact = packed(value).and_then(|it| msgpack::json::show(&it, usize::MAX));
+    if let Some(packed) = (nulls(&bytes) > 0).then(|| packed(value)).flatten() {
+        let exact = msgpack::json::show(&packed, usize::MAX);
         if exact.is_some_and(|exact| nulls(exact.as_bytes()) < nulls(&bytes)) {
             return Err(EncodeError::unreadable("value", "JSON has only finite numbers"));
+        }
+        let mut reader = Reader { rest: &packed };
+        if std::iter::from_fn(|| reader.item()).any(|item| matches!(item, Item::Extension(..))) {
+            return Err(EncodeError::unreadable("value", "in JSON, `Some(None)` is `None`"));
         }
     }
     if cfg!(debug_assertions) {
@@ -187,6 +191,7 @@ mod tests {
         is(Some("a".to_owned()), b"\"a\"");
         assert!(encode::<f64, f64>(&f64::NAN).is_err());
         assert!(encode::<Option<f64>, _>(&Some(f64::INFINITY)).is_err());
+        assert!(encode::<Vec<Option<Option<u8>>>, _>(&vec![None, Some(None::<u8>)]).is_err());
         is((None::<u8>, "null".to_owned()), br#"[null,"null"]"#);
         is(std::collections::HashSet::from([7_u8]), b"\x07");
         for float in (1..200).map(|number| f64::from(number).sqrt() / 7e5) {

@@ -386,3 +386,12 @@ fn a_value_of_another_type_is_not_converted() {
     assert_eq!(decode::<f32>(&bytes_of(&0.1_f64)), Ok(0.1));
     assert!(decode::<f32>(&bytes_of(&0.123_456_789_012_f64)).is_err());
 }
+
+#[test]
+fn integer_keys_of_a_map_from_json_are_read_without_an_example() {
+    let json = serde_json::value::RawValue::from_string(r#"{"7":"8"}"#.to_owned()).unwrap();
+    let bytes = super::json::write_value(tombolo_core::Kind::Set, &json, None).unwrap();
+    let read: std::collections::BTreeMap<u32, String> = super::decode_value(&bytes).unwrap();
+    assert_eq!(read, [(7, "8".to_owned())].into());
+    assert!(super::decode_value::<std::collections::BTreeMap<u32, u32>>(&bytes).is_err());
+}

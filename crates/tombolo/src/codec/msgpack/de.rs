@@ -12,12 +12,14 @@ use std::str::FromStr;
 pub(super) struct Decoder<'de> {
     reader: Reader<'de>,
     depth: usize,
+    /// True within the key of a map.
+    is_name: bool,
 }
 
 impl<'de> Decoder<'de> {
     #[inline]
     pub(super) fn new(bytes: &'de [u8]) -> Decoder<'de> {
-        Decoder { reader: Reader { rest: bytes }, depth: 0 }
+        Decoder { reader: Reader { rest: bytes }, depth: 0, is_name: false }
     }
 
     /// Returns the number of bytes that were not decoded.
@@ -29,6 +31,18 @@ impl<'de> Decoder<'de> {
     #[inline]
     fn item(&mut self) -> Result<Item<'de>, Error> {
         self.reader.item().ok_or_else(|| Error::custom("the bytes are no MessagePack or too few"))
+    }
+
+    /// Decodes an integer. As the key of a map it may be a text, which is all that JSON has there.
+    #[inline]
+    fn integer<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+        let item = match self.item()? {
+            Item::Text(text) if self.is_name => {
+                utf8(text)?.parse().map_or(Item::Text(text), Item::Integer)
+            }
+            item => item,
+        };
+        self.visit(item, visitor)
     }
 
     fn nested<T>(
@@ -123,8 +137,22 @@ fn as_f32(number: f64) -> f64 {
     if nearest == number { nearest } else { (number as f32).to_string().parse().unwrap_or(nearest) }
 }
 
+macro_rules! integers {
+    ($($method:ident)+) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.integer(visitor)
+        })+
+    };
+}
+
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
+
+    integers! {
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+    }
 
     #[inline]
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -228,8 +256,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 char str string unit unit_struct seq tuple tuple_struct
-        map identifier
+        bool char str string unit unit_struct seq tuple tuple_struct map identifier
     }
 }
 
@@ -284,7 +311,10 @@ impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
             self.left -= 1;
             return seed.deserialize(BorrowedStrDeserializer::new(name)).map(Some);
         }
-        de::SeqAccess::next_element_seed(self, seed)
+        let outer = std::mem::replace(&mut self.decoder.is_name, true);
+        let key = de::SeqAccess::next_element_seed(self, seed);
+        self.decoder.is_name = outer;
+        key
     }
 
     #[inline]
