@@ -85,14 +85,13 @@ pub mod conflict {
 pub mod raw {
     pub use crate::backup::capture::TableCapture;
     pub use crate::clock::cluster_time;
-    pub use crate::memory::{Account, OverBudget};
+    pub use crate::memory::Account;
     pub use crate::model::record::RawRecord;
     pub use crate::patience::{aside, runtime};
     pub use crate::table::batch::RawBatch;
     pub use crate::table::convergence::Digest;
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
-    pub use crate::table::pause::Turn;
     pub use crate::table::transact::Call;
     pub use crate::table::{RawTable, Value, Version};
     pub use crate::topics::LocalTopics;

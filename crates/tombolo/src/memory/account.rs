@@ -1,15 +1,9 @@
 //! Accounts of the memory that clients make a node hold.
 
 use super::limit::{Entry, Memory};
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-
-/// Error of [`Account::hold`]: the node's clients are over their budget, and none holds more than
-/// this one. The account is closed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the clients of this node hold too much memory, and this one the most")]
-pub struct OverBudget;
+use std::{fmt, io};
 
 /// The memory that one client makes a node hold, such as its requests and unsent replies; from
 /// [`Node::account`](crate::Node::account).
@@ -43,17 +37,18 @@ impl Account {
     ///
     /// # Errors
     ///
-    /// [`OverBudget`] if this account is closed. The caller must free the memory then.
+    /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the node's clients are over
+    /// their budget and none holds more. The caller must free the memory then.
     #[inline]
-    pub fn hold(&self, bytes: usize) -> Result<(), OverBudget> {
+    pub fn hold(&self, bytes: usize) -> io::Result<()> {
         self.hold_and_promise(bytes, 0)
     }
 
     /// Does the same as [`Account::hold`], for a client that will allocate `promised` bytes more.
     #[inline]
-    pub(crate) fn hold_and_promise(&self, bytes: usize, promised: usize) -> Result<(), OverBudget> {
+    pub(crate) fn hold_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {
         self.memory.change(&self.entry, bytes, promised);
-        if self.is_closed() { Err(OverBudget) } else { Ok(()) }
+        if self.is_closed() { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
     /// Returns true if the budget has closed the account.
@@ -84,17 +79,17 @@ mod tests {
     #[test]
     fn the_largest_account_is_closed_whoever_grows() {
         let (_, [hoarder, honest]) = accounts(800 * MIB);
-        assert_eq!(hoarder.hold(600 * MIB), Ok(()));
-        assert_eq!(honest.hold(400 * MIB), Ok(()));
+        hoarder.hold(600 * MIB).unwrap();
+        honest.hold(400 * MIB).unwrap();
         assert!(hoarder.is_closed());
-        assert_eq!(honest.hold(950 * MIB), Err(OverBudget));
+        assert!(honest.hold(950 * MIB).is_err());
     }
 
     #[test]
     fn memory_that_is_about_to_be_freed_closes_no_further_account() {
         let (memory, [first, second, third]) = accounts(800 * MIB);
-        assert_eq!([first.hold(600 * MIB), second.hold(400 * MIB)], [Ok(()); 2]);
-        assert_eq!(third.hold(MIB), Ok(()));
+        first.hold(600 * MIB).and(second.hold(400 * MIB)).unwrap();
+        third.hold(MIB).unwrap();
         assert!(!second.is_closed());
         assert_eq!(memory.closed_accounts(), 1);
         drop((first, second, third));
@@ -105,7 +100,7 @@ mod tests {
     fn what_peers_hold_is_at_the_expense_of_clients() {
         let (memory, [client]) = accounts(800 * MIB);
         let peers = Account::of_peers(&memory);
-        assert_eq!([client.hold(100 * MIB), peers.hold(850 * MIB)], [Ok(()); 2]);
+        client.hold(100 * MIB).and(peers.hold(850 * MIB)).unwrap();
         assert!(client.is_closed());
     }
 }

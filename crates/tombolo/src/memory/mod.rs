@@ -7,5 +7,5 @@
 mod account;
 mod limit;
 
-pub use account::{Account, OverBudget};
+pub use account::Account;
 pub(crate) use limit::Memory;

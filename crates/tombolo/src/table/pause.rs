@@ -5,7 +5,6 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::shared::turnstile::{Busy, Turnstile};
 use crate::table::RawTable;
-use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::SemaphorePermit;
@@ -32,17 +31,10 @@ impl Drop for PauseGuard {
 
 /// Turn of a writer that waited for the end of a pause; see [`RawTable::unpaused`]. Dropping it
 /// lets the next waiting writer go.
-#[must_use = "the next writer in line goes as soon as the turn is dropped"]
-pub struct Turn<'t> {
+struct Turn<'t> {
     turnstile: &'t Turnstile,
     /// Place in the queue; `None` if the writer did not have to wait.
     _place: Option<(SemaphorePermit<'t>, Busy<'t>)>,
-}
-
-impl fmt::Debug for Turn<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Turn").field("has_waited", &self._place.is_some()).finish_non_exhaustive()
-    }
 }
 
 impl RawTable {
@@ -110,8 +102,8 @@ impl RawTable {
     }
 
     /// Waits until the table is not paused and every writer that began to wait earlier has written.
-    /// Drop the turn after the write, so that the next writer can go. If there is nothing to wait
-    /// for, the call costs one load of an atomic.
+    /// Returns this writer's turn: drop it after the write, so that the next writer can go. If
+    /// there is nothing to wait for, the call costs one load of an atomic.
     ///
     /// The table may be paused again while the turn is held. The write then fails with
     /// [`WriteError::Paused`], and the caller should wait again.
@@ -120,7 +112,7 @@ impl RawTable {
     ///
     /// [`WriteError::Withdrawn`] if the table is dropped first, [`WriteError::Stopped`] if the node
     /// stops.
-    pub async fn unpaused(&self) -> Result<Turn<'_>, WriteError> {
+    pub async fn unpaused(&self) -> Result<impl Send + use<'_>, WriteError> {
         let turnstile = self.turnstile();
         if turnstile.is_free() {
             return Ok(Turn { turnstile, _place: None });

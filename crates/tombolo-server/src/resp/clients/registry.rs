@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tombolo::Node;
-use tombolo::raw::{Account, OverBudget};
+use tombolo::raw::Account;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::Protocol;
 
@@ -162,7 +162,10 @@ impl Task {
     fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
         let task = self.clone();
         node.account(move || {
-            tracing::warn!("closed the Redis connection of {address}: {OverBudget}");
+            tracing::warn!(
+                "closed the Redis connection of {address}: the clients of this node hold too much \
+                 memory, and this one the most"
+            );
             task.abort();
         })
     }

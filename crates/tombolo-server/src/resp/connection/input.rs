@@ -39,7 +39,7 @@ pub(super) async fn hung_up(
         // The connection's own account is out of reach while its command waits.
         let account = account.get_or_insert_with(|| client.open_account(&shared.node));
         if let Err(error) = account.hold(buffer.held().saturating_sub(before)) {
-            return io::Error::other(error);
+            return error;
         }
     }
     while stream.tcp().ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {

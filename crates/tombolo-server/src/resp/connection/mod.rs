@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tombolo::raw::{OverBudget, aside};
+use tombolo::raw::aside;
 use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, UpcomingKeys};
 
 use self::input::poll_receive;
@@ -258,7 +258,7 @@ impl Connection {
             if self.reply.bytes().is_empty() {
                 let _ = self.stream.try_write(OVER_BUDGET).and_then(|_| self.stream.try_flush());
             }
-            io::Error::other(OverBudget)
+            io::ErrorKind::OutOfMemory.into()
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tombolo::raw::{RawTable, Turn};
+use tombolo::raw::RawTable;
 use tombolo_redis::protocol::{Args, Failure, Protocol};
 use tombolo_redis::spec::{ADMIN, AT_ONCE, Done, LISTENING, NO_AUTH, READ, Spec, WRITE};
 
@@ -113,7 +113,7 @@ impl Pause {
 
     /// Waits for the end of the pause. Returns the command's turn at a table: the writers that came
     /// later wait until it is dropped.
-    pub(crate) async fn ended(&self) -> Option<Turn<'_>> {
+    pub(crate) async fn ended(&self) -> Option<impl Send + use<'_>> {
         match self {
             Pause::OfClients { shared, is_write } => {
                 shared.client_pause.ended(*is_write).await;
