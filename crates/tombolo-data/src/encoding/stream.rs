@@ -223,11 +223,30 @@ pub(crate) struct Definition {
 }
 
 /// The place of a group in one run.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mark {
     /// The group is done with the run's entries up to this id.
     pub(crate) passed: StreamId,
     pub(crate) progress: Progress,
+    /// Ids that the mark has passed although entries were missing, in ascending order.
+    pub(crate) gaps: Vec<Gap>,
+}
+
+impl Mark {
+    /// A mark without gaps.
+    pub(crate) fn at(passed: StreamId, progress: Progress) -> Mark {
+        Mark { passed, progress, gaps: Vec::new() }
+    }
+}
+
+/// Ids at which a run had no entry when a group passed them. Their entries were removed, or only a
+/// node that had ended had them. Only their return tells which.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Gap {
+    /// The id to which the mark goes back if the gap fills.
+    pub(crate) back_to: StreamId,
+    pub(crate) first: StreamId,
+    pub(crate) last: StreamId,
 }
 
 /// The last attempt and the last success of a consumer, in milliseconds since the Unix epoch.

@@ -144,7 +144,7 @@ impl StreamMut<'_, '_> {
         let stream = self.stream()?;
         let at = self.own_run();
         for group in stream.groups().filter(|group| group.last_delivered() >= first) {
-            let mark = Mark { passed: group.last_delivered(), progress: group.progress };
+            let mark = Mark::at(group.last_delivered(), group.progress);
             self.put(&group.mark_in(self.runs[at].0), &mark)?;
         }
         Ok(())
@@ -289,7 +289,7 @@ impl StreamMut<'_, '_> {
         self.put(&Section::Groups.name(group), &Definition { floor, generation, progress })?;
         for (id, run) in self.runs.clone() {
             if run.first > StreamId::MIN && run.first <= after {
-                let mark = Mark { passed: after.min(run.last), progress };
+                let mark = Mark::at(after.min(run.last), progress);
                 self.put(&mark_name(group, generation, &id), &mark)?;
             }
         }
@@ -297,7 +297,7 @@ impl StreamMut<'_, '_> {
     }
 
     pub(super) fn put(&mut self, name: &[u8], value: &impl Serialize) -> Done {
-        self.editor.put(name, &encode(value, Vec::with_capacity(64)), None)
+        self.editor.put(name, &encode(value, Vec::with_capacity(128)), None)
     }
 
     fn writer(&self) -> [u8; 8] {
@@ -361,7 +361,7 @@ impl StreamMut<'_, '_> {
                     self.editor.remove_known(mark.name())?;
                 }
             }
-            let mark = Mark { passed: group.passed(own, &run), progress: group.progress };
+            let mark = Mark::at(group.passed(own, &run), group.progress);
             self.put(&group.mark_in(own), &mark)?;
         }
         Ok(())

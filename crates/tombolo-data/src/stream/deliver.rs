@@ -4,7 +4,7 @@ use super::change::StreamMut;
 use super::group::{Consumer, Counts, Pending};
 use super::read::{Stream, StreamEntry};
 use crate::encoding::StreamId;
-use crate::encoding::stream::{Delivery, Mark, Progress, RunId, Section, Times, decode};
+use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times, decode};
 use crate::error::TransactionError;
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -14,6 +14,9 @@ const PRECISION: u64 = 10;
 
 /// Number of pending entries that a claim looks at, for each that it may return.
 const ATTEMPTS: usize = 10;
+
+/// Number of gaps that a mark remembers: the first half of them, and the latest.
+const GAPS: usize = 32;
 
 /// A consumer group that a transaction changes; from [`StreamMut::group_mut`].
 ///
@@ -39,8 +42,10 @@ struct Backlog<'s, I> {
     before: StreamId,
     passed: StreamId,
     last: StreamId,
-    /// True if this node has every entry of the run that was not removed.
+    /// True if no entry of the run is on its way to this node.
     is_complete: bool,
+    /// The gaps that were passed. `None` for this writer's run, in which nothing can be missing.
+    gaps: Option<Vec<Gap>>,
     later: I,
     next: Option<StreamEntry<'s>>,
 }
@@ -52,8 +57,21 @@ impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
         let next = self.later.find(|entry| entry.run == self.run);
         self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
         if self.is_complete {
+            self.note_gap(next.map_or(self.last, |entry| entry.previous));
             self.passed = next.and_then(|entry| entry.id.previous()).unwrap_or(self.last);
         }
+    }
+
+    /// Notes that the run has no entry after the passed ones, up to `last`.
+    fn note_gap(&mut self, last: StreamId) {
+        let Some(first) = self.passed.next().filter(|first| *first <= last) else { return };
+        let Some(gaps) = &mut self.gaps else { return };
+        if gaps.len() >= GAPS {
+            // The later gaps now stand for this one, too.
+            let Gap { back_to, .. } = gaps.remove(GAPS / 2);
+            gaps[GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
+        }
+        gaps.push(Gap { back_to: self.passed, first, last });
     }
 }
 
@@ -99,10 +117,20 @@ impl GroupMut<'_, '_, '_> {
             let passed = group.passed(*id, run);
             let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
             let is_complete = !stream.has_holes || self.stream.has_written(run);
+            let known = || group.mark(*id).map(|mark| mark.gaps.clone()).unwrap_or_default();
+            let gaps = (!self.stream.has_written(run)).then(known);
             let later = stream.range(from..=run.last);
             let last = run.last;
-            let mut backlog =
-                Backlog { run: *id, before: passed, passed, last, is_complete, later, next: None };
+            let mut backlog = Backlog {
+                run: *id,
+                before: passed,
+                passed,
+                last,
+                is_complete,
+                gaps,
+                later,
+                next: None,
+            };
             backlog.advance();
             backlogs.push(backlog);
         }
@@ -128,8 +156,10 @@ impl GroupMut<'_, '_, '_> {
         {
             progress.read = Some(counts.added);
         }
-        for Backlog { run, passed, .. } in backlogs.iter().filter(|it| it.passed > it.before) {
-            self.stream.put(&group.mark_in(*run), &Mark { passed: *passed, progress })?;
+        backlogs.retain(|backlog| backlog.passed > backlog.before);
+        for Backlog { run, passed, gaps, .. } in backlogs {
+            let mark = Mark { passed, progress, gaps: gaps.unwrap_or_default() };
+            self.stream.put(&group.mark_in(run), &mark)?;
         }
         self.note_attempt(consumer, delivered > 0 && needs_acknowledgement)?;
         Ok(delivered)

@@ -2,10 +2,15 @@
 
 use super::read::{Stream, added};
 use crate::encoding::StreamId;
-use crate::encoding::stream::{Definition, Delivery, Mark, Progress, Run, RunId, Section, Times};
+use crate::encoding::stream::{
+    Definition, Delivery, Gap, Mark, Progress, Run, RunId, Section, Times,
+};
 use crate::encoding::stream::{Generation, decode, filing_of, mark_name};
 use crate::records::Member;
 use std::ops::{Range, RangeInclusive};
+
+/// Number of entries of other runs in a gap behind which nobody looks for those of its own.
+const STRANGERS: usize = 64;
 
 /// A consumer group; from [`Stream::group`].
 #[derive(Clone, Debug)]
@@ -125,8 +130,18 @@ impl Stream {
         let name = &record.name()[1..];
         let Definition { floor, generation, progress } = decode(record.value());
         let marks = self.below(mark_name(name, generation, &[]));
-        let marks: Vec<(RunId, Mark)> =
+        let mut marks: Vec<(RunId, Mark)> =
             marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
+        // Amid a sync, a mark may arrive before the removals that made its gaps.
+        for (run, mark) in marks.iter_mut().filter(|_| !self.has_holes) {
+            let is_filled = |gap: &Gap| {
+                self.range(gap.first..=gap.last).take(STRANGERS).any(|entry| entry.run == *run)
+            };
+            if let Some(at) = mark.gaps.iter().position(is_filled) {
+                mark.passed = mark.gaps[at].back_to;
+                mark.gaps.truncate(at);
+            }
+        }
         let progress = marks.iter().map(|(_, mark)| mark.progress).fold(progress, Progress::max);
         Group { stream: self, name, floor, generation, marks, progress }
     }
@@ -255,10 +270,13 @@ impl<'s> Group<'s> {
         mark_name(self.name, self.generation, &run)
     }
 
+    pub(super) fn mark(&self, run: RunId) -> Option<&Mark> {
+        Some(&self.marks[self.marks.binary_search_by_key(&run, |(id, _)| *id).ok()?].1)
+    }
+
     /// Returns the id up to which the group is done with a run.
     pub(super) fn passed(&self, id: RunId, run: &Run) -> StreamId {
-        let at = self.marks.binary_search_by_key(&id, |(run, _)| *run);
-        let marked = at.map_or(StreamId::MIN, |at| self.marks[at].1.passed);
+        let marked = self.mark(id).map_or(StreamId::MIN, |mark| mark.passed);
         marked.max(self.floor).max(run.first.previous().unwrap_or_default())
     }
 }

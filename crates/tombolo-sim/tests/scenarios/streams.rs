@@ -120,6 +120,21 @@ fn a_leader_that_is_catching_up_passes_no_entry_that_may_still_arrive() {
 }
 
 #[test]
+fn a_group_goes_back_for_entries_that_a_forgotten_node_brings() {
+    on_two_nodes(&format!(
+        "{SPLIT} \n send 0 XADD k0 1-1 v a
+         {SYNC_BEGINS} \n {SPLIT}
+         catching-up 1
+         forget 1 0 \n wait 600
+         caught-up 1
+         read 1 XLEN k0 = 0
+         send 1 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
+         heal 0 1 \n link 0 1 \n wait 300
+         read 1 XLEN k0 = 1"
+    ));
+}
+
+#[test]
 fn a_leader_that_is_catching_up_keeps_a_pending_entry_that_may_still_arrive() {
     on_two_nodes(&format!(
         "{SPLIT} \n send 0 XADD k0 1-1 v a ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >

@@ -226,7 +226,10 @@ impl<T: Item> Ranked<T> {
         let mut at = rank;
         loop {
             match &**node {
+                Node::Leaf(items) if rank + 1 == self.len => return Some((items, items.len() - 1)),
                 Node::Leaf(items) => return Some((items, at)),
+                // Queues and streams ask for their last item at every write.
+                Node::Inner(children) if rank + 1 == self.len => node = &children.last()?.node,
                 Node::Inner(children) => {
                     let child = children.iter().find(|child| {
                         let here = at < child.len;

@@ -33,6 +33,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "true",
     },
     Mutant {
+        name: "stream: a mark does not go back to a gap that has filled",
+        seeds: 0,
+        file: "stream/group.rs",
+        right: "mark.passed = mark.gaps[at].back_to;",
+        wrong: "",
+    },
+    Mutant {
         name: "stream: a claim drops an entry that may still arrive",
         seeds: 0,
         file: "stream/deliver.rs",

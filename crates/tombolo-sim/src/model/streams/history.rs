@@ -301,7 +301,7 @@ impl StreamHistory {
                     .any(|(at, by, ids)| by == group && ids.contains(id) && counts(*at))
         };
         let shown = key.entries.iter().filter(|it| stream.entries.get(&it.id) == Some(&it.value));
-        let mut left = shown.filter(|it| !witness.has_lost && !is_done(&it.id));
+        let mut left = shown.filter(|it| !is_done(&it.id));
         let Some(entry) = left.find(|it| self.must_stay(key, it, witness.latest)) else {
             return Ok(());
         };
