@@ -6,6 +6,7 @@
 use crate::editor::Editor;
 use crate::encoding::CollectionType;
 use crate::encoding::stream::is_name;
+use crate::encoding::stream::{RunId, copied};
 use crate::error::TransactionError;
 use crate::list::End;
 use crate::members::Members;
@@ -16,6 +17,10 @@ use crate::value::Value;
 use serde::{Deserialize, Serialize, Serializer};
 use std::time::SystemTime;
 use tombolo_core::Millis;
+
+/// The salt of the runs of a restored stream, which another island must not be extending. It keeps
+/// their order, so that a second restore finds them the same.
+const RESTORED: RunId = [0, 0, 0, 0, 0, 0, 0, 1];
 
 /// Largest number of members in a piece.
 const MEMBERS: usize = 1_024;
@@ -224,7 +229,10 @@ impl<'a> Piece<'a> {
             }
             Type::Stream => {
                 let mut stream = Editor::open(transaction, key, CollectionType::Stream)?;
-                items.try_for_each(|item| stream.put(item.name, item.value, None))
+                items.try_for_each(|item| {
+                    let (name, value) = copied(item.name, item.value, RESTORED);
+                    stream.put(&name, &value, None)
+                })
             }
         }?;
         // Every piece sets the expiry. If that passes between two pieces, the second would
@@ -318,7 +326,15 @@ impl Comparison {
         };
         let mut rank = remaining.rank;
         let mut held = remaining.items().inspect(|(next, _)| rank = *next);
-        let is_equal = saved.all(|item| held.next().is_some_and(|(_, held)| held == *item));
+        let is_restored = |item: &Item<'_>, held: Item<'_>| {
+            let (name, value) = copied(item.name, item.value, RESTORED);
+            held.name == name && held.value == value
+        };
+        let is_stream = piece.of() == Some(Type::Stream);
+        let is_equal = saved.all(|item| {
+            held.next()
+                .is_some_and(|(_, held)| held == *item || is_stream && is_restored(item, held))
+        });
         if !is_equal || piece.is_last && held.next().is_some() {
             self.found = Found::Different;
         }

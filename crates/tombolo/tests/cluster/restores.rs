@@ -273,3 +273,29 @@ async fn a_node_that_is_catching_up_compares_no_key_before_it_has_caught_up() {
     assert_eq!(counts(&restored(&nodes[1], &file, false).await[0]), [0, 32, 0, 0]);
     assert!(content(&tables[0]).iter().all(|(_, value)| value == b"saved"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_is_restored_in_a_split_delivers_the_entries_of_the_other_island() {
+    let (nodes, _) = database().await;
+    let mut streams = Vec::new();
+    for node in &nodes {
+        streams.push(node.database("db").await.unwrap().stream::<String, u8>("s"));
+    }
+    streams[0].create_group("g").await.unwrap();
+    let saved = streams[0].push([("n", &1)]).await.unwrap();
+    let file = file(&nodes[0], Some("db")).await;
+    streams[0].push([("n", &2)]).await.unwrap();
+    cut_apart(&nodes[..2], &nodes[2..]);
+    until("the nodes are apart", || nodes[2].status().links.is_empty()).await;
+    let other = streams[0].push([("n", &3)]).await.unwrap();
+    assert_eq!(counts(&restored(&nodes[2], &file, false).await[0]), [0, 1, 0, 0]);
+    assert_eq!(counts(&restored(&nodes[2], &file, false).await[0]), [0, 0, 1, 0]);
+    heal_all(&nodes);
+    let has_both = |at: usize| {
+        let all = streams[at].after(tombolo::StreamId::MIN, 9).unwrap();
+        all.iter().map(|(id, _)| *id).eq([saved, other])
+    };
+    until("the islands have merged", || (0..3).all(has_both)).await;
+    let delivered = streams[0].wait_deliver("g", "c", 9, PATIENCE).await.unwrap();
+    assert!(delivered.iter().map(|(id, _)| *id).eq([saved, other]));
+}
