@@ -512,10 +512,7 @@ impl Members {
         if known.state == MemberState::Up {
             return Err(AdminError::Up(name.into()));
         }
-        // A goodbye is final, so the `forgotten` count need not change.
-        if !known.member.left {
-            known.member.forgotten = known.member.forgotten.saturating_add(1);
-        }
+        known.member.forgotten = known.member.forgotten.saturating_add(1);
         self.retire(name);
         Ok(())
     }

@@ -24,6 +24,21 @@ fn a_newer_process_of_a_name_takes_the_place_of_the_older() {
 }
 
 #[test]
+fn a_member_that_has_left_is_forgotten_on_every_node() {
+    let mut other = Members::new(member("c", 10).id, "127.0.0.1:1".to_string(), Millis(0));
+    let mut members = members();
+    for node in [&mut members, &mut other] {
+        node.learn(&member("b", 1), Millis(1));
+        node.learn(&Member { left: true, ..member("b", 1) }, Millis(2));
+    }
+    members.forget("b").unwrap();
+    for told in members.to_tell() {
+        other.learn_from_others(&told, Millis(3));
+    }
+    assert!(other.forgotten().eq(["b"]));
+}
+
+#[test]
 fn a_newer_process_of_our_own_name_takes_our_place_once_a_peer_is_linked_with_it() {
     let mut members = members();
     let newer = member("a", 11);
