@@ -196,8 +196,11 @@ impl Manager {
                 leader.name
             ));
         }
+        // The hello of a peer that has just ended stays until the next look around.
+        let links = self.group.network.host.surroundings().links;
         let peers = self.group.network.peers.lock();
-        let hellos = peers.iter().filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
+        let linked = peers.iter().filter(|(name, _)| links.contains_key(*name));
+        let hellos = linked.filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
         let own = hellos.filter(|(_, it)| it.standing.charter == self.standing.charter);
         if let Some((name, _)) = own.clone().find(|(_, it)| it.has_leader) {
             return Err(format!("{name} has a leader with a majority; mend this node's links"));

@@ -175,6 +175,7 @@ fn a_survivor_stays_ready_without_a_majority_and_can_be_recovered() {
     let (code, text) = operate(&one, &["recover", "--yes"]);
     assert!(code == 1 && text.contains("majority"), "{text}");
     drop([two, three]);
+    wait_until("no link", || one.status().is_some_and(|status| status.links.is_empty()));
     wait_until("no majority", || group(&one).unavailable.is_some());
     assert_eq!(one.request("GET", "/ready").code, 200);
     assert!(operate(&one, &["status"]).1.contains("strict tables have no majority here"));
